@@ -100,10 +100,12 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         asked = None if request.places is None else [one.place for one in request.places]
         is_unsettled = request.stable and table.pending
         unsettled = table.pending_places(group) if is_unsettled else frozenset()
-        if asked is not None and unsettled.intersection(asked):
+        if asked is not None:
+            unsettled = unsettled.intersection(asked)
+        if unsettled:
             raise NotReady(
                 f"A transaction may still change the offset of group {group} in"
-                f" {min(unsettled.intersection(asked))}. It ends by its time-out at last."
+                f" {min(unsettled)}. It ends by its time-out at last."
             )
         rows = self._positions(coordinator.fold, group, asked)
         if request.noted is True:

@@ -523,6 +523,23 @@ def check_positions_are_fenced(cluster: Cluster) -> None:
     assert isinstance(error_from_reply(reply.code, reply.fields), MemberFenced)
 
 
+@pytest.mark.parametrize("places", [None, [["t", 0]]], ids=["all", "named"])
+def test_stable_offsets_wait_for_an_open_transaction(cluster: Cluster, places: Any) -> None:
+    producer = Producer(cluster)
+    producer.begin()
+    log = place(cluster, "__groups", "g")
+    number = cluster.elect(log).partition(log).name.partition
+    assert producer.join(["__groups", number]) is None
+    client = Client(cluster, cluster.elect(log), Listener.CONTROL)
+    fields = ["g", "", "", 0, 0, [["t", 0, logs(cluster)[0], 1]], *producer.identity]
+    assert client.ask(Api.GROUP_COMMIT, fields).code == 0
+    reply = client.ask(Api.GROUP_OFFSETS, ["g", places, True])
+    assert reply.code != 0, "an offset that may still change was told as stable"
+    assert "may still change" in str(error_from_reply(reply.code, reply.fields))
+    assert client.ask(Api.GROUP_OFFSETS, ["g", places, False]).code == 0
+    assert client.ask(Api.GROUP_OFFSETS, ["g", [["t", 1]], True]).code == 0
+
+
 def marker_before_the_decision(patch: pytest.MonkeyPatch) -> None:
     def after_commit(self: TransactionCoordinator, index: LogIndex, name: str) -> None:
         one = self.fold.get(name)
