@@ -135,7 +135,9 @@ class Projections(Workload):
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
-        await self.until(lambda: not any(name.startswith("writer") for name in self.under_way))
+        await self.until(
+            lambda: not any(name.startswith("writer") for name in (*self.under_way, *self.replaced))
+        )
         store = self._store(engine)
         streams = {name: await store.load(name) for name in STREAMS}
         for name, events in streams.items():

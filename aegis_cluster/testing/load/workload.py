@@ -80,6 +80,7 @@ class Workload:
         self._scheduler = scheduler
         self._lives: dict[str, Life] = {}
         """By name, the newest process of each work that has not returned."""
+        self._replaced: list[tuple[str, Life]] = []
         self._is_over = False
         if self.has_files:
             self.directory = Path(tempfile.mkdtemp(prefix="aegis-workload-"))
@@ -130,6 +131,13 @@ class Workload:
     def under_way(self) -> list[str]:
         """The names of the works that have not returned."""
         return list(self._lives)
+
+    @property
+    def replaced(self) -> list[str]:
+        """The names of the works that a replaced process still does."""
+        return [
+            name for name, life in self._replaced if life.program.is_alive and not life.task.done()
+        ]
 
     def is_newest(self, name: str) -> bool:
         """Whether the calling process is the newest of this work, and was not replaced."""
@@ -199,6 +207,7 @@ class Workload:
             life.program.pause()
             self._scheduler.after(self.rng.choice(PAUSES_US), life.program.resume)
             if kind == "replace":
+                self._replaced.append((name, life))
                 self.keep(name, life.work)
 
     def calm(self) -> None:
