@@ -11,6 +11,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.gateway import HangUp
+from aegis_cluster.kafka.in_sync import InSync
 from aegis_cluster.kafka.leaders import METADATA_S, Leaders
 from aegis_cluster.kafka.messages.base import UNKNOWN_OPERATIONS
 from aegis_cluster.kafka.messages.cluster import (
@@ -70,7 +71,11 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
 
 
 async def _all(gateway: Gateway) -> list[MetadataResponseTopic]:
+    """Tools ask for all topics, and often only once, so they wait for the replicas in sync."""
+    in_sync = gateway.state(InSync)
+    in_sync.renew()  # so that this wait is over by the end of an election
     topics, leads = await gateway.state(Leaders).look(None)
+    await in_sync.wait()
     return [_topic(gateway, info, leads) for info in visible(topics)]
 
 
@@ -85,6 +90,8 @@ async def _named(gateway: Gateway, request: MetadataRequest) -> list[MetadataRes
     if missing and creates:
         await asyncio.gather(*(create_unasked(gateway, name) for name in missing[:CREATED_MAX]))
         topics, leads = await leaders.look(valid)
+    if topics:
+        gateway.state(InSync).renew()
     found: dict[str | bytes, MetadataResponseTopic] = {
         info.name: _topic(gateway, info, leads) for info in visible(topics)
     }
@@ -131,13 +138,14 @@ def _partition(
     replicas = [member.node for member in info.replicas]
     leader = None if lead is None else lead.node
     down = [node for node in replicas if gateway.brokers.is_down(node) and node != leader]
+    up = [node for node in replicas if node not in down]
     return MetadataResponsePartition(
         error_code=ErrorCode.LEADER_NOT_AVAILABLE if lead is None else ErrorCode.NONE,
         partition_index=info.partition,
         leader_id=-1 if lead is None else gateway.brokers.of(lead.node).node,
         leader_epoch=-1 if lead is None else lead.term,
         replica_nodes=replicas,
-        isr_nodes=[node for node in replicas if node not in down],
+        isr_nodes=gateway.state(InSync).among(info, up, leader),
         offline_replicas=down,
     )
 
