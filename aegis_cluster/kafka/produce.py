@@ -42,6 +42,7 @@ from aegis_cluster.kafka.shards import legs_of, results_of
 from aegis_cluster.kafka.transactions.first_batches import FirstBatches
 from aegis_cluster.wire.batch import check_client_batch, decode_columns, with_producer
 from aegis_cluster.wire.crc import crc32c
+from aegis_cluster.wire.kafka_configs import stamps_append_time
 from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, BATCH_UNCOVERED_BYTES, MAGIC, batch_header
 from aegis_cluster.wire.messages.records import Batch, Produce, Produced
 from aegis_cluster.wire.protocol import Acks
@@ -182,6 +183,9 @@ class Writer:
                 if isinstance(result, Produced):
                     assert item.header is not None
                     item.response.base_offset = result.offset
+                    settings = route.topic.settings
+                    if settings.kafka_configs and stamps_append_time(settings):
+                        item.response.log_append_time_ms = result.time_ms
                     self._firsts.stored(route.log, item.header)
                 elif isinstance(result, UnknownProducer):  # the client sends both again, in order
                     _fail(item, NotReady("An earlier batch of this producer is missing."))

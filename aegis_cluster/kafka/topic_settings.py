@@ -10,9 +10,11 @@ import re
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster import versions
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.errors import ConfigError, InvalidTopic
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
+from aegis_cluster.wire import kafka_configs
 from aegis_cluster.wire.descriptions import TopicSettings, settings_with
 from aegis_cluster.wire.protocol import NUMBER_MAX
 from aegis_cluster.wire.topic_rules import check_settings
@@ -67,11 +69,18 @@ SETTINGS: Final = {
     "retention.ms": Setting("retention_ms", _limit, _limit_text),
 }
 FIXED: Final = {
-    "message.timestamp.type": "CreateTime",
     "min.compaction.lag.ms": "0",
     "remote.storage.enable": "false",
 }
 """Configs that can have only this value."""
+_CREATE_TIME: Final = "CreateTime"
+OBEYED: Final = {
+    kafka_configs.COMPACTION_LAG_MS: _NEVER,
+    kafka_configs.DIRTY_RATIO: "0.5",
+    kafka_configs.SEGMENT_MS: "604800000",
+    kafka_configs.TIMESTAMP_TYPE: _CREATE_TIME,
+}
+"""Configs that the shards read as they are stored, each with its default."""
 WITHOUT_EFFECT: Final = {
     "compression.gzip.level": "-1",
     "compression.lz4.level": "9",
@@ -84,23 +93,21 @@ WITHOUT_EFFECT: Final = {
     "leader.replication.throttled.replicas": "",
     "local.retention.bytes": "-2",
     "local.retention.ms": "-2",
-    "max.compaction.lag.ms": _NEVER,
     "message.downconversion.enable": "false",
     "message.format.version": "3.0-IV1",
     "message.timestamp.after.max.ms": _NEVER,
     "message.timestamp.before.max.ms": _NEVER,
     "message.timestamp.difference.max.ms": _NEVER,
-    "min.cleanable.dirty.ratio": "0.5",
     "min.insync.replicas": "1",
     "preallocate": "false",
     "segment.bytes": "134217728",
     "segment.index.bytes": "10485760",
     "segment.jitter.ms": "0",
-    "segment.ms": "604800000",
     "unclean.leader.election.enable": "false",
 }
 """Configs that take any value of their type, each with its default."""
-ALL: Final = SETTINGS.keys() | FIXED.keys() | WITHOUT_EFFECT.keys()
+_STORED: Final = OBEYED | WITHOUT_EFFECT
+ALL: Final = SETTINGS.keys() | FIXED.keys() | _STORED.keys()
 VALUE_CHARS_MAX: Final = 100
 
 
@@ -136,8 +143,8 @@ def configs_of(settings: TopicSettings, replicas: int) -> dict[str, str]:
     """Return all configs of a topic, sorted by name."""
     own = {name: one.write(getattr(settings, one.field)) for name, one in SETTINGS.items()}
     majority = {"min.insync.replicas": str(replicas // 2 + 1)}
-    stored = {name: text for name, text in settings.kafka_configs if name in WITHOUT_EFFECT}
-    return dict(sorted((FIXED | WITHOUT_EFFECT | majority | stored | own).items()))
+    stored = {name: text for name, text in settings.kafka_configs if name in _STORED}
+    return dict(sorted((FIXED | _STORED | majority | stored | own).items()))
 
 
 def set_in(settings: TopicSettings) -> set[str]:
@@ -168,6 +175,8 @@ def changes_for(
     texts = {name: None if text is None else _checked(name, text) for name, text in configs.items()}
     if stores and texts:
         changes["kafka_configs"] = texts
+    elif texts.get(kafka_configs.TIMESTAMP_TYPE) == kafka_configs.APPEND_TIME:
+        raise ConfigError(str(versions.not_finalized("Append times", versions.OLDEST)))
     try:
         check_settings(topic, settings_with(settings, changes))
     except InvalidTopic as error:
@@ -177,12 +186,15 @@ def changes_for(
 
 def _checked(name: str, text: str) -> str:
     """Return the text to store for a value. Raises `ConfigError` if it has another type."""
-    text, kind = text.strip(), type_of(name, WITHOUT_EFFECT.get(name, ""))
+    text, kind = text.strip(), type_of(name, _STORED.get(name, ""))
     text = text.lower() if kind is Type.BOOLEAN else text
     if len(text) > VALUE_CHARS_MAX:
         raise ConfigError(f"{name} has more than {VALUE_CHARS_MAX} characters.")
     if kind in _FORMS and not re.fullmatch(_FORMS[kind][0], text):
         raise ConfigError(f"{name} is {text!r}; give {_FORMS[kind][1]}.")
+    types = _CREATE_TIME, kafka_configs.APPEND_TIME
+    if name == kafka_configs.TIMESTAMP_TYPE and text not in types:
+        raise ConfigError(f"{name} is {text!r}; give {' or '.join(types)}.")
     return text
 
 

@@ -26,6 +26,7 @@ from aegis_cluster.wire.compression import (
 )
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.layout import (
+    APPEND_TIME_BIT,
     BATCH_HEADER_BYTES,
     BATCH_LENGTH_END,
     BATCH_STRUCT,
@@ -154,6 +155,15 @@ def with_producer(
     producer = _PRODUCER.pack(producer_id, producer_epoch, base_sequence)
     covered = b"".join((batch[21:43], producer, memoryview(batch)[57:]))
     return b"".join((batch[:17], _CRC.pack(crc32c(covered)), covered))
+
+
+def with_append_time(batch: Bytes, time_ms: int) -> bytes:
+    """Return the batch with a time in its header that readers use for every record (KIP-32)."""
+    header = batch_header(batch)
+    stamped = header._replace(attributes=header.attributes | APPEND_TIME_BIT, max_timestamp=time_ms)
+    head = BATCH_STRUCT.pack(*stamped)
+    covered = b"".join((head[BATCH_UNCOVERED_BYTES:], memoryview(batch)[BATCH_HEADER_BYTES:]))
+    return b"".join((head[:17], _CRC.pack(crc32c(covered)), covered))
 
 
 # --- the client's side -------------------------------------------------------------------------

@@ -65,7 +65,7 @@ class TopicSettings:
     tombstone_retention_ms: Number = TOMBSTONE_RETENTION_MS_DEFAULT
     """The time for which a compacted topic keeps a null value after its append."""
     kafka_configs: Configs = ()
-    """Names and values that Kafka's clients have set, sorted. They are only stored for them."""
+    """Names and values that Kafka's clients have set, sorted; see `wire.kafka_configs`."""
 
     @property
     def holds_events(self) -> bool:

@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.broker import machine_clock
-from aegis_cluster.broker.upkeep import compaction
+from aegis_cluster.broker.upkeep import compaction, retention
 from aegis_cluster.ids import LogIndex
 from aegis_cluster.wire.batch import decode_batch, encode_batch
 from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.protocol import Api
 from tests.broker.harness import SMALL, Client, Cluster, Host
+from tests.broker.test_finalizing import finalize
 from tests.broker.test_repair import holds_all, lead_with
 from tests.broker.test_retention import holds_there
 
@@ -131,6 +132,64 @@ def test_every_replica_keeps_the_latest_record_of_each_key() -> None:
     host.start()
     cluster.until(lambda: holds_there(host, cluster, group), "a new member gets the rest", 2_000)
     assert values(host, group) == feed.wanted
+
+
+def slowly_written(configs: dict[str, str], count: int = 6) -> tuple[Cluster, int]:
+    """Returns a topic with Kafka's configs, to which one key was written every two seconds."""
+    cluster = Cluster()
+    finalize(cluster)
+    settings = replace(COMPACTED, kafka_configs=tuple(sorted(configs.items())))
+    group = cluster.topic(settings=settings).partitions[0].group
+    feed = Feed(cluster, group)
+    for number in range(count):
+        feed.put(b"key", b"%d" % number)
+        pass_time(cluster, 2_000)
+    return cluster, group
+
+
+def pass_time(cluster: Cluster, ms: int) -> None:
+    end_ms = cluster.now_ms + ms
+    cluster.until(lambda: cluster.now_ms >= end_ms, "time passes", ms)
+
+
+@pytest.mark.parametrize("name", ["segment.ms", "max.compaction.lag.ms"])
+def test_kafkas_configs_have_a_small_topic_compacted_soon(name: str) -> None:
+    cluster, group = slowly_written({name: "100"})
+    pass_time(cluster, 3 * compaction.EVERY_MS)
+    for host in cluster.alive:
+        assert len(stored(host, group)) < 6
+        assert values(host, group) == {b"key": b"5"}
+
+
+@pytest.mark.parametrize(
+    ("more", "is_compacted"),
+    [
+        ({}, False),
+        ({"min.cleanable.dirty.ratio": "0.001"}, True),
+        ({"max.compaction.lag.ms": "1000"}, True),
+    ],
+)
+def test_kafkas_configs_have_a_small_change_of_a_large_topic_compacted(
+    more: dict[str, str], is_compacted: bool
+) -> None:
+    cluster, group = slowly_written({"segment.ms": "100", **more}, count=0)
+    feed = Feed(cluster, group)
+    for key in (b"large", b"small", b"small", b"last"):
+        feed.put(key, VALUE * 5 if key == b"large" else b"1")
+        pass_time(cluster, 3 * compaction.EVERY_MS)
+    assert list(stored(cluster.alive[0], group)) == ([0, 2, 3] if is_compacted else [0, 1, 2, 3])
+
+
+@pytest.mark.parametrize("text", ["soon", "nan", "-1", "1e999", "604800000"])
+def test_a_segment_time_that_is_long_or_makes_no_sense_changes_nothing(text: str) -> None:
+    cluster, group = slowly_written({"segment.ms": text}, count=2)
+    assert cluster.alive[0].partition(group).log.roll_ms == compaction.SEGMENT_MS
+
+
+def test_the_number_of_short_segments_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "SHORT_SEGMENTS_MAX", 3)
+    cluster, group = slowly_written({"segment.ms": "100"})
+    assert [len(host.partition(group).log.segments) for host in cluster.alive] == [3] * 3
 
 
 def test_a_tombstone_stays_until_the_last_replica_has_it() -> None:

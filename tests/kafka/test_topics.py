@@ -110,7 +110,8 @@ def test_a_topic_that_is_impossible_is_refused_with_its_code(wire, dry):
         (("bad", 1, 1, {"min.cleanable.dirty.ratio": "half"}), ErrorCode.INVALID_CONFIG),
         (("bad", 1, 1, {"message.format.version": "3" * 101}), ErrorCode.INVALID_CONFIG),
         (("bad", 1, 1, {"cleanup.policy": "tidy"}), ErrorCode.INVALID_CONFIG),
-        (("bad", 1, 1, {"message.timestamp.type": "LogAppendTime"}), ErrorCode.INVALID_CONFIG),
+        (("bad", 1, 1, {"message.timestamp.type": "Noon"}), ErrorCode.INVALID_CONFIG),
+        (("bad", 1, 1, {"min.compaction.lag.ms": "5"}), ErrorCode.INVALID_CONFIG),
     ]
     found = [wire.ask(create(*asked, validate_only=dry)).topics[0] for asked, _ in cases]
     assert [one.error_code for one in found] == [code for _, code in cases]
@@ -172,7 +173,8 @@ def test_every_config_is_described_as_it_was_set(kafka_module, wire):
     (created,) = wire.ask(create("tuned", configs=configs)).topics
     assert {one.name: one.value for one in created.configs if one.config_source == 1} == configs
     assert own() == configs
-    assert "no effect" in described(wire, "tuned")["segment.ms"].documentation
+    assert "no effect" in described(wire, "tuned")["segment.bytes"].documentation
+    assert "no effect" not in described(wire, "tuned")["segment.ms"].documentation
     throttled = "leader.replication.throttled.replicas"
     assert alter(wire, "tuned", ("segment.ms", DELETE, None), (throttled, APPEND, "0:1")) == 0
     kafka_module.engine.alter_topic("tuned", cleanup="compact")

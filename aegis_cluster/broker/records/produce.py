@@ -15,7 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.network.exchange import Results
 from aegis_cluster.errors import AegisError, InvalidTopic, MessageTooLarge, PeerViolation
-from aegis_cluster.wire.batch import BATCH_HEADER_BYTES, BatchHeader, check_client_batch
+from aegis_cluster.wire.batch import (
+    BATCH_HEADER_BYTES,
+    BatchHeader,
+    check_client_batch,
+    with_append_time,
+)
+from aegis_cluster.wire.kafka_configs import stamps_append_time
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.protocol import Acks
 
@@ -27,6 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.records.elections import Elections
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.wire.descriptions import TopicSettings
     from aegis_cluster.wire.messages import records as messages
 
     Go = Callable[[AegisError | None], None]
@@ -70,8 +77,13 @@ class ProduceCall(Results):
         except AegisError as reason:
             self.refuse(slot, reason)
 
-    def place(self, slot: int, partition: Partition, batch: bytes, header: BatchHeader) -> None:
-        """Append a batch, unless its producer has appended it before. Raises a refusal."""
+    def place(
+        self, slot: int, partition: Partition, batch: bytes, header: BatchHeader, stamps: bool
+    ) -> None:
+        """Append a batch, unless its producer has appended it before. Raises a refusal.
+
+        stamps: its records get the time of the append.
+        """
         if not partition.serving:
             raise partition.unable()
         decision = partition.state.producers.decide(header, self.any_sequence)
@@ -84,8 +96,13 @@ class ProduceCall(Results):
             settle = partial(self.settle, slot, [0, decision.known.offset, decision.known.time_ms])
             partition.on_commit(decision.wait_for, settle, refuse, own=False)
             return
-        placed = partition.append(batch, header)
-        settle = partial(self.settle, slot, [0, placed.base_offset, placed.time_ms])
+        if stamps:
+            time_ms = partition.time.now()
+            placed = partition.append(with_append_time(batch, time_ms), header)
+        else:
+            placed = partition.append(batch, header)
+            time_ms = placed.time_ms
+        settle = partial(self.settle, slot, [0, placed.base_offset, time_ms])
         if self.acks is Acks.QUORUM:
             partition.on_commit(placed.index, settle, refuse)
             return
@@ -124,13 +141,15 @@ class Produce:
             try:
                 partition = self._env.replica(one.group)
                 batch = bytes(part)
-                header = check_batch(batch, self._max_message_bytes(partition))
+                settings = self._settings(partition)
+                header = check_batch(batch, settings.max_message_bytes)
             except PeerViolation:
                 raise
             except AegisError as error:
                 call.refuse(slot, error)
                 continue
-            place = partial(self._place, call, slot, partition, batch, header, name)
+            stamps = bool(settings.kafka_configs) and stamps_append_time(settings)
+            place = partial(self._place, call, slot, partition, batch, header, name, stamps)
             if not self._elections.keeps(partition, place):
                 place()
 
@@ -142,19 +161,20 @@ class Produce:
         batch: bytes,
         header: BatchHeader,
         name: str | None,
+        stamps: bool,
     ) -> None:
         """Append a checked batch, once its transaction is admitted."""
         try:
             if header.attributes & TRANSACTIONAL_BIT:
-                place = partial(call.place, slot, partition, batch, header)
+                place = partial(call.place, slot, partition, batch, header, stamps)
                 self._admit(partition, header, name, partial(call.attempt, slot, place))
             else:
-                call.place(slot, partition, batch, header)
+                call.place(slot, partition, batch, header, stamps)
         except AegisError as error:
             call.refuse(slot, error)
 
-    def _max_message_bytes(self, partition: Partition) -> int:
-        """Return the topic's limit. Raises `InvalidTopic` if clients can't publish to it."""
+    def _settings(self, partition: Partition) -> TopicSettings:
+        """Return the topic's settings. Raises `InvalidTopic` if clients can't publish to it."""
         topic = partition.name.topic
         if partition.is_internal:
             raise InvalidTopic(
@@ -168,7 +188,7 @@ class Produce:
                 "This topic is an event store: append to its streams with"
                 " aegis_cluster.event.EventStore instead of publishing."
             )
-        return settings.max_message_bytes
+        return settings
 
 
 def check_batch(batch: bytes, max_message_bytes: int) -> BatchHeader:

@@ -3,8 +3,8 @@
 The idea: each replica compacts its own closed segments, with one pass at a time in the whole shard.
 The pass runs elsewhere (`transport.compact_later`), in a child process if there is one. It is due
 when half of the closed data was never compacted, when some has waited for an hour, or when
-tombstones have expired. The new segments replace the old ones from the oldest on, and each is
-durable before the next.
+tombstones have expired; Kafka's configs can make it due sooner. The new segments replace the old
+ones from the oldest on, and each is durable before the next.
 
 The rules it protects: only data is compacted that is committed here and covered by a checkpoint. A
 tombstone is only removed while this replica leads and every member is known to have it. Otherwise,
@@ -26,6 +26,7 @@ from aegis_cluster.ids import NO_INDEX, LogIndex, RecordOffset
 from aegis_cluster.limits import COMPACTION_KEYS_MAX, INDEX_INTERVAL_BYTES
 from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, Rewritten
 from aegis_cluster.storage.compaction.segments import segments_of
+from aegis_cluster.wire.kafka_configs import COMPACTION_LAG_MS, DIRTY_RATIO, at_most
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -195,12 +196,12 @@ class Compaction:
             return is_worth_a_pass(
                 partition.state.of(EventFold), closed, seen=state.hidden_events, waited_ms=waited_ms
             )
-        if dirty and dirty * 2 >= total:
+        if dirty and dirty >= total * at_most(settings, DIRTY_RATIO, 0.5):
             return True
         if state.at_ms is None:
             return dirty > 0
         waited = self._env.now_ms - state.at_ms
-        if dirty > 0 and waited >= WAITED_MS:
+        if dirty > 0 and waited >= at_most(settings, COMPACTION_LAG_MS, WAITED_MS):
             return True
         oldest_ms, kept_ms = state.oldest_tombstone_ms, settings.tombstone_retention_ms
         return (

@@ -16,6 +16,7 @@ that is committed and durable here, and covered by the snapshot on disk.
 from __future__ import annotations
 
 import itertools
+import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -24,6 +25,7 @@ from aegis_cluster.broker.upkeep import compaction, scavenging
 from aegis_cluster.errors import Corruption, Refused
 from aegis_cluster.ids import NO_INDEX, RecordOffset
 from aegis_cluster.storage.log.segment import HEADER_BYTES
+from aegis_cluster.wire import kafka_configs
 from aegis_cluster.wire.frame import decode_header
 
 if TYPE_CHECKING:
@@ -36,6 +38,9 @@ if TYPE_CHECKING:
 EVERY_MS: Final = 1_000
 ROLLS_PER_RETENTION: Final = 4
 """A segment spans at most the retention time divided by this."""
+SHORT_SEGMENTS_MAX: Final = 500
+"""A log with so many segments ignores Kafka's configs for shorter ones. Compaction joins none, so
+they could otherwise add a file each second for ever."""
 
 
 class Retention:
@@ -162,10 +167,16 @@ def _set_rolls(partition: Partition, settings: TopicSettings) -> None:
     log = partition.log
     if settings.compacts:
         log.roll_bytes, log.roll_ms = compaction.SEGMENT_BYTES, compaction.SEGMENT_MS
-        return
-    log.roll_bytes = log.roll_ms = None
-    if settings.holds_events:
+    elif settings.holds_events:
         log.roll_bytes, log.roll_ms = scavenging.SEGMENT_BYTES, scavenging.SEGMENT_MS
-    if settings.retention_ms is not None:
-        roll_ms = max(settings.retention_ms // ROLLS_PER_RETENTION, EVERY_MS)
-        log.roll_ms = min(roll_ms, log.roll_ms or roll_ms)
+    else:
+        log.roll_bytes = log.roll_ms = None
+    roll_ms: float = log.roll_ms or math.inf
+    if settings.retention_ms is not None and not settings.compacts:
+        roll_ms = min(roll_ms, settings.retention_ms // ROLLS_PER_RETENTION)
+    if settings.kafka_configs and len(log.segments) < SHORT_SEGMENTS_MAX:
+        roll_ms = kafka_configs.at_most(settings, kafka_configs.SEGMENT_MS, roll_ms)
+        if settings.compacts:
+            roll_ms = kafka_configs.at_most(settings, kafka_configs.COMPACTION_LAG_MS, roll_ms)
+    if roll_ms < math.inf:
+        log.roll_ms = max(int(roll_ms), EVERY_MS)
