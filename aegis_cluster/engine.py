@@ -35,6 +35,7 @@ from aegis_cluster.client.topics import (
 )
 from aegis_cluster.config import SERVED_HERE, StreamingConfig, load_streaming_config
 from aegis_cluster.errors import ConfigError, Misuse, TopicExists, TopicNotFound
+from aegis_cluster.ids import is_internal_topic
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
@@ -414,7 +415,7 @@ class StreamingEngine(EarlierCalls):
     async def list_topics(self, *, timeout: Timeout = None) -> list[str]:
         """The names of all topics, sorted. Raises `Unavailable` if no node answers in time."""
         await self.cluster.refresh(None, self.deadline(timeout))
-        return sorted(name for name in self.cluster.metadata.topics if not name.startswith("__"))
+        return sorted(name for name in self.cluster.metadata.topics if not is_internal_topic(name))
 
     async def describe_topic(self, name: str, *, timeout: Timeout = None) -> TopicDescription:
         """The settings of a topic, and the nodes with its replicas. Raises `TopicNotFound`,
@@ -457,7 +458,7 @@ class StreamingEngine(EarlierCalls):
         deadline = self.deadline(timeout)
         await self.cluster.refresh(None, deadline)
         metadata = self.cluster.metadata
-        topics = sorted(name for name in metadata.topics if not name.startswith("__"))
+        topics = sorted(name for name in metadata.topics if not is_internal_topic(name))
         messages = 0
         for topic in topics:
             with contextlib.suppress(TopicNotFound):  # deleted meanwhile

@@ -57,6 +57,11 @@ NO_INDEX: Final = LogIndex(0)
 """The index before the first frame."""
 
 
+def is_internal_topic(name: str) -> bool:
+    """Whether this is one of the cluster's own topics."""
+    return name == METADATA_TOPIC or name in INTERNAL_TOPICS
+
+
 class Member(NamedTuple):
     """A voter or learner: a node *with* the incarnation of its formatted directory.
 

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.wall_clock import clock_problem
 from aegis_cluster.cli.explain.findings import counted, listed, seconds
 from aegis_cluster.cli.tables import red, say, show, topic_table
+from aegis_cluster.ids import is_internal_topic
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-
-INTERNAL: Final = "__"
-"""The cluster's own topics begin with this."""
 
 
 def print_status(view: dict[str, Any], expected: Sequence[str], *, with_internal: bool) -> None:
@@ -31,9 +29,7 @@ def print_status(view: dict[str, Any], expected: Sequence[str], *, with_internal
     say("")
     _show_nodes(view["nodes"])
     _show_leases(view.get("view", {}))
-    topics = [
-        one for one in view["topics"] if with_internal or not one["name"].startswith(INTERNAL)
-    ]
+    topics = [one for one in view["topics"] if with_internal or not is_internal_topic(one["name"])]
     if topics:
         say("")
         topic_table(topics)

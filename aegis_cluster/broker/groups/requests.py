@@ -14,7 +14,7 @@ from aegis_cluster.broker.groups.coordinator import GroupCoordinator
 from aegis_cluster.broker.groups.decisions import Topic, Topics
 from aegis_cluster.broker.network.exchange import handlers
 from aegis_cluster.errors import GroupNotFound, NotReady
-from aegis_cluster.ids import GROUPS_TOPIC, GroupId, TopicPartition
+from aegis_cluster.ids import GROUPS_TOPIC, GroupId, TopicPartition, is_internal_topic
 from aegis_cluster.wire.messages import groups as messages
 from aegis_cluster.wire.messages import rosters
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING, NO_POSITION
@@ -56,7 +56,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         known = {
             name: Topic(info.partitions[0].group, len(info.partitions))
             for name, info in table.topics.items()
-            if not name.startswith("__")
+            if not is_internal_topic(name)
         }
         topics = Topics(known, table.next_group)
         if topics == self._topics:

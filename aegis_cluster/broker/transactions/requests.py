@@ -22,7 +22,12 @@ from aegis_cluster.errors import (
     NotReady,
     TopicNotFound,
 )
-from aegis_cluster.ids import TRANSACTIONAL_TOPICS, TRANSACTIONS_TOPIC, ProducerId
+from aegis_cluster.ids import (
+    TRANSACTIONAL_TOPICS,
+    TRANSACTIONS_TOPIC,
+    ProducerId,
+    is_internal_topic,
+)
 from aegis_cluster.wire.messages import transactions as messages
 
 if TYPE_CHECKING:
@@ -96,7 +101,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
     # ---- participants
 
     def _participant(self, topic: str, number: int) -> Participant:
-        if topic.startswith("__") and topic not in TRANSACTIONAL_TOPICS:
+        if is_internal_topic(topic) and topic not in TRANSACTIONAL_TOPICS:
             raise InvalidTopic(f"{topic} belongs to the cluster; transactions cannot write to it.")
         info = self._env.table.topics.get(topic)
         if info is None or number >= len(info.partitions):

@@ -27,7 +27,7 @@ from aegis_cluster.http.metrics.cluster import (
     Progress,
 )
 from aegis_cluster.http.metrics.moments import Moments
-from aegis_cluster.ids import RecordOffset, TopicPartition
+from aegis_cluster.ids import RecordOffset, TopicPartition, is_internal_topic
 from aegis_cluster.wire.frame import FrameKind, iter_frames
 from aegis_cluster.wire.messages.records import FetchItem
 
@@ -44,7 +44,6 @@ GROUPS_S: Final = 2.0
 GROUPS_AT_ONCE: Final = 4
 LOOKUPS_MAX: Final = 16
 """The most messages that are read in one collection to learn their age. Each costs one batch."""
-INTERNAL: Final = "__"
 
 
 class Collector:
@@ -84,7 +83,7 @@ class Collector:
         now_ms = _now_ms()
         found: dict[str, dict[int, PartitionFigures]] = {}
         for name, info in sorted(self._session.cluster.metadata.topics.items()):
-            if name.startswith(INTERNAL):
+            if is_internal_topic(name):
                 continue
             found[name] = {}
             for placed in info.partitions:

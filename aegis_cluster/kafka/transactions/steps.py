@@ -18,7 +18,7 @@ from aegis_cluster.errors import (
     TopicNotFound,
     TransactionAborted,
 )
-from aegis_cluster.ids import ProducerId, TopicPartition
+from aegis_cluster.ids import ProducerId, TopicPartition, is_internal_topic
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of
 from aegis_cluster.kafka.messages.transactions import (
     AddOffsetsToTxnRequest,
@@ -180,7 +180,7 @@ async def _join_known(
 
 
 def _exists(cluster: ClusterClient, place: TopicPartition) -> bool:
-    info = None if place.topic.startswith("__") else cluster.metadata.topics.get(place.topic)
+    info = None if is_internal_topic(place.topic) else cluster.metadata.topics.get(place.topic)
     return info is not None and 0 <= place.partition < len(info.partitions)
 
 

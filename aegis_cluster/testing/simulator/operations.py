@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.reconcile.members import wanted_members
 from aegis_cluster.cluster.controller import place_replicas
-from aegis_cluster.ids import METADATA_GROUP, NodeId
+from aegis_cluster.ids import METADATA_GROUP, NodeId, is_internal_topic
 
 if TYPE_CHECKING:
     import random
@@ -58,7 +58,7 @@ class Operations:
     def coordinators(self) -> list[Partition]:
         """The leaders of all partitions of internal topics, which coordinate groups and
         transactions."""
-        internal = [info for name, info in self._topics().items() if name.startswith("__")]
+        internal = [info for name, info in self._topics().items() if is_internal_topic(name)]
         leaders = [self.leader(placed.group) for info in internal for placed in info.partitions]
         return [leader for leader in leaders if leader is not None]
 
