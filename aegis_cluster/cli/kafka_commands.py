@@ -14,7 +14,7 @@ from aegis_cluster.cli.connection import Found, prints, timeout_option
 from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.kafka_probe import serves
-from aegis_cluster.node.node_files import LocalNode, Wanted, load_nodes
+from aegis_cluster.node.node_files import NODES_DIRECTORY, LocalNode, Wanted, load_nodes
 from aegis_cluster.node.run_file import running_mark
 
 if TYPE_CHECKING:
@@ -75,6 +75,7 @@ def down() -> Found:
     Example:
       aegis kafka down
     """
+    _check_nodes_exist()
     with interruptible():
         names = [node.name for node in local_cluster().down()]
     return {"stopped": names}, f"{counted(len(names), 'broker')} stopped"
@@ -91,6 +92,7 @@ def status() -> Found:
     Example:
       aegis kafka status
     """
+    _check_nodes_exist()
     answers = {
         str(node.config.kafka_reached_at): serves(node.config, 1, _ANSWER_S)
         for node in load_nodes(Path.cwd())
@@ -105,6 +107,14 @@ def status() -> Found:
         )
     text = "\n".join(f"{address} answers" for address in answers)
     return {"brokers": list(answers)}, text
+
+
+def _check_nodes_exist() -> None:
+    if not Path(NODES_DIRECTORY).exists():
+        raise ConfigError(
+            f"{Path.cwd()} has no brokers. Go to the directory in which `aegis kafka up` has"
+            " started them."
+        )
 
 
 def _served_at(nodes: list[LocalNode]) -> list[HostPort]:

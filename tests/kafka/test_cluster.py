@@ -160,6 +160,8 @@ def test_leaders_are_told_truly_and_a_node_without_a_gateway_has_a_stand_in(tmp_
 def test_one_command_starts_a_broker_whose_records_survive_a_kill(tmp_path):
     here = RunningCluster(tmp_path, nodes=1)
     address = f"127.0.0.1:{free_base_port() + 199}"
+    for command in ("down", "status"):
+        assert "aegis kafka up" in here.run("kafka", command, code=2)
     try:
         assert f"bootstrap.servers={address}" in here.run("kafka", "up", "--port", address[10:])
         with Wire(address) as wire:
