@@ -6,6 +6,7 @@ Kafka's files and replicas are stored and have no effect, because programs set t
 
 from __future__ import annotations
 
+import math
 import re
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -68,10 +69,7 @@ SETTINGS: Final = {
     "retention.bytes": Setting("retention_bytes", _limit, _limit_text),
     "retention.ms": Setting("retention_ms", _limit, _limit_text),
 }
-FIXED: Final = {
-    "min.compaction.lag.ms": "0",
-    "remote.storage.enable": "false",
-}
+FIXED: Final = {"remote.storage.enable": "false"}
 """Configs that can have only this value."""
 _CREATE_TIME: Final = "CreateTime"
 OBEYED: Final = {
@@ -79,8 +77,17 @@ OBEYED: Final = {
     kafka_configs.DIRTY_RATIO: "0.5",
     kafka_configs.SEGMENT_MS: "604800000",
     kafka_configs.TIMESTAMP_TYPE: _CREATE_TIME,
+    kafka_configs.UNCOMPACTED_MS: "0",
 }
 """Configs that the shards read as they are stored, each with its default."""
+_PROMISES: Final = (kafka_configs.TIMESTAMP_TYPE, kafka_configs.UNCOMPACTED_MS)
+"""Those of them that are refused, not ignored, by a cluster that cannot store them."""
+_RANGES: Final = {
+    kafka_configs.COMPACTION_LAG_MS: (1, math.inf, "1 or more"),
+    kafka_configs.DIRTY_RATIO: (0, 1, "0 to 1"),
+    kafka_configs.SEGMENT_MS: (1, math.inf, "1 or more"),
+    kafka_configs.UNCOMPACTED_MS: (0, math.inf, "0 or more"),
+}
 WITHOUT_EFFECT: Final = {
     "compression.gzip.level": "-1",
     "compression.lz4.level": "9",
@@ -100,6 +107,8 @@ WITHOUT_EFFECT: Final = {
     "message.timestamp.difference.max.ms": _NEVER,
     "min.insync.replicas": "1",
     "preallocate": "false",
+    "remote.log.copy.disable": "false",
+    "remote.log.delete.on.disable": "false",
     "segment.bytes": "134217728",
     "segment.index.bytes": "10485760",
     "segment.jitter.ms": "0",
@@ -175,8 +184,9 @@ def changes_for(
     texts = {name: None if text is None else _checked(name, text) for name, text in configs.items()}
     if stores and texts:
         changes["kafka_configs"] = texts
-    elif texts.get(kafka_configs.TIMESTAMP_TYPE) == kafka_configs.APPEND_TIME:
-        raise ConfigError(str(versions.not_finalized("Append times", versions.OLDEST)))
+    for name in () if stores else _PROMISES:
+        if texts.get(name) not in (None, OBEYED[name]):
+            raise ConfigError(str(versions.not_finalized(name, versions.OLDEST)))
     try:
         check_settings(topic, settings_with(settings, changes))
     except InvalidTopic as error:
@@ -192,6 +202,8 @@ def _checked(name: str, text: str) -> str:
         raise ConfigError(f"{name} has more than {VALUE_CHARS_MAX} characters.")
     if kind in _FORMS and not re.fullmatch(_FORMS[kind][0], text):
         raise ConfigError(f"{name} is {text!r}; give {_FORMS[kind][1]}.")
+    if name in _RANGES and not _RANGES[name][0] <= float(text) <= _RANGES[name][1]:
+        raise ConfigError(f"{name} is {text}; give {_RANGES[name][2]}.")
     types = _CREATE_TIME, kafka_configs.APPEND_TIME
     if name == kafka_configs.TIMESTAMP_TYPE and text not in types:
         raise ConfigError(f"{name} is {text!r}; give {' or '.join(types)}.")

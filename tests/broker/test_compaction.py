@@ -180,6 +180,18 @@ def test_kafkas_configs_have_a_small_change_of_a_large_topic_compacted(
     assert list(stored(cluster.alive[0], group)) == ([0, 2, 3] if is_compacted else [0, 1, 2, 3])
 
 
+def test_records_are_not_compacted_before_kafkas_least_lag_is_over() -> None:
+    cluster, group = slowly_written({"segment.ms": "100", "min.compaction.lag.ms": "30000"})
+    pass_time(cluster, 15_000)
+    for host in cluster.alive:
+        assert len(stored(host, group)) == 6
+        assert host.alive.compaction.report(host.partition(group)) is None, "no pass was in vain"
+    pass_time(cluster, 25_000)
+    for host in cluster.alive:
+        assert len(stored(host, group)) < 6
+        assert values(host, group) == {b"key": b"5"}
+
+
 @pytest.mark.parametrize("text", ["soon", "nan", "-1", "1e999", "604800000"])
 def test_a_segment_time_that_is_long_or_makes_no_sense_changes_nothing(text: str) -> None:
     cluster, group = slowly_written({"segment.ms": text}, count=2)

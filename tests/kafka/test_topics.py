@@ -111,7 +111,9 @@ def test_a_topic_that_is_impossible_is_refused_with_its_code(wire, dry):
         (("bad", 1, 1, {"message.format.version": "3" * 101}), ErrorCode.INVALID_CONFIG),
         (("bad", 1, 1, {"cleanup.policy": "tidy"}), ErrorCode.INVALID_CONFIG),
         (("bad", 1, 1, {"message.timestamp.type": "Noon"}), ErrorCode.INVALID_CONFIG),
-        (("bad", 1, 1, {"min.compaction.lag.ms": "5"}), ErrorCode.INVALID_CONFIG),
+        (("bad", 1, 1, {"remote.storage.enable": "true"}), ErrorCode.INVALID_CONFIG),
+        (("bad", 1, 1, {"segment.ms": "-5"}), ErrorCode.INVALID_CONFIG),
+        (("bad", 1, 1, {"min.cleanable.dirty.ratio": "7"}), ErrorCode.INVALID_CONFIG),
     ]
     found = [wire.ask(create(*asked, validate_only=dry)).topics[0] for asked, _ in cases]
     assert [one.error_code for one in found] == [code for _, code in cases]

@@ -3,8 +3,8 @@
 The idea: each replica compacts its own closed segments, with one pass at a time in the whole shard.
 The pass runs elsewhere (`transport.compact_later`), in a child process if there is one. It is due
 when half of the closed data was never compacted, when some has waited for an hour, or when
-tombstones have expired; Kafka's configs can make it due sooner. The new segments replace the old
-ones from the oldest on, and each is durable before the next.
+tombstones have expired; Kafka's configs can make it due sooner or later. The new segments replace
+the old ones from the oldest on, and each is durable before the next.
 
 The rules it protects: only data is compacted that is committed here and covered by a checkpoint. A
 tombstone is only removed while this replica leads and every member is known to have it. Otherwise,
@@ -15,6 +15,7 @@ file is replaced, because members can join at any time.
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,7 +27,14 @@ from aegis_cluster.ids import NO_INDEX, LogIndex, RecordOffset
 from aegis_cluster.limits import COMPACTION_KEYS_MAX, INDEX_INTERVAL_BYTES
 from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, Rewritten
 from aegis_cluster.storage.compaction.segments import segments_of
-from aegis_cluster.wire.kafka_configs import COMPACTION_LAG_MS, DIRTY_RATIO, at_most
+from aegis_cluster.storage.log.segment import HEADER_BYTES
+from aegis_cluster.wire.kafka_configs import (
+    COMPACTION_LAG_MS,
+    DIRTY_RATIO,
+    UNCOMPACTED_MS,
+    at_most,
+    number_of,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -166,7 +174,7 @@ class Compaction:
             token=f"{self._env.context.boot_id[:8]}-{self._count}",
             segments=segments_of(partition.log, partition.applied),
             committed=partition.applied,
-            below=partition.last_stable_offset,
+            below=min(partition.last_stable_offset, _aged_to(partition, state, settings)),
             clean_to=RecordOffset(0) if scavenges else state.clean_to,
             tombstones_before_ms=partition.time.ago(settings.tombstone_retention_ms)
             if bound > NO_INDEX
@@ -184,7 +192,9 @@ class Compaction:
         return True
 
     def _is_due(self, partition: Partition, state: _State, settings: TopicSettings) -> bool:
-        specs = [one for one in segments_of(partition.log, partition.applied) if one.closed]
+        aged_to = _aged_to(partition, state, settings)
+        segments = segments_of(partition.log, partition.applied)
+        specs = [one for one in segments if one.closed and one.end_offset <= aged_to]
         total = sum(one.end for one in specs)
         dirty = sum(one.end for one in specs if one.end_offset > state.clean_to)
         if self._room() <= 0:
@@ -287,6 +297,22 @@ class Compaction:
             len(result.rewritten),
             result.keys,
         )
+
+
+def _aged_to(partition: Partition, state: _State, settings: TopicSettings) -> RecordOffset:
+    """Return the offset from which records may be too young to be compacted."""
+    lag_ms = number_of(settings, UNCOMPACTED_MS) if settings.compacts else None
+    if not lag_ms:
+        return partition.log.end_offset
+    aged_to, limit_ms = state.clean_to, partition.time.ago(int(lag_ms))
+    with suppress(CorruptRecord):  # the scrub job reports the damage
+        for following in partition.log.segments:
+            start = following.header.before.offset
+            if start > aged_to:
+                if following.end <= HEADER_BYTES or following.first_append_ms() >= limit_ms:
+                    break
+                aged_to = start
+    return aged_to
 
 
 def _clean_to(partition: Partition) -> RecordOffset:

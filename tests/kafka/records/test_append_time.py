@@ -62,6 +62,7 @@ def test_compaction_keeps_the_append_time():
     assert (kept.offset, kept.timestamp_ms, kept.value) == (1, 7_000, b"2")
 
 
-def test_a_cluster_that_cannot_store_the_config_refuses_it():
+@pytest.mark.parametrize("configs", [STAMPED, {"min.compaction.lag.ms": "5"}])
+def test_a_cluster_that_cannot_store_a_promise_refuses_it(configs):
     with pytest.raises(ConfigError, match="aegis cluster finalize"):
-        changes_for("stamped", DEFAULTS, STAMPED, stores=False)
+        changes_for("stamped", DEFAULTS, configs, stores=False)
