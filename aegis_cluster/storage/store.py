@@ -625,7 +625,7 @@ class ShardStore:
         work = [self._work(one) for one in self._touched.values()]
         direct = sync_plan(work, self.limits)
         current = Round(self._rounds + 1)
-        builder = RoundBuilder(list(map(Claim._make, self._claims.items())))
+        builder = RoundBuilder([Claim(group, index) for group, index in self._claims.items()])
         taken = [
             (group, ops)
             for group, one in zip(list(self._touched.values()), work, strict=True)
@@ -773,7 +773,7 @@ class ShardStore:
         self._cache.trim()
 
     def sync(self, ticket: Round) -> None:
-        """Make a round durable, and every earlier round whose sync has not begun. Blocks."""
+        """Make a round durable, and the earlier rounds that it covers. Blocks."""
         self._check()
         ticket.started = True
         try:

@@ -47,7 +47,8 @@ def covers_no_earlier_round(patch: pytest.MonkeyPatch) -> None:
     """Earlier rounds count as covered, but their files are not synced."""
 
     def cover(self: Round, earlier: Sequence[Round]) -> None:
-        self.covers = tuple(one for one in earlier if not one.started)
+        if earlier and not earlier[-1].started:
+            self.covers = earlier[-1].covers + 1
 
     patch.setattr(Round, "cover", cover)
 

@@ -95,10 +95,29 @@ def test_one_sync_covers_the_rounds_before_it() -> None:
         add(store, 2)
         current = store.begin_round()
     assert current is not None
-    assert len(current.covers) == 2
+    assert current.covers == 2
     store.sync(current)
     assert store.end_round(current) == {GROUP: 6}
     assert log.durable_index == 6
+
+
+def test_a_round_does_not_take_over_what_a_running_sync_covers() -> None:
+    """Otherwise a shard that always writes during its syncs would keep all files open for ever."""
+    _, store, _ = a_store()
+
+    def a_round():
+        add(store, 1)
+        return store.begin_round()
+
+    first = a_round()
+    first.files[0] = old = next(iter(first.files.values()))
+    syncing = a_round()
+    assert syncing.files[0] is old
+    store.sync(syncing)
+    later = a_round()
+    assert 0 not in later.files
+    store.sync(later)
+    assert store.end_round(later) == {GROUP: 3}
 
 
 def test_a_round_written_during_a_sync_needs_its_own_sync() -> None:
@@ -110,7 +129,7 @@ def test_a_round_written_during_a_sync_needs_its_own_sync() -> None:
     add(store, 2)
     second = store.begin_round()
     assert second is not None
-    assert second.covers == ()
+    assert second.covers == 0
     assert store.end_round(first) == {GROUP: 2}
     assert log.durable_index == 2
     store.sync(second)

@@ -1,8 +1,8 @@
 """The tickets of a shard's store for rounds, checkpoints and snapshots.
 
 The idea: a ticket has every file handle that its sync needs, so the sync can run in a worker thread
-while the loop continues to write. A round covers all earlier rounds whose sync has not begun, so
-one fdatasync serves them all.
+while the loop continues to write. A round covers all rounds since the last one whose sync has
+begun, so one fdatasync serves them all.
 """
 
 from __future__ import annotations
@@ -36,24 +36,24 @@ class Round:
     """Groups whose term and vote become durable."""
     direct: set[GroupId] = field(default_factory=set)
     """Groups whose segments are synced instead of the journal."""
-    covers: tuple[Round, ...] = ()
-    """Earlier rounds that the same sync makes durable."""
+    covers: int = 0
+    """The number of rounds right before this one that the same sync makes durable."""
     started: bool = False
     """Set by the syncing thread before its first fdatasync, which may not cover later writes."""
     synced: bool = False
 
     def cover(self, earlier: Sequence[Round]) -> None:
-        """Also sync the files of earlier rounds whose sync has not begun."""
-        if not earlier:
-            return
-        self.covers = tuple(one for one in earlier if not one.started)
-        for one in self.covers:
-            self.files.update(one.files)
-            self.directories |= one.directories
+        """Also sync the files of the round before and of all that it covers, unless its sync has
+        begun."""
+        if earlier and not earlier[-1].started:
+            before = earlier[-1]
+            self.covers = before.covers + 1
+            self.files.update(before.files)
+            self.directories |= before.directories
 
     def finished(self) -> set[int]:
         """Return the numbers of the rounds that this one's sync has made durable."""
-        return {self.number, *(one.number for one in self.covers)} if self.synced else set()
+        return set(range(self.number - self.covers, self.number + 1)) if self.synced else set()
 
 
 @dataclass(slots=True, eq=False)
