@@ -10,6 +10,7 @@ from pathlib import Path
 
 import click
 
+from aegis_cluster.bench.machine import one_write
 from aegis_cluster.bench.report import python_of
 from aegis_cluster.bench.run import DURABILITIES, describe_machine
 from aegis_cluster.cli.bench import run_until_sigterm
@@ -68,6 +69,7 @@ def main(
     with tempfile.TemporaryDirectory(prefix="aegis-peers-", dir=directory.absolute()) as place:
         work = compare(systems, Path(place), durabilities, seconds, repeats, tell)
         lines = run_until_sigterm(work)
+        one_write_ms = one_write(Path(place), seconds)
         own_us = {}
         if GATEWAY in systems:
             own_us = run_until_sigterm(systems[GATEWAY].own_time(Path(place), seconds))
@@ -79,9 +81,10 @@ def main(
     own = [
         f"Processor time of the gateways: {us:.3f} µs a record {how}." for how, us in own_us.items()
     ]
-    text = "\n".join([title, "", *table(lines, list(systems)), *own])
+    floor = f"Bare processes need {one_write_ms:.2f} ms for one synced write (p50)."
+    text = "\n".join([title, "", *table(lines, list(systems)), floor, *own])
     found = {"machine": machine, "versions": versions, "seconds": seconds, "repeats": repeats}
-    found["gateway_us"] = own_us
+    found |= {"gateway_us": own_us, "one_write_ms": one_write_ms}
     output.mkdir(parents=True, exist_ok=True)
     (output / "peers.json").write_text(
         json.dumps({**found, "lines": [to_json(line) for line in lines]}, indent=2) + "\n",

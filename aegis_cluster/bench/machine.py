@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import zmq
 
-from aegis_cluster.bench.probe import FOLLOWERS
+from aegis_cluster.bench.probe import connect
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.limits import KIB
 from aegis_cluster.node.python_command import python_command
@@ -62,7 +62,7 @@ def measure(directory: Path, seconds: float) -> list[Limit]:
         endpoint = _line(echo)
         round_trip_ms = _ping(endpoint, [b"back", bytes(PING_BYTES)], seconds / 2)
         stream = _stream(endpoint, seconds / 2)
-    one_write_ms = _one_write(directory, seconds / 2)
+    one_write_ms = one_write(directory, seconds / 2)
     encoded, decoded = _codec(seconds / 2)
     per_replica = large / WRITERS
     records = per_replica * 1e6 / VALUE_BYTES
@@ -77,7 +77,7 @@ def measure(directory: Path, seconds: float) -> list[Limit]:
         Limit(CRC, "CRC-32C of 256 KB", "MB/s", _checksum(seconds / 4)),
         Limit("disk/3", "what the disk takes of each of three replicas", "MB/s", per_replica),
         Limit(RECORDS_TO_DISK, "the same as records of 100 B", "records/s", records),
-        Limit(ONE_WRITE, "100 B on two disks of three bare processes, p50", "ms", one_write_ms),
+        Limit(ONE_WRITE, "100 B synced by a bare leader and follower, p50", "ms", one_write_ms),
     ]
 
 
@@ -161,18 +161,22 @@ def _stream(endpoint: str, seconds: float) -> float:
     return answered * STREAM_BYTES / took / 1e6
 
 
-def _one_write(directory: Path, seconds: float) -> float:
-    """Median milliseconds of the simplest replicated write: the same processes and syncs only."""
-    files = [directory / f"limit-{number}" for number in range(1 + FOLLOWERS)]
+def one_write(directory: Path, seconds: float) -> float:
+    """Median milliseconds of the simplest replicated write: four messages and two syncs."""
+    ahead, behind = directory / "limit-leader", directory / "limit-follower"
+    took = []
     with contextlib.ExitStack() as stack:
-        for file in files:
+        for file in (ahead, behind):
             stack.callback(file.unlink, missing_ok=True)
-        leader = stack.enter_context(_running("lead", str(files[0])))
-        endpoint = _line(leader)
-        for file in files[1:]:
-            stack.enter_context(_running("follow", str(file), endpoint))
-        _line(leader)
-        return _ping(endpoint, [bytes(VALUE_BYTES)], seconds)
+        follower = stack.enter_context(_running("keep", str(behind)))
+        leader = stack.enter_context(_running("keep", str(ahead), _line(follower)))
+        connection = stack.enter_context(connect(int(_line(leader))))
+        end = time.perf_counter() + seconds
+        while (before := time.perf_counter()) < end:
+            connection.send(bytes(VALUE_BYTES))
+            connection.recv(1)
+            took.append(time.perf_counter() - before)
+    return statistics.median(took) * 1000
 
 
 # Codec

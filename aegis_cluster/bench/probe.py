@@ -2,14 +2,15 @@
 
 write PATH BYTES SECONDS    append and fdatasync repeatedly; print MB/s and p50 in ms
 echo                        print the address, then send small replies to requests
-lead PATH                   print the address, then `ready` with two followers; store each write of
-                            a client, and reply when two of the three have it on disk
-follow PATH ADDRESS         run a follower of `lead`
+keep PATH [PORT]            print a port; reply to each write when it is on disk here, and at the
+                            follower that listens at PORT
 """
 
 from __future__ import annotations
 
+import itertools
 import os
+import socket
 import statistics
 import sys
 import time
@@ -39,57 +40,48 @@ def write(path: str, size: int, seconds: float) -> None:
 
 def echo() -> None:
     """Answer messages that begin with `back`, and ignore others, until killed."""
-    socket = zmq.Context().socket(zmq.ROUTER)
-    port = socket.bind_to_random_port("tcp://127.0.0.1")
+    router = zmq.Context().socket(zmq.ROUTER)
+    port = router.bind_to_random_port("tcp://127.0.0.1")
     sys.stdout.write(f"tcp://127.0.0.1:{port}\n")
     sys.stdout.flush()
     while True:
-        origin, word, *_ = socket.recv_multipart(copy=False)
+        origin, word, *_ = router.recv_multipart(copy=False)
         if word.bytes == b"back":
-            socket.send_multipart([origin.bytes, b"ok"])
+            router.send_multipart([origin.bytes, b"ok"])
 
 
-FOLLOWERS: Final = 2
-_KEPT: Final = b"kept"
+SECTOR_BYTES: Final = 512
+JOURNAL_BYTES: Final = 2**20
 
 
-def lead(path: str) -> None:
-    """Replicate writes in the simplest way, without log format or terms, one at a time, until
-    killed."""
-    socket = zmq.Context().socket(zmq.ROUTER)
-    port = socket.bind_to_random_port("tcp://127.0.0.1")
-    sys.stdout.write(f"tcp://127.0.0.1:{port}\n")
-    sys.stdout.flush()
-    followers = [socket.recv_multipart()[0] for _ in range(FOLLOWERS)]
-    sys.stdout.write("ready\n")
-    sys.stdout.flush()
+def keep(path: str, follower_port: int | None = None) -> None:
+    """Store the writes of one connection in the cheapest way, until it ends: no log format, no
+    checks, and a file whose blocks are already there, so that a sync changes no metadata."""
     file = os.open(path, os.O_CREAT | os.O_WRONLY)
-    written = 0
-    while True:
-        client, data, *number = socket.recv_multipart()
-        if number:
-            continue  # the reply of the slower follower to the previous write
-        written += 1
-        for follower in followers:
-            socket.send_multipart([follower, data, b"%d" % written])
-        os.write(file, data)
+    os.write(file, bytes(JOURNAL_BYTES))
+    os.fsync(file)
+    follower = None if follower_port is None else connect(follower_port)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        sys.stdout.write(f"{listener.getsockname()[1]}\n")
+        sys.stdout.flush()
+        writer, _ = listener.accept()
+    for position in itertools.cycle(range(0, JOURNAL_BYTES, SECTOR_BYTES)):
+        if not (data := writer.recv(SECTOR_BYTES)):
+            return
+        if follower is not None:
+            follower.send(data)
+        os.pwrite(file, data, position)
         os.fdatasync(file)
-        while socket.recv_multipart()[1:] != [_KEPT, b"%d" % written]:
-            pass
-        socket.send_multipart([client, _KEPT])
+        if follower is not None:
+            follower.recv(1)
+        writer.send(b"k")
 
 
-def follow(path: str, address: str) -> None:
-    """Write, sync and answer, until killed."""
-    socket = zmq.Context().socket(zmq.DEALER)
-    socket.connect(address)
-    socket.send(b"here")
-    file = os.open(path, os.O_CREAT | os.O_WRONLY)
-    while True:
-        data, number = socket.recv_multipart()
-        os.write(file, data)
-        os.fdatasync(file)
-        socket.send_multipart([_KEPT, number])
+def connect(port: int) -> socket.socket:
+    """Return a connection to `keep`."""
+    connection = socket.create_connection(("127.0.0.1", port))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connection
 
 
 if __name__ == "__main__":
@@ -98,7 +90,5 @@ if __name__ == "__main__":
         write(arguments[0], int(arguments[1]), float(arguments[2]))
     elif role == "echo":
         echo()
-    elif role == "lead":
-        lead(arguments[0])
     else:
-        follow(*arguments)
+        keep(arguments[0], *map(int, arguments[1:]))
