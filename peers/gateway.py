@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
 
 BATCH_RECORDS: Final = 1_000
+QUEUED_BATCHES: Final = 3
 
 
 def prepare() -> str:
@@ -53,7 +54,12 @@ class Gateways(KafkaClient, OurNodes):
         OurNodes.__init__(self, stage)
 
     def use_batches_of(self, records: int) -> None:
-        """Let the producer send only full batches of so many records."""
+        """Let the producer send only full batches of so many records, and queue a few of them.
+
+        With hundreds of such batches queued, librdkafka needs four times the processor time. It
+        then keeps both cores busy, and the gateway finds nothing of its own in their caches.
+        """
+        self._queued_max = QUEUED_BATCHES * records
         full = {"batch.num.messages": records, "linger.ms": 100}
         self._producer = confluent_kafka.Producer({**self._at, **PRODUCER, **full})
 
@@ -66,7 +72,7 @@ class Gateways(KafkaClient, OurNodes):
 
 async def own_time(place: Path, seconds: float) -> dict[str, float]:
     """Return the microseconds that the gateways need for a record, in batches of 1,000."""
-    values = data_path.values_of(data_path.SMALL)
+    values = data_path.values_of(data_path.SMALL, BATCH_RECORDS)
     (place / "gateways").mkdir()
     async with running(place / "gateways", synced=True) as system:
         system.use_batches_of(BATCH_RECORDS)

@@ -122,6 +122,7 @@ class KafkaClient:
             "batches": self._write_batch,
             "calls": self._write_each,
         }
+        self._queued_max = _QUEUED
 
     def close(self) -> None:
         """End the clients, which would otherwise connect to the next cluster at these ports."""
@@ -130,7 +131,7 @@ class KafkaClient:
     # Writing
 
     async def _write_batch(self, topic: str, values: Sequence[bytes]) -> None:
-        await self._wait_until_queued(_QUEUED)
+        await self._wait_until_queued(self._queued_max)
         self._producer.produce_batch(topic, [{"value": value} for value in values])
 
     async def _write_each(self, topic: str, values: Sequence[bytes]) -> None:
