@@ -185,7 +185,7 @@ class ShardLoop:
             self._supervisor = None
 
     def _follow_links(self) -> None:
-        for key, is_up in list(self._sockets.link_events()):
+        for key, is_up in self._sockets.link_events():
             if is_up:
                 self.shard.links.connected(key)
             else:

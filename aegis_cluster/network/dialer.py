@@ -18,7 +18,7 @@ from zmq.utils.monitor import recv_monitor_message
 from aegis_cluster.limits import FETCH_BYTES_MAX, FRAME_BYTES_MAX
 from aegis_cluster.network.host_name import HostName
 from aegis_cluster.network.tcp_info import Pulse
-from aegis_cluster.network.zeromq import HANDSHAKE_MS, has_input, new_socket
+from aegis_cluster.network.zeromq import HANDSHAKE_MS, HEARTBEAT_MS, has_input, new_socket
 from aegis_cluster.security.handshakes import FAILED_EVENTS, UNREACHABLE, Handshakes
 
 if TYPE_CHECKING:
@@ -49,6 +49,7 @@ class LinkSocket:
     """The connection counts as lost after this time without any received byte. A stopped process
     keeps its connections open. A busy one still answers pings, because ZeroMQ's own threads do
     that."""
+    heartbeat_ms: ClassVar[int] = HEARTBEAT_MS
 
     def __init__(
         self,
@@ -58,7 +59,9 @@ class LinkSocket:
         routing_id: bytes = b"",
     ) -> None:
         """address: an endpoint with an IP address. routing_id: our name for the other end."""
-        self.socket = new_socket(context, zmq.DEALER, address, self.part_bytes_max)
+        self.socket = new_socket(
+            context, zmq.DEALER, address, self.part_bytes_max, self.heartbeat_ms
+        )
         for option, value in _OPTIONS.items():
             self.socket.set(option, value)
         if routing_id:

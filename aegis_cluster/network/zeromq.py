@@ -44,7 +44,11 @@ def new_context() -> zmq.Context[zmq.Socket[bytes]]:
 
 
 def new_socket(
-    context: zmq.Context[zmq.Socket[bytes]], kind: int, endpoint: str, part_bytes_max: int
+    context: zmq.Context[zmq.Socket[bytes]],
+    kind: int,
+    endpoint: str,
+    part_bytes_max: int,
+    heartbeat_ms: int = HEARTBEAT_MS,
 ) -> zmq.Socket[bytes]:
     """Create a socket with all limits, to be bound or connected to this endpoint."""
     socket = context.socket(kind)
@@ -54,7 +58,7 @@ def new_socket(
         (zmq.SNDHWM, _HIGH_WATER_MESSAGES),
         # Connections within a process can't break, so a message limit is safe; see `flood_guard`.
         (zmq.RCVHWM, _HIGH_WATER_MESSAGES if endpoint.startswith("inproc://") else 0),
-        (zmq.HEARTBEAT_IVL, HEARTBEAT_MS),
+        (zmq.HEARTBEAT_IVL, heartbeat_ms),
         (zmq.HEARTBEAT_TIMEOUT, FRAME_MS),
         (zmq.HANDSHAKE_IVL, HANDSHAKE_MS),
         (zmq.TCP_KEEPALIVE, 1),
@@ -73,13 +77,14 @@ def listen(
     domain: str,
     *,
     stall_ms: int = STALL_MS,
+    heartbeat_ms: int = HEARTBEAT_MS,
 ) -> zmq.Socket[bytes]:
     """Bind a ROUTER. Raises `ConfigError` if the address cannot be bound.
 
     keys: accept only connections whose key the `Authenticator` accepts for this domain; None:
     accept all connections, without encryption.
     """
-    socket = new_socket(context, zmq.ROUTER, endpoint, part_bytes_max)
+    socket = new_socket(context, zmq.ROUTER, endpoint, part_bytes_max, heartbeat_ms)
     socket.set(zmq.ROUTER_MANDATORY, 1)
     socket.set(zmq.ROUTER_HANDOVER, 1)
     socket.set(zmq.TCP_MAXRT, stall_ms)

@@ -133,6 +133,7 @@ class PlainSockets(Sockets):
         """The connections of each listener with messages, or with something to read."""
         self.peer_turns: deque[_Line] = deque()
         """The same for our own links."""
+        self._all_turns = [*self._turns.values(), self.peer_turns]
         self._numbers = itertools.count(1)
         self._strangers: dict[_Line, None] = {}
         """The connections whose handshake is under way, the oldest first."""
@@ -193,6 +194,15 @@ class PlainSockets(Sockets):
 
     def _has_news(self, link: PlainLink) -> bool:
         return link.has_news
+
+    def link_events(self) -> list[tuple[PeerKey, bool]]:
+        lines = self.unsent_to_peers.lines.values()
+        if self._peers_due and len(lines) == len(self._peers):
+            now = time.monotonic()
+            self._peers_due = any(not one.link.is_up or now >= one.link.due for one in lines)
+        if self._peers_due or any(one.link.has_news for one in lines):
+            return super().link_events()
+        return []
 
     def _accept(self, listener: Listener) -> None:
         handle, now = self._listeners[listener], time.monotonic()
@@ -318,17 +328,19 @@ class PlainSockets(Sockets):
         self._busy_since = math.inf
         now = time.monotonic()
         until = now + timeout_ms / 1_000
-        queues = (*self._turns.values(), self.peer_turns)
-        if any(queues):
+        if any(len(turns) for turns in self._all_turns):
             until = now
         while True:
             self._wait(until - now)
-            if self._ready or any(map(self._first, queues)) or self._gone or self._has_link_news:
+            if self._ready or self._has_messages() or self._gone or self._has_link_news:
                 break
             now = time.monotonic()
             if now >= until:
                 break
         self._busy_since = time.monotonic()
+
+    def _has_messages(self) -> bool:
+        return any(self._first(turns) is not None for turns in self._all_turns)
 
     def _wait(self, seconds: float) -> None:
         """Wait once, and note what is readable."""

@@ -89,6 +89,8 @@ class _ViewSocket(LinkSocket):
 
     part_bytes_max = frames.FRAME_BYTES_MAX
     silent_ms = 3_000
+    heartbeat_ms = 1_000
+    """Seldom, because the view has pings of its own."""
 
 
 @dataclass(slots=True)
@@ -142,8 +144,10 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         self._ahead: ReadAhead | None = None
         if place.is_voter:
             endpoint, keys = place.listen or place.voters[place.me], place.keys
-            size_max = frames.FRAME_BYTES_MAX
-            self._router = listen(context, endpoint, size_max, keys, PEERS_DOMAIN)
+            size_max, beat_ms = _ViewSocket.part_bytes_max, _ViewSocket.heartbeat_ms
+            self._router = listen(
+                context, endpoint, size_max, keys, PEERS_DOMAIN, heartbeat_ms=beat_ms
+            )
             encrypted = keys is not None
             self._ahead = ReadAhead(self._router, encrypted=encrypted, now_s=time.monotonic())
         self.dropped = 0
