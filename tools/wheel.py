@@ -38,6 +38,8 @@ COMPILED: Final = ROOT / "build" / "compiled"
 WORK: Final = ROOT / "build" / "mypyc"
 """The sources as mypyc reads them, the C files, and the object files."""
 SUFFIX: Final = sysconfig.get_config_var("EXT_SUFFIX")
+DIRECT_CALLS: Final = ["-fvisibility=hidden", "-fno-plt"]
+"""With these options, compiled functions call each other and Python without a detour."""
 
 
 def hot_modules() -> list[str]:
@@ -76,7 +78,7 @@ def translate() -> list[Extension]:
         ["--config-file", str(ROOT / "pyproject.toml"), *hot_modules()],
         group_name=PACKAGE,
         multi_file=True,
-        opt_level="1",
+        opt_level="2",
         debug_level="0",
         target_dir="c",
     )
@@ -87,7 +89,8 @@ def build(extensions: Iterable[Extension]) -> set[Path]:
     built = set()
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         for one in extensions:
-            options = [*one.extra_compile_args, *(f"-I{place}" for place in one.include_dirs)]
+            options = [*one.extra_compile_args, *DIRECT_CALLS]
+            options += [f"-I{place}" for place in one.include_dirs]
             objects = pool.map(compile_c, one.sources, [options] * len(one.sources))
             target = COMPILED / (one.name.replace(".", "/") + SUFFIX)
             link(list(objects), target)
@@ -96,11 +99,11 @@ def build(extensions: Iterable[Extension]) -> set[Path]:
 
 
 def compile_c(source: str, options: list[str]) -> str:
-    """Compile a C file, unless its object file is newer than all that it includes."""
+    """Compile a C file, unless its object file is newer than all that it includes, and this file."""
     target = Path(source).with_suffix(SUFFIX).with_suffix(".o")  # each Python has its own
     includes = target.with_suffix(".d")
     known = includes.read_text().replace("\\\n", " ").split()[1:] if includes.exists() else [""]
-    if not is_newer(target, known):
+    if not is_newer(target, [*known, __file__]):
         command = [*setting("CC"), *setting("CFLAGS"), *setting("CCSHARED"), *options, "-MMD"]
         command += [f"-I{sysconfig.get_path('include')}", "-c", source, "-o", str(target)]
         subprocess.run(command, check=True)

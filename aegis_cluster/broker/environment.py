@@ -7,7 +7,6 @@ holds the whole shard: only `loop.py` knows `shard.py`, which wires the parts to
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.network.links import Call
@@ -52,7 +51,7 @@ class Environment:
     _turn: int = 0
     """Selects the node to ask while the controller is unknown."""
 
-    @cached_property
+    @property
     def here(self) -> PeerKey:
         return PeerKey(self.context.me.node, self.context.shard)
 
@@ -92,7 +91,7 @@ class Environment:
 
     def shard_of(self, node: NodeId, group: GroupId) -> PeerKey:
         """Return the shard of `node` that owns its replica of `group`."""
-        if node == self.here.node:
+        if node == self.context.me.node:
             return PeerKey(node, ShardId(group % self.context.shards))
         info = self.table.nodes.get(node)
         return PeerKey(node, info.shard_of(group) if info else ShardId(0))

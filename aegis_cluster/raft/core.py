@@ -203,17 +203,13 @@ class Core:
     @property
     def has_effects(self) -> bool:
         """Whether `take_effects` has anything to return."""
-        return bool(
-            self._append
-            or self._send
-            or self._reply
+        return (
+            len(self._append) + len(self._send) + len(self._reply) > 0
             or self._hard_state_due
             or self.commit_index != self._commit_handed
             or self._truncate_from is not None
             or self._install is not None
-            or self.read_ready
-            or self.read_failed
-            or self.snapshots
+            or len(self.read_ready) + len(self.read_failed) + len(self.snapshots) > 0
         )
 
     def take_effects(self) -> Effects:

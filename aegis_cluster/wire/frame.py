@@ -46,6 +46,7 @@ CHAIN_START: Final = bytes(CHAIN_BYTES)
 _HEADER: Final = struct.Struct("<IIBBHIQQq8s")
 _COVERED: Final = struct.Struct("<QIBBHIQQq")
 """The group, then the header without its CRC and chain."""
+_EMPTY_HASH: Final = blake2b(digest_size=CHAIN_BYTES)
 _CRC: Final = struct.Struct("<I")
 _ORIGIN: Final = struct.Struct("<I4s")
 REWRITTEN: Final = 1
@@ -161,7 +162,8 @@ def _encode_header(
         and 0 < index <= _NUMBER_MAX
         and 0 <= term <= TERM_MAX
     )
-    invariant(possible, "a frame within its limits", size=size, index=index, term=term, kind=kind)
+    if not possible:
+        invariant(False, "a frame within its limits", size=size, index=index, term=term, kind=kind)
     covered = _COVERED.pack(
         group, size, FRAME_VERSION, kind, len(annotation), 0, term, index, time_ms
     )
@@ -202,7 +204,9 @@ def _next_chain(previous_chain: bytes, crc: int, kind: FrameKind, head: bytes) -
 
 
 def _link(previous_chain: bytes, crc: int, batch_crc: bytes) -> bytes:
-    return blake2b(previous_chain + _CRC.pack(crc) + batch_crc, digest_size=CHAIN_BYTES).digest()
+    link = _EMPTY_HASH.copy()
+    link.update(previous_chain + _CRC.pack(crc) + batch_crc)
+    return link.digest()
 
 
 def decode_header(buffer: Bytes, position: int = 0) -> FrameHeader:

@@ -40,6 +40,8 @@ TRANSACTIONAL_BIT: Final = 0x10
 CONTROL_BIT: Final = 0x20
 
 BATCH_STRUCT: Final = struct.Struct(">qiibIhiqqqhii")
+_new_tuple: Final = tuple.__new__
+"""Takes half the time of `_make`, and a header is read five times for each write."""
 
 
 class BatchHeader(NamedTuple):
@@ -83,7 +85,7 @@ class BatchHeader(NamedTuple):
 def batch_header(buffer: Bytes, position: int = 0) -> BatchHeader:
     """Read the header at `position`. Raises `CorruptRecord` if the buffer is too short."""
     try:
-        return BatchHeader._make(BATCH_STRUCT.unpack_from(buffer, position))
+        return _new_tuple(BatchHeader, BATCH_STRUCT.unpack_from(buffer, position))
     except struct.error:
         raise CorruptRecord(
             "too short for a batch", have=len(buffer) - position, want=BATCH_HEADER_BYTES

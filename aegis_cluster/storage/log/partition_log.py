@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.frame import FrameHeader
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class FramesOp:
     """Frames to add at the end of the log."""
 
@@ -556,8 +556,9 @@ class PartitionLog:
         return ResetOp(begin, old)
 
     def _set_on_file(self, index: LogIndex) -> None:
-        lowest_cut = min(self._pending_cuts, default=LogIndex(index + 1))
-        self._on_file = LogIndex(min(index, lowest_cut - 1))
+        for cut in self._pending_cuts:
+            index = min(index, LogIndex(cut - 1))
+        self._on_file = index
         self._tail.pinned_above = self._on_file
 
     # Writing staged operations, without a sync
