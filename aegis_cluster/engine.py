@@ -34,7 +34,7 @@ from aegis_cluster.client.topics import (
     create_topic,
 )
 from aegis_cluster.config import SERVED_HERE, StreamingConfig, load_streaming_config
-from aegis_cluster.errors import ConfigError, Misuse, TopicExists, TopicNotFound
+from aegis_cluster.errors import ConfigError, InvalidTopic, Misuse, TopicExists, TopicNotFound
 from aegis_cluster.ids import is_internal_topic
 
 if TYPE_CHECKING:
@@ -365,8 +365,14 @@ class StreamingEngine(EarlierCalls):
         `NotEnoughReplicas`, `ConfigError`, `RequestTimeout`, `OutcomeUnknown`.
         """
         config = given(TopicConfig, config, options)
+        name = arguments.name(name)
+        if name.startswith("__") and name not in await self.list_topics(timeout=timeout):
+            raise InvalidTopic(
+                f"{name[:300]!r} is not a valid topic name: those that begin with '__' are reserved"
+                " for the cluster itself and for Kafka's clients."
+            )
         try:
-            await create_topic(self.session, arguments.name(name), config, self.deadline(timeout))
+            await create_topic(self.session, name, config, self.deadline(timeout))
         except TopicExists:
             if not exist_ok:
                 raise

@@ -150,6 +150,9 @@ KEPT_EPOCHS: Final = Addition(
 KAFKA_CONFIGS: Final = Addition(
     "topics in `__cluster` and its snapshots", "the configs that Kafka's clients have set", 2
 )
+UNDERSCORED_TOPICS: Final = Addition(
+    "topics in `__cluster` and its snapshots", "users' topics whose names begin with `__`", 2
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -41,7 +41,13 @@ from aegis_cluster.wire.descriptions import (
     TopicSettings,
     settings_with,
 )
-from aegis_cluster.wire.topic_rules import PLAIN, check_counts, check_settings, check_topic_name
+from aegis_cluster.wire.topic_rules import (
+    PLAIN,
+    check_counts,
+    check_settings,
+    check_topic_name,
+    check_underscores,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping, Sequence
@@ -87,6 +93,7 @@ def create_topic(
     check_settings(name, settings)
     release = max(table.release, noted)
     _check_configs(settings, release)
+    check_underscores(name, release)
     count = 1 if partitions is None else partitions
     default = min(DEFAULT_REPLICATION, max(1, founders, len(table.nodes)))
     factor = default if replicas is None else replicas

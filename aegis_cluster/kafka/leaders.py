@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.connection.cluster import CONNECT_S, Pause
 from aegis_cluster.errors import AegisError, NotLeader, TopicNotFound, Unavailable
-from aegis_cluster.ids import GroupId, NodeId
+from aegis_cluster.ids import GroupId, NodeId, is_internal_topic
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, read_only
 from aegis_cluster.wire.descriptions import topic_from_fields
 from aegis_cluster.wire.messages.records import AskMetadata
@@ -135,7 +135,7 @@ class Leaders:
         info = metadata.topics.get(topic)
         if topic == OFFSETS_TOPIC:
             return read_only()
-        if info is None or not 0 <= partition < len(info.partitions) or topic.startswith("__"):
+        if info is None or not 0 <= partition < len(info.partitions) or is_internal_topic(topic):
             return TopicNotFound(f"There is no partition {partition} of a topic {topic[:300]!r}.")
         log = info.partitions[partition].group
         lead = self._known.get(log)

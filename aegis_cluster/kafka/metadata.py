@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, TRANSACTIONS_TOPIC
@@ -32,6 +33,7 @@ from aegis_cluster.kafka.rights import ON_CLUSTER, ON_TOPICS
 from aegis_cluster.kafka.topic_ids import topic_id, topic_with_id
 from aegis_cluster.kafka.topics import create_unasked
 from aegis_cluster.wire.partitioner import partition_for
+from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -101,7 +103,7 @@ async def _named(gateway: Gateway, request: MetadataRequest) -> list[MetadataRes
                 ErrorCode.UNKNOWN_TOPIC_ID, "", one.topic_id
             )
         elif name not in found:
-            found[name] = MetadataResponseTopic(_why_missing(name, creates=creates), name)
+            found[name] = MetadataResponseTopic(_why_missing(gateway, name, creates=creates), name)
     return list(found.values())
 
 
@@ -116,8 +118,9 @@ def _name_of(asked: MetadataRequestTopic, topics: list[TopicInfo]) -> str | None
     return None if info is None else info.name
 
 
-def _why_missing(name: str, *, creates: bool) -> ErrorCode:
-    if own_names([name]):
+def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:
+    is_finalized = versions.may_write(versions.UNDERSCORED_TOPICS, gateway.cluster.metadata.release)
+    if name == OFFSETS_TOPIC or (is_topic_name(name) and (is_finalized or name[:2] != "__")):
         return ErrorCode.LEADER_NOT_AVAILABLE if creates else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     # Tools look for Kafka's own topics, such as `__transaction_state`.
     is_own = name.startswith("__") and not creates

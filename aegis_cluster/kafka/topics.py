@@ -36,7 +36,7 @@ from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, own_names, read_onl
 from aegis_cluster.kafka.topic_ids import topic_id, topic_with_id
 from aegis_cluster.kafka.topic_settings import DEFAULTS, changes_for, configs_of, set_in
 from aegis_cluster.wire.descriptions import settings_to_fields, settings_with
-from aegis_cluster.wire.topic_rules import check_topic_name
+from aegis_cluster.wire.topic_rules import check_topic_name, check_underscores
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -131,6 +131,7 @@ async def _create(
     check_topic_name(name)
     if await leaders.topics([name]):
         raise TopicExists(f"Topic {name!r} exists already.", topic=name)
+    check_underscores(name, cluster.metadata.release)
     partitions, replicas = _counts(asked)
     configs = {one.name: one.value for one in asked.configs}
     changes = changes_for(name, DEFAULTS, configs, stores=stores_configs(gateway))

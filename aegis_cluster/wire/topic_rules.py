@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster import versions
 from aegis_cluster.errors import InvalidTopic
+from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import (
     MESSAGE_BYTES_MAX,
     REPLICATION_FACTOR_MAX,
@@ -18,6 +20,13 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicSettings
 
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]+")
+_KAFKAS: Final = (
+    "__cluster_metadata",
+    "__consumer_offsets",
+    "__share_group_state",
+    "__transaction_state",
+)
+"""Tools take these for Kafka's own topics."""
 PLAIN: Final = "topic"
 _KINDS: Final = (PLAIN, EVENT_STORE, "cdc")
 _CLEANUPS: Final = ("delete", "compact", "compact,delete")
@@ -40,8 +49,15 @@ def check_topic_name(name: str) -> None:
             f"{name[:300]!r} is not a valid topic name: use 1 to {TOPIC_NAME_CHARS_MAX} of letters,"
             " digits, '.', '_' and '-'."
         )
-    if name in {".", ".."} or name.startswith("__"):
-        raise InvalidTopic(f"{name!r} is not a valid topic name: '__', '.' and '..' are reserved.")
+    if name in {".", ".."} or name in _KAFKAS or is_internal_topic(name):
+        raise InvalidTopic(f"{name!r} is not a valid topic name: it is reserved.")
+
+
+def check_underscores(name: str, release: int) -> None:
+    """Raise `InvalidTopic` for a name that a node may take for that of an internal topic, as
+    release 0.1 does with all that begin with `__`. release: at which the cluster is finalized."""
+    if name.startswith("__") and not versions.may_write(versions.UNDERSCORED_TOPICS, release):
+        raise InvalidTopic(str(versions.not_finalized("Topics that begin with '__'", release)))
 
 
 def check_counts(name: str, partitions: int, replicas: int) -> None:

@@ -36,7 +36,15 @@ from aegis_cluster.errors import (
     Refused,
     invariant,
 )
-from aegis_cluster.ids import GroupId, LogIndex, Member, RecordOffset, Term, TopicPartition
+from aegis_cluster.ids import (
+    GroupId,
+    LogIndex,
+    Member,
+    RecordOffset,
+    Term,
+    TopicPartition,
+    is_internal_topic,
+)
 from aegis_cluster.limits import MIB, RAFT_APPEND_BYTES_MAX
 from aegis_cluster.raft.codec import membership_from_fields, membership_to_fields
 from aegis_cluster.raft.core import Role
@@ -188,7 +196,7 @@ class Partition:
     ) -> None:
         self.group = group
         self.name = name
-        self.is_internal = name.topic.startswith("__")
+        self.is_internal = is_internal_topic(name.topic)
         """Whether this is one of the cluster's own logs. They accept writes on a full disk."""
         self.replica = replica
         self.log = log

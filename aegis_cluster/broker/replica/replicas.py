@@ -17,7 +17,7 @@ from aegis_cluster.broker.replica.slow_commits import SlowCommits
 from aegis_cluster.broker.replica.snapshot_maker import SnapshotMaker
 from aegis_cluster.broker.replica.snapshots import Body, body_from_values, recovered_membership
 from aegis_cluster.errors import Corruption, invariant
-from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, TopicPartition
+from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, TopicPartition, is_internal_topic
 from aegis_cluster.limits import RAFT_THRIFT_ENTRIES
 from aegis_cluster.raft.config import RaftConfig
 from aegis_cluster.raft.log import RaftLog
@@ -190,7 +190,7 @@ class ReplicaManager:
         )
         replica = Replica(
             new_config(
-                may_lose_tail=self.in_memory and not name.topic.startswith("__"),
+                may_lose_tail=self.in_memory and not is_internal_topic(name.topic),
                 thrift_entries=RAFT_THRIFT_ENTRIES,
             ),
             self.me,

@@ -38,7 +38,7 @@ from aegis_cluster.client.read.offsets import lag_of, list_offsets
 from aegis_cluster.client.read.subscribe_config import AckMode, DeliveryMode, SubscribeConfig
 from aegis_cluster.client.session import CALLER, IS_FAILING
 from aegis_cluster.errors import AegisError, Corruption, Misuse, TopicNotFound
-from aegis_cluster.ids import TopicPartition
+from aegis_cluster.ids import TopicPartition, is_internal_topic
 from aegis_cluster.limits import TOPIC_PATTERN_CHARS_MAX
 from aegis_cluster.wire.protocol import Isolation
 
@@ -951,7 +951,7 @@ class Subscriber(EarlierCalls):
         return {
             name: topics[name]
             for name in sorted(topics)
-            if not name.startswith("__")
+            if not is_internal_topic(name)
             and any(fnmatchcase(name, pattern) for pattern in self._patterns)
         }
 
