@@ -99,7 +99,7 @@ def build(extensions: Iterable[Extension]) -> set[Path]:
 
 
 def compile_c(source: str, options: list[str]) -> str:
-    """Compile a C file, unless its object file is newer than all that it includes, and this file."""
+    """Compile a C file, unless its object file is newer than what it includes, and this file."""
     target = Path(source).with_suffix(SUFFIX).with_suffix(".o")  # each Python has its own
     includes = target.with_suffix(".d")
     known = includes.read_text().replace("\\\n", " ").split()[1:] if includes.exists() else [""]

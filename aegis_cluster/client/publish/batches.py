@@ -231,6 +231,7 @@ class Producer:
         """The number of requests that were sent."""
         self._within = within
         self._producer_id: int | None = None if within is None else within.producer_id
+        self._first_epoch = 0 if within is None else within.epoch
         self._taking_id = asyncio.Lock()
         self._turn_soon: asyncio.Handle | None = None
         """The call of `_turn` that is due in the next turn of the event loop."""
@@ -596,9 +597,9 @@ class Producer:
         ):
             lane = _Lane(info, partition)
             lane.queue.producer_id = -1 if self._producer_id is None else self._producer_id
+            lane.queue.epoch = self._first_epoch
             if self._within is not None:
-                lane.queue.epoch, lane.queue.transactional = self._within.epoch, True
-                lane.admitted = False
+                lane.queue.transactional, lane.admitted = True, False
             self._lanes[info.name, partition] = lane
         lane.learn(info)
         return lane

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.testing.simulator.scheduler import Scheduler
     from aegis_cluster.testing.verdicts.history import Write
-    from aegis_cluster.wire.descriptions import TopicInfo
 
 EPOCHS_PER_TOKEN: Final = 1_000
 """A producer raises its own epoch after a failure; this keeps it below the epochs of the next
@@ -49,8 +48,8 @@ class Holder(Producer):
             number = await engine.cluster.new_producer_id(engine.deadline(None))
             self._lease.producer_id = self._lease.producer_id or number
         publisher = engine._own_producer()
-        lanes = _Fenced(engine.cluster, publisher._options)
-        lanes.first_epoch = self._token * EPOCHS_PER_TOKEN
+        lanes = Lanes(engine.cluster, publisher._options)
+        lanes._first_epoch = self._token * EPOCHS_PER_TOKEN
         lanes._producer_id = self._lease.producer_id
         publisher._lanes = lanes
         await super().work(engine)
@@ -59,17 +58,6 @@ class Holder(Producer):
         super().ended(write, error)
         if isinstance(error, ProducerFenced):
             self.close()
-
-
-class _Fenced(Lanes):
-    """Every partition starts with a chosen epoch."""
-
-    first_epoch = 0
-
-    def _lane(self, info: TopicInfo, partition: int) -> Any:
-        lane = super()._lane(info, partition)
-        lane.queue.epoch = max(lane.queue.epoch, self.first_epoch)
-        return lane
 
 
 class LeaseService:
