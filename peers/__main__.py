@@ -14,7 +14,7 @@ from aegis_cluster.bench.machine import one_write
 from aegis_cluster.bench.report import python_of
 from aegis_cluster.bench.run import DURABILITIES, describe_machine
 from aegis_cluster.cli.bench import run_until_sigterm
-from peers.compare import GATEWAY, SYSTEMS, available, compare
+from peers.compare import GATEWAY, NATS, OURS, SYSTEMS, available, compare, side_by_side
 from peers.report import plot, table, to_json
 
 
@@ -69,6 +69,12 @@ def main(
     with tempfile.TemporaryDirectory(prefix="aegis-peers-", dir=directory.absolute()) as place:
         work = compare(systems, Path(place), durabilities, seconds, repeats, tell)
         lines = run_until_sigterm(work)
+        p50_ms = {}
+        if systems.keys() >= {OURS, NATS}:  # Kafka's single writes take several times as long
+            pair = {name: systems[name] for name in (OURS, NATS)}
+            for one in durabilities:
+                both = side_by_side(pair, Path(place), one, seconds * repeats)
+                p50_ms[one] = run_until_sigterm(both)
         one_write_ms = one_write(Path(place), seconds)
         own_us = {}
         if GATEWAY in systems:
@@ -81,10 +87,15 @@ def main(
     own = [
         f"Processor time of the gateways: {us:.3f} µs a record {how}." for how, us in own_us.items()
     ]
+    close = [
+        f"One at a time, side by side, {one}: p50 {ms[OURS]:.2f} ms, NATS {ms[NATS]:.2f} ms,"
+        f" ratio {ms[OURS] / ms[NATS]:.2f}."
+        for one, ms in p50_ms.items()
+    ]
     floor = f"Bare processes need {one_write_ms:.2f} ms for one synced write (p50)."
-    text = "\n".join([title, "", *table(lines, list(systems)), floor, *own])
+    text = "\n".join([title, "", *table(lines, list(systems)), *close, floor, *own])
     found = {"machine": machine, "versions": versions, "seconds": seconds, "repeats": repeats}
-    found |= {"gateway_us": own_us, "one_write_ms": one_write_ms}
+    found |= {"gateway_us": own_us, "one_write_ms": one_write_ms, "side_by_side_ms": p50_ms}
     output.mkdir(parents=True, exist_ok=True)
     (output / "peers.json").write_text(
         json.dumps({**found, "lines": [to_json(line) for line in lines]}, indent=2) + "\n",

@@ -5,23 +5,26 @@ from __future__ import annotations
 import asyncio
 import shutil
 import statistics
+import tempfile
 from collections import defaultdict
+from contextlib import AsyncExitStack
 from importlib import import_module
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.bench.figures import FSYNC
 from aegis_cluster.errors import ConfigError
-from peers.rows import ROWS, Row, measure
+from peers.rows import ROWS, Row, measure, p50_side_by_side
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
-    from pathlib import Path
 
 OURS: Final = "ours"
 GATEWAY: Final = "gateway"
 """Our cluster with Kafka's client."""
 KAFKA: Final = "kafka"
-SYSTEMS: Final = {OURS: "", GATEWAY: "confluent-kafka", KAFKA: "confluent-kafka", "nats": "nats-py"}
+NATS: Final = "nats"
+SYSTEMS: Final = {OURS: "", GATEWAY: "confluent-kafka", KAFKA: "confluent-kafka", NATS: "nats-py"}
 """The modules that run a system, and the packages of their clients."""
 TURN_S: Final = 300.0
 """The longest time for a turn, besides its measurements."""
@@ -137,6 +140,22 @@ async def _turn(module: Any, place: Path, durability: str, seconds: float) -> di
                 return await measure(system, seconds)
     finally:
         shutil.rmtree(directory)
+
+
+async def side_by_side(
+    systems: Mapping[str, Any], place: Path, durability: str, seconds: float
+) -> dict[str, float]:
+    """Run all these systems at once, and return the median milliseconds of one write in each.
+
+    The speed of a shared machine can change more between two turns than these figures differ.
+    """
+    async with asyncio.timeout(TURN_S + 10 * seconds), AsyncExitStack() as stack:
+        running = []
+        for module in systems.values():
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=place)))
+            nodes = module.running(directory, synced=durability == FSYNC)
+            running.append(await stack.enter_async_context(nodes))
+        return dict(zip(systems, await p50_side_by_side(running, seconds), strict=True))
 
 
 def _values(row: Row, turns: Mapping[str, list[dict[str, float]]]) -> dict[str, list[float]]:

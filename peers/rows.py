@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import os
 import signal
 import time
@@ -33,6 +34,7 @@ PAUSE: Final = "s"
 WRITES_AFTER: Final = 20
 """A pause is over when the node has ended, and this number of writes has followed."""
 LONGEST_PAUSE_S: Final = 60.0
+SHORT_TURN_S: Final = 0.1
 
 
 class Row(NamedTuple):
@@ -122,6 +124,17 @@ async def _one_at_a_time(system: System, values: Sequence[bytes], seconds: float
         await system.write_one(values[len(took) % len(values)])
         took.append(time.perf_counter() - before)
     return took
+
+
+async def p50_side_by_side(systems: Sequence[System], seconds: float) -> list[float]:
+    """Return the median milliseconds of one write in each system. They take short turns, so that
+    all of them meet the same machine. seconds: for each system."""
+    values = data_path.values_of(data_path.SMALL)
+    took: list[list[float]] = [[] for _ in systems]
+    for _ in range(math.ceil(seconds / SHORT_TURN_S)):
+        for system, its in zip(systems, took, strict=True):
+            its += await _one_at_a_time(system, values, SHORT_TURN_S)
+    return [data_path.latencies(its)[P50_MS] for its in took]
 
 
 async def _read(system: System, count: int, seconds: float) -> float:

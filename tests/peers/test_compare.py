@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from aegis_cluster.bench.figures import FSYNC, MEMORY
-from peers.compare import Line, available, compare
+from peers.compare import Line, available, compare, side_by_side
 from peers.report import plot, table, to_json
 from peers.rows import ROWS, Row
 from tests.peers.fake import Forgetful, Module
@@ -70,6 +70,16 @@ def test_every_row_is_measured_with_every_system_in_turns(tmp_path):
         for name in names
     ]
     assert systems["ours"].durabilities == [True, False, True, False]
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.slow
+def test_single_writes_are_measured_side_by_side(tmp_path):
+    systems = {"ours": Module(), "nats": Module()}
+    found = asyncio.run(side_by_side(systems, tmp_path, MEMORY, 0.2))
+    assert list(found) == ["ours", "nats"]
+    assert all(ms > 0 for ms in found.values())
+    assert [one.durabilities for one in systems.values()] == [[False], [False]]
     assert list(tmp_path.iterdir()) == []
 
 
