@@ -85,10 +85,11 @@ def released(release: str) -> Program:
 def _take_out(commit: str, source: Path) -> None:
     """Extract a commit. The directory is created in one step, since other processes may do the
     same."""
+    repository = (ROOT / "chaos").resolve().parent  # ROOT may be build/compiled, which has links
     try:
         found = subprocess.run(
             [
-                *("git", "-C", str(ROOT), "archive", "--format=zip", commit),
+                *("git", "-C", str(repository), "archive", "--format=zip", commit),
                 *("aegis_cluster", "pyproject.toml"),
             ],
             capture_output=True,
