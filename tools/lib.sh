@@ -35,19 +35,19 @@ print(min(measure() for _ in range(4)) // 1000)'
 }
 
 # Prints the first of several Pythons, or the quickest one if the first takes a seventh longer. They are
-# measured in turns, because the speed of a machine changes.
+# measured in turns and by their sums, because the speed of a machine changes, and one fast moment must
+# not decide.
 quickest() {
-    local turn python needed best=$1
-    local -A least=()
+    local turn python best=$1
+    local -A took=()
     if [ $# -gt 1 ]; then
         for turn in 1 2 3 4 5 6 7 8; do
             for python in "$@"; do
-                needed=$(working_time "$python")
-                if [ "$needed" -lt "${least[$python]:-999999999}" ]; then least[$python]=$needed; fi
+                took[$python]=$((${took[$python]:-0} + $(working_time "$python")))
             done
         done
         for python in "$@"; do
-            if [ $((least[$python] * 8)) -lt $((least[$best] * 7)) ]; then best=$python; fi
+            if [ $((took[$python] * 8)) -lt $((took[$best] * 7)) ]; then best=$python; fi
         done
     fi
     printf '%s\n' "$best"
@@ -131,10 +131,10 @@ has_everything() {
     ) >/dev/null 2>&1
 }
 
-# Tells whether there is what `use_compiled` needs: a C compiler, Python's headers and setuptools.
+# Tells whether there is what `use_compiled` needs: a C compiler and Python's headers.
 can_compile() {
     command -v cc >/dev/null && "$VENV/bin/python" -c '
-import os, setuptools, sys, sysconfig
+import os, sys, sysconfig
 sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' 2>/dev/null
 }
 
