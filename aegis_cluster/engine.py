@@ -511,7 +511,7 @@ class StreamingEngine(EarlierCalls):
         pending = await self._own_producer().send(
             topic, message, key=key, headers=headers, timestamp=timestamp, timeout=timeout
         )
-        return await pending
+        return await pending.receipt()
 
     async def publish_to_many(
         self,
@@ -579,7 +579,7 @@ class StreamingEngine(EarlierCalls):
 
     def _own_producer(self) -> Producer:
         if self._publisher is None:
-            self._publisher = self.producer()
+            self._publisher = self.producer()._for_engine()
         return self._publisher
 
     def channel(self, topic: str) -> Channel:

@@ -138,9 +138,13 @@ import os, sys, sysconfig
 sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' 2>/dev/null
 }
 
+run_wheel() {
+    PYTHONPATH=$ROOT "$VENV/bin/python" -P -m tools.wheel "$@"
+}
+
 # Compiles the hot modules, and moves to build/compiled, where everything uses them.
 use_compiled() {
-    "$VENV/bin/python" "$ROOT/tools/wheel.py" --compile-only
+    run_wheel --compile-only
     cd "$ROOT/build/compiled"
     export PYTHONPATH=$PWD AEGIS_COMPILED=1
 }

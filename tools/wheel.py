@@ -27,6 +27,8 @@ from zipfile import ZIP_DEFLATED, ZipFile
 
 from packaging.tags import sys_tags
 
+from tools.spell_out import spelled_out
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -38,6 +40,7 @@ COMPILED: Final = ROOT / "build" / "compiled"
 WORK: Final = ROOT / "build" / "mypyc"
 """The sources as mypyc reads them, the C files, and the object files."""
 SUFFIX: Final = sysconfig.get_config_var("EXT_SUFFIX")
+RECIPE: Final = ("pyproject.toml", "tools/spell_out.py", "tools/wheel.py")
 DIRECT_CALLS: Final = ["-fvisibility=hidden", "-fno-plt"]
 """With these options, compiled functions call each other and Python without a detour."""
 
@@ -61,19 +64,14 @@ def package_files() -> list[Path]:
 
 
 def translate() -> list[Extension]:
-    """Let mypyc write the C files; return what to build from them.
-
-    A compiled dataclass needs the types of its fields, even if they are imported for type checking
-    only. So mypyc reads these imports as normal ones; the modules of the package never import each
-    other in a circle.
-    """
+    """Let mypyc write the C files; return what to build from them."""
     from mypyc.build import mypycify
 
     shutil.rmtree(WORK / PACKAGE, ignore_errors=True)
     shutil.copytree(ROOT / PACKAGE, WORK / PACKAGE)
     os.chdir(WORK)  # tracebacks name files by their path from here
     for path in map(Path, hot_modules()):
-        path.write_text(path.read_text().replace("\nif TYPE_CHECKING:\n", "\nif True:\n"))
+        path.write_text(spelled_out(path.read_text(), source_of))
     return mypycify(
         ["--config-file", str(ROOT / "pyproject.toml"), *hot_modules()],
         group_name=PACKAGE,
@@ -82,6 +80,12 @@ def translate() -> list[Extension]:
         debug_level="0",
         target_dir="c",
     )
+
+
+def source_of(module: str) -> str:
+    """Return the source of one of our modules; "" for other modules and for packages."""
+    path = ROOT / f"{module.replace('.', '/')}.py"
+    return path.read_text() if path.exists() else ""
 
 
 def build(extensions: Iterable[Extension]) -> set[Path]:
@@ -99,7 +103,7 @@ def build(extensions: Iterable[Extension]) -> set[Path]:
 
 
 def compile_c(source: str, options: list[str]) -> str:
-    """Compile a C file, unless its object file is newer than what it includes, and this file."""
+    """Compile a C file if it has changed, or a file that it includes, or this program."""
     target = Path(source).with_suffix(SUFFIX).with_suffix(".o")  # each Python has its own
     includes = target.with_suffix(".d")
     known = includes.read_text().replace("\\\n", " ").split()[1:] if includes.exists() else [""]
@@ -145,7 +149,7 @@ def ensure_compiled() -> None:
 def checksum() -> str:
     """A checksum of everything that the compiled package depends on."""
     found = sha256(f"{sys.version} {version('mypy')}".encode())
-    for path in (Path("tools/wheel.py"), Path("pyproject.toml"), *package_files()):
+    for path in (*map(Path, RECIPE), *package_files()):
         found.update(str(path).encode() + (ROOT / path).read_bytes())
     return found.hexdigest()
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, Typ
 
 import msgspec
 
-from aegis_cluster.broker.replica.state import Fold, FoldLoader
+from aegis_cluster.broker.replica.fold import Fold, FoldLoader
 from aegis_cluster.errors import AegisError, CorruptRecord, NotLeader, ProducerFenced
 from aegis_cluster.ids import NO_INDEX, GroupId, LogIndex, ProducerId
 from aegis_cluster.wire.batch import batch_header, decode_batch, encode_batch

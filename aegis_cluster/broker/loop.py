@@ -103,7 +103,8 @@ class ShardLoop:
             supervisor=supervisor,
             note_release=note_release,
         )
-        sockets.register(workers.fd)
+        self._workers_fd = workers.fd
+        sockets.register(self._workers_fd)
         self._supervisor_fd = -1 if supervisor is None else supervisor.fileno()
         if supervisor is not None:
             sockets.register(self._supervisor_fd)
@@ -124,7 +125,7 @@ class ShardLoop:
         shard, sockets = self.shard, self._sockets
         pause_ms = 0 if shard.has_more_to_do else shard.next_turn_ms - monotonic_ms()
         sockets.poll(max(0, pause_ms))
-        if sockets.is_ready(self._workers.fd):
+        if sockets.is_ready(self._workers_fd):
             self._workers.drain()
         self._drain(Listener.PEERS)
         for key, message in sockets.peer_messages(SHARD_DRAIN_MESSAGES):
@@ -216,6 +217,7 @@ class ShardLoop:
             if written is None:
                 self.shard.manager.end_round(number, None)
             elif self.shard.manager.end_in_memory(number, written):
+                self.shard.links.flush()  # writers wait for these acknowledgements
                 self._unsynced = written
             elif self._pace.is_quick and not self._syncing_behind:  # one sync at a time
                 self._unsynced = None  # this sync covers it
@@ -242,9 +244,10 @@ class ShardLoop:
         return (time.perf_counter() - begun) * 1_000
 
     def _synced(self, number: int, written: Round, took_ms: float) -> None:
+        self.shard.manager.end_round(number, written)
+        self.shard.links.flush()  # writers wait for these acknowledgements
         self._pace.note(took_ms)
         self.shard.disks.note_sync(round(took_ms))
-        self.shard.manager.end_round(number, written)
 
     def _sync_behind(self) -> None:
         """Sync acknowledged rounds in a helper thread from time to time."""

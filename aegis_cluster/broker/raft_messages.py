@@ -7,13 +7,15 @@ connection. Only members of a partition and registered nodes are heard.
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.reconcile.members import prefers_us, succeeds
-from aegis_cluster.ids import METADATA_GROUP, Member, NodeId
+from aegis_cluster.ids import METADATA_GROUP, GroupId, Member, NodeId
 from aegis_cluster.raft.codec import message_from_fields, message_to_fields
-from aegis_cluster.wire.protocol import take_part
+from aegis_cluster.wire.messages.base import read
+from aegis_cluster.wire.messages.peers import SendRaft
+from aegis_cluster.wire.protocol import NUMBER_MAX, take_part
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,7 +27,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.campaigns import Campaigns
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.raft.messages import Message as RaftMessage
-    from aegis_cluster.wire.messages.peers import SendRaft
 
 log = logging.getLogger(__name__)
 
@@ -41,31 +42,37 @@ class RaftMessages:
     campaigns: Campaigns
     violations: ViolationLog
     join_metadata: Callable[[Member], Partition | None]
+    _routes: dict[tuple[NodeId, GroupId], PeerKey] = field(default_factory=dict)
+    """The shards of the replicas that were sent to since the metadata has last changed."""
+
+    def metadata_changed(self) -> None:
+        self._routes.clear()
 
     def send(
         self, partition: Partition, recipient: Member, message: RaftMessage, frames: bytes | None
     ) -> None:
         """Queue a message for the shard that holds the recipient."""
         env, group = self.env, partition.group
-        key = env.shard_of(recipient.node, group)
-        if key not in env.links:
+        key = self._routes.get((recipient.node, group))
+        if key is None:
+            key = self._routes[recipient.node, group] = env.shard_of(recipient.node, group)
             env.ensure_link(key)
         fields = message_to_fields(message)
         env.links.queue_raft(key, recipient, group=group, fields=fields, frames=frames)
 
-    def receive(self, exchange: Exchange, request: SendRaft) -> None:
+    def receive(self, exchange: Exchange) -> None:
         """Handle the Raft messages that another shard has sent in one turn."""
         hello = exchange.client.hello
         assert hello is not None, "a peer has greeted"
         sender = Member(NodeId(hello.node), hello.incarnation)
-        for group, part, fields in request.messages:
+        for group, part, fields in _items(exchange.fields):
             frames = None if part < 0 else memoryview(take_part(exchange.parts, part, "frames"))
             partition = self.env.partitions.get(group)
             if partition is None and group == METADATA_GROUP:
                 partition = self.join_metadata(sender)
             if partition is None:
                 continue
-            if self._knows(sender, partition):
+            if sender in partition.replica.voters or self._knows(sender, partition):
                 message = message_from_fields(fields)
                 partition.receive(sender, message, frames)
                 partition.due()
@@ -117,3 +124,22 @@ class RaftMessages:
             if member in partition.replica.membership.members
             and self.env.shard_of(member.node, partition.group) == key
         ]
+
+
+def _items(fields: list[Any]) -> list[list[Any]]:
+    """Return the fields of each `RaftItem` in a request. Raises `PeerViolation`.
+
+    Only unusual requests are converted, because that takes longer than Raft's own work.
+    """
+    items = fields[0] if fields else None
+    if isinstance(items, list) and all(_is_usual(item) for item in items):
+        return items
+    return [list(item) for item in read(SendRaft, fields).messages]
+
+
+def _is_usual(item: object) -> bool:
+    if not isinstance(item, list) or len(item) != 3:
+        return False
+    group, part, fields = item
+    are_numbers = type(group) is int and type(part) is int
+    return are_numbers and 0 <= group <= NUMBER_MAX and part >= -1 and isinstance(fields, list)

@@ -80,8 +80,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange, Handlers
     from aegis_cluster.broker.network.supervisor_line import SupervisorLine
     from aegis_cluster.broker.network.transport import Transport
+    from aegis_cluster.broker.replica.fold import Fold
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.broker.replica.state import Fold
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.raft.messages import InstallSnapshot
     from aegis_cluster.storage.store import ShardStore
@@ -254,9 +254,9 @@ class Shard:
 
     def _peer_listener(self) -> PeerListener:
         handlers: Handlers = {
+            Api.RAFT: self.raft.receive,
             **typed(
                 {
-                    peers.SendRaft: self.raft.receive,
                     peers.CopyLog: partial(repair.copy_log, self.env, self.clients),
                     peers.CopySnapshot: self.snapshot_server.handle,
                     peers.DiskState: self.disks.heard,
@@ -407,6 +407,7 @@ class Shard:
 
     def metadata_changed(self) -> None:
         """Handle a change of the committed metadata, or that this shard has caught up with it."""
+        self.raft.metadata_changed()
         self.backend.reconcile()
         for key in self.links.open():
             self.env.ensure_link(key)  # its address may have changed

@@ -87,17 +87,17 @@ _NUMBERS: Final = {kind: number for number, (kind, _, _) in _LAYOUTS.items()}
 
 def message_to_fields(message: Message) -> list[Any]:
     """Return [type number, fields...]. An AppendRequest is sent without its entries."""
-    number = _NUMBERS[type(message)]
-    if isinstance(message, InstallSnapshot):
-        return [number, *message[:3], membership_to_fields(message.membership)]
+    fields: list[Any] = [_NUMBERS[type(message)], *message]
     if isinstance(message, AppendRequest):
-        return [number, *message[:6]]
-    return [number, *message]
+        fields.pop()
+    elif isinstance(message, InstallSnapshot):
+        fields[-1] = membership_to_fields(message.membership)
+    return fields
 
 
 def message_from_fields(fields: Sequence[object]) -> Message:
     """Return the message with these fields. Raises `PeerViolation`."""
-    if not isinstance(fields, list | tuple) or not fields or type(fields[0]) is not int:
+    if not isinstance(fields, (list, tuple)) or not fields or type(fields[0]) is not int:
         raise PeerViolation("not a Raft message", have=fields)
     layout = _LAYOUTS.get(fields[0])
     if layout is None:
@@ -107,7 +107,8 @@ def message_from_fields(fields: Sequence[object]) -> Message:
     want = numbers + (last is not None)
     if len(values) != want:
         raise PeerViolation("wrong number of fields", have=len(values), want=want)
-    for value in values[:numbers]:  # checked here because this runs often
+    for place in range(numbers):  # checked here because this runs often
+        value = values[place]
         if type(value) is not int or not 0 <= value <= NUMBER_MAX:
             raise PeerViolation("not a number of the log", have=value)
     if last is not None:

@@ -201,8 +201,8 @@ class Core:
         self._reply.append(Envelope(to, message))
 
     @property
-    def has_effects(self) -> bool:
-        """Whether `take_effects` has anything to return."""
+    def _has_collected(self) -> bool:
+        """Whether there are new effects, besides those that a leader adds when they are taken."""
         return (
             len(self._append) + len(self._send) + len(self._reply) > 0
             or self._hard_state_due

@@ -218,6 +218,7 @@ class Leadership:
             core.commit_index,
             progress.matched,
             last_index,
+            (),
         )
         core.say(progress.member, request)
 

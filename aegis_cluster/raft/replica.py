@@ -79,7 +79,7 @@ class Replica(Core):
     def has_effects(self) -> bool:
         """Whether `take_effects` has anything to return."""
         leadership = self.leadership
-        return (leadership is not None and leadership.replicate_due) or super().has_effects
+        return (leadership is not None and leadership.replicate_due) or self._has_collected
 
     def take_effects(self) -> Effects:
         """Return the effects of all steps since the last call."""

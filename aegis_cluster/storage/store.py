@@ -403,8 +403,8 @@ class ShardStore:
         """
         found = self._get(group)
         bytes_max = min(self.limits.journal_bytes // 4, self.limits.new_journal_bytes // 2)
-        for part in _parts(frames, bytes_max):
-            op = found.log.stage_frames(frames[part], headers[part] if headers else None)
+        for start, end in _parts(frames, bytes_max):
+            op = found.log.stage_frames(frames[start:end], headers[start:end] if headers else None)
             found.staged.append(op)
             self._touch(found)
 
@@ -626,11 +626,12 @@ class ShardStore:
         direct = sync_plan(work, self.limits)
         current = Round(self._rounds + 1)
         builder = RoundBuilder([Claim(group, index) for group, index in self._claims.items()])
-        taken = [
-            (group, ops)
-            for group, one in zip(list(self._touched.values()), work, strict=True)
-            if (ops := self._take(group, one, direct, builder, current)) is not None
-        ]
+        taken = []
+        for one in work:
+            group = self._touched[one.group]
+            ops = self._take(group, one, direct, builder, current)
+            if ops is not None:
+                taken.append((group, ops))
         if not taken:
             return None
         if builder.items:
@@ -655,7 +656,7 @@ class ShardStore:
         self,
         found: _Group,
         work: GroupWork,
-        direct: frozenset[GroupId],
+        direct: set[GroupId],
         builder: RoundBuilder,
         current: Round,
     ) -> list[LogOp] | None:
@@ -743,7 +744,7 @@ class ShardStore:
         current.files[id(journal.file)] = journal.file
         self._claims.clear()
 
-    def _write_segments(self, found: _Group, ops: Sequence[LogOp], current: Round) -> None:
+    def _write_segments(self, found: _Group, ops: list[LogOp], current: Round) -> None:
         for op in ops:
             if not isinstance(op, FramesOp):
                 found.cut_round = current.journal_round
@@ -779,7 +780,8 @@ class ShardStore:
         try:
             for file in ticket.files.values():
                 file.fdatasync()
-            self._sync_dirs(ticket.directories)
+            if ticket.directories:
+                self._sync_dirs(ticket.directories)
         except OSError as error:
             raise self._fail("sync a round", error) from error
         ticket.synced = True
@@ -794,9 +796,10 @@ class ShardStore:
         """End a synced round and all earlier ones. Returns their groups' durable indexes."""
         self._check()
         ended = [one for one in self._open_rounds if one.number <= ticket.number]
-        proved = {number for one in ended for number in one.finished()}
-        for one in ended:
-            if one.number not in proved:
+        proved = ticket.number + 1
+        for one in reversed(ended):
+            proved = min(proved, one.durable_from)
+            if one.number < proved:
                 invariant(False, "a round ends after its sync", number=one.number, proved=proved)
         self._open_rounds = self._open_rounds[len(ended) :]
         durable: dict[GroupId, LogIndex] = {}
@@ -940,21 +943,21 @@ class ShardStore:
             self._free_bytes_ms = now_ms
 
 
-def _parts(frames: Sequence[bytes], bytes_max: int) -> Iterator[slice]:
-    """Yield slices of the frames that fit the journal, which is nearly always one."""
+def _parts(frames: Sequence[bytes], bytes_max: int) -> list[tuple[int, int]]:
+    """Return ranges of the frames that fit the journal, which is nearly always one."""
+    parts = []
     start = size = 0
     for place, frame in enumerate(frames):
         if size and size + len(frame) > bytes_max:
-            yield slice(start, place)
+            parts.append((start, place))
             start, size = place, 0
         size += len(frame)
     if start < len(frames):
-        yield slice(start, len(frames))
+        parts.append((start, len(frames)))
+    return parts
 
 
-def _note_end(
-    current: Round, group: GroupId, taken: Sequence[LogOp], left: Sequence[LogOp]
-) -> None:
+def _note_end(current: Round, group: GroupId, taken: list[LogOp], left: list[LogOp]) -> None:
     """Note the index that this round makes durable for a group, without removed frames."""
     if taken:
         current.ends[group] = taken[-1].end

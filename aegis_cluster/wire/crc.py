@@ -9,11 +9,14 @@ Give a part of a batch as a memoryview: copying a batch takes ten times as long 
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import google_crc32c
 
 from aegis_cluster.errors import invariant
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 invariant(
     google_crc32c.implementation == "c",
@@ -22,12 +25,14 @@ invariant(
 )
 
 CRC_BYTES: Final = 4
+_value: Final[Callable[[Any], int]] = google_crc32c.value
+_extend: Final[Callable[[int, bytes], int]] = google_crc32c.extend
 
 
 def _accepts_views() -> bool:
     """Whether the library accepts a memoryview. Its older releases accept only `bytes`."""
     try:
-        google_crc32c.value(memoryview(bytearray(1)))
+        _value(memoryview(bytearray(1)))
     except TypeError:
         return False
     return True
@@ -38,9 +43,9 @@ _ACCEPTS_VIEWS: Final = _accepts_views()
 
 def crc32c(data: Any) -> int:
     """Return the CRC-32C of bytes or a memoryview as an unsigned 32-bit number."""
-    return int(google_crc32c.value(data if _ACCEPTS_VIEWS else bytes(data)))
+    return _value(data if _ACCEPTS_VIEWS else bytes(data))
 
 
 def crc32c_extend(crc: int, data: bytes) -> int:
     """Return the CRC-32C of the data that `crc` covers followed by `data`."""
-    return int(google_crc32c.extend(crc, data))
+    return _extend(crc, data)

@@ -54,6 +54,9 @@ REWRITTEN: Final = 1
 _NO_BATCH_CRC: Final = bytes(4)
 _STAMP_OFFSET: Final = struct.Struct(">q")
 _STAMP_EPOCH: Final = struct.Struct(">i")
+_LENGTH_AND_CRC: Final = struct.Struct(">8xi5xI")
+"""Of a batch."""
+_INDEX: Final = struct.Struct("<24xQ")
 _NUMBER_MAX: Final = 2**63 - 1
 TERM_MAX: Final = 2**31 - 1
 """The largest term that fits the leader epoch of a batch: 68 years at one election a second."""
@@ -236,6 +239,12 @@ def decode_header(buffer: Bytes, position: int = 0) -> FrameHeader:
     return FrameHeader(size, crc, kind, annotation_size, term, index, time_ms, chain, flags)
 
 
+def frame_index(frame: bytes) -> int:
+    """Return the index of a frame that was checked before."""
+    index: int = _INDEX.unpack_from(frame)[0]
+    return index
+
+
 def check_frame(
     group: GroupId, buffer: Bytes, position: int = 0, *, previous_chain: bytes | None
 ) -> FrameHeader:
@@ -281,12 +290,11 @@ def _frame_crc(group: GroupId, header: FrameHeader, annotation_and_head: Bytes) 
 
 def _check_batch(buffer: Bytes, start: int, end: int, index: LogIndex) -> None:
     """Check that the batch fills the payload and that its own CRC matches."""
-    length = int.from_bytes(buffer[start + 8 : start + 12], "big", signed=True)
+    length, want = _LENGTH_AND_CRC.unpack_from(buffer, start)
     if length + 12 != end - start:
         raise CorruptRecord(
             "batch length is not its frame's", index=index, have=length + 12, want=end - start
         )
-    want = int.from_bytes(buffer[start + 17 : start + 21], "big")
     have = crc32c(memoryview(buffer)[start + BATCH_UNCOVERED_BYTES : end])
     if have != want:
         raise CorruptRecord("batch checksum", index=index, have=have, want=want)
@@ -295,7 +303,7 @@ def _check_batch(buffer: Bytes, start: int, end: int, index: LogIndex) -> None:
 def _check_chain(
     header: FrameHeader, previous_chain: bytes, annotation: Bytes, head: Bytes
 ) -> None:
-    if header.is_rewritten:
+    if header.flags & REWRITTEN:
         chain = _link(previous_chain, *_ORIGIN.unpack_from(annotation))
     else:
         chain = _next_chain(previous_chain, header.crc, header.kind, bytes(head))

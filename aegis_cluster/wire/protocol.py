@@ -200,15 +200,13 @@ def encode_reply(
 def decode_request(message: Sequence[Part]) -> Request:
     """Decode a request. Raises `PeerViolation`."""
     fields = _decode_message(message, REQUEST_CONTROL_BYTES_MAX)
-    api, version, correlation, ms_left = fields[:_FIXED_FIELDS]
-    return Request(api, version, correlation, ms_left, fields[_FIXED_FIELDS:], list(message[1:]))
+    return Request(fields[0], fields[1], fields[2], fields[3], fields[4:], list(message[1:]))
 
 
 def decode_reply(message: Sequence[Part]) -> Reply:
     """Decode a reply. Raises `PeerViolation`."""
     fields = _decode_message(message, limits.CONTROL_PART_BYTES_MAX)
-    api, version, correlation, code = fields[:_FIXED_FIELDS]
-    return Reply(api, version, correlation, code, fields[_FIXED_FIELDS:], list(message[1:]))
+    return Reply(fields[0], fields[1], fields[2], fields[3], fields[4:], list(message[1:]))
 
 
 def check_version(request: Request) -> Api:
@@ -253,7 +251,8 @@ def _decode_message(message: Sequence[Part], control_bytes_max: int) -> list[Any
             f"A message begins with {_FIXED_FIELDS} fields; this one has {len(fields)}.",
             have=len(fields),
         )
-    for number in fields[:_FIXED_FIELDS]:
+    for place in range(_FIXED_FIELDS):
+        number = fields[place]
         if type(number) is not int or not 0 <= number <= NUMBER_MAX:
             raise PeerViolation(
                 "The first four fields of a message are numbers from 0 on; here they are not."
@@ -308,34 +307,26 @@ def decode_fields(part: Part, bytes_max: int = limits.CONTROL_PART_BYTES_MAX) ->
             f"A msgpack part is a list; this one is {type(fields).__name__}.",
             have=type(fields).__name__,
         )
-    _check_nesting(fields)
+    _check_nesting(fields, 1)
     return fields
 
 
-def _check_nesting(fields: list[Any]) -> None:
-    """Check the depth level by level, without recursion."""
-    level: list[Any] = [item for item in fields if type(item) not in _SCALARS]
-    depth = 1
-    while level:
-        depth += 1
-        if depth > FIELDS_DEPTH_MAX:
-            raise PeerViolation(
-                f"Fields are nested deeper than {FIELDS_DEPTH_MAX} levels.",
-                at_most=FIELDS_DEPTH_MAX,
-            )
-        level = [
-            item
-            for container in level
-            for item in (container if type(container) is list else _values_of(container))
-            if type(item) not in _SCALARS
-        ]
-
-
-def _values_of(container: Any) -> Any:
-    kind = type(container)
-    if kind is dict:
-        return container.values()
-    raise PeerViolation(f"A field is of a type that we never send, {kind.__name__}.")
+def _check_nesting(items: list[Any], depth: int) -> None:
+    """Check the types and the depth of the items of a list or map at this depth."""
+    if depth > FIELDS_DEPTH_MAX:
+        raise PeerViolation(
+            f"Fields are nested deeper than {FIELDS_DEPTH_MAX} levels.", at_most=FIELDS_DEPTH_MAX
+        )
+    for item in items:
+        kind = type(item)
+        if kind is int or kind is str:
+            continue
+        if kind is list:
+            _check_nesting(item, depth + 1)
+        elif kind is dict:
+            _check_nesting(list(item.values()), depth + 1)
+        elif kind not in _SCALARS:
+            raise PeerViolation(f"A field is of a type that we never send, {kind.__name__}.")
 
 
 # --- fields, by their types ----------------------------------------------------------------------

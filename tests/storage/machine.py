@@ -391,7 +391,7 @@ class Machine:
         for store in self.stores:
             proved: set[int] = set()
             for current in store.open_rounds:
-                proved |= current.finished()
+                proved.update(range(current.durable_from, current.number + 1))
             ready = None
             for current in store.open_rounds:
                 if current.number not in proved:

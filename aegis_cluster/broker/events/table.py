@@ -18,7 +18,7 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.broker.replica.state import FoldLoader
+from aegis_cluster.broker.replica.fold import FoldLoader
 from aegis_cluster.errors import (
     CorruptRecord,
     InvalidBatch,

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgpack
 import msgspec
 
-from aegis_cluster.broker.replica.state import Fold, FoldLoader
+from aegis_cluster.broker.replica.fold import Fold, FoldLoader
 from aegis_cluster.errors import CorruptLog, FeedFenced, StalePosition, invariant
 from aegis_cluster.ids import LogIndex
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.broker.replica.state import Fold, FoldLoader
+from aegis_cluster.broker.replica.fold import Fold, FoldLoader
 from aegis_cluster.cluster.metadata import Command, decode_command
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.errors import CorruptRecord, invariant

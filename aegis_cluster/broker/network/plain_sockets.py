@@ -98,7 +98,7 @@ class _PeerLink(PlainLink):
     def __init__(self, sockets: PlainSockets, key: PeerKey, address: str) -> None:
         super().__init__(address, time.monotonic())
         self._sockets = sockets
-        self._line = sockets.watch(self, sockets.unsent_to_peers, key, sockets.peer_turns)
+        self._line = sockets.watch(self, sockets.links, key, sockets.peer_turns)
 
     def close(self) -> None:
         if not self.closed:
@@ -127,8 +127,8 @@ class PlainSockets(Sockets):
         """All connections, by descriptor."""
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._lines_max = descriptors - min(SPARE_DESCRIPTORS, descriptors // 2)
-        self.unsent_answers: _Group = _Group()
-        self.unsent_to_peers: _Group = _Group()
+        self.unsent_answers = self._clients = _Group()
+        self.unsent_to_peers = self.links = _Group()
         self._turns: dict[Listener, deque[_Line]] = {listener: deque() for listener in endpoints}
         """The connections of each listener with messages, or with something to read."""
         self.peer_turns: deque[_Line] = deque()
@@ -196,11 +196,13 @@ class PlainSockets(Sockets):
         return link.has_news
 
     def link_events(self) -> list[tuple[PeerKey, bool]]:
-        lines = self.unsent_to_peers.lines.values()
+        """Ask the links only if one has news or is due, because this runs in every turn."""
+        lines = self.links.lines
         if self._peers_due and len(lines) == len(self._peers):
             now = time.monotonic()
-            self._peers_due = any(not one.link.is_up or now >= one.link.due for one in lines)
-        if self._peers_due or any(one.link.has_news for one in lines):
+            links = [one.link for one in lines.values()]
+            self._peers_due = any(not link.is_up or now >= link.due for link in links)
+        if self._peers_due or any(one.link.has_news for one in lines.values()):
             return super().link_events()
         return []
 
@@ -231,7 +233,7 @@ class PlainSockets(Sockets):
                 continue
             key = (listener, b"%d" % next(self._numbers))
             who = f"{address[0]}:{address[1]}"
-            line = self.watch(link, self.unsent_answers, key, self._turns[listener], who)
+            line = self.watch(link, self._clients, key, self._turns[listener], who)
             self._strangers[line] = None
             if len(self._strangers) > HANDSHAKES_MAX:
                 self._drop(next(iter(self._strangers)))
@@ -270,7 +272,7 @@ class PlainSockets(Sockets):
         line.group.blocked.discard(line)
         line.is_blocked = False
         line.messages.clear()
-        if line.group is self.unsent_answers:
+        if line.group is self._clients:
             self._held -= line.held
             line.held = 0
 
@@ -308,10 +310,10 @@ class PlainSockets(Sockets):
     # ---- messages
 
     def send_peer(self, key: PeerKey, message: Sequence[Part]) -> bool:
-        return self._send(self.unsent_to_peers.lines.get(key), message)
+        return self._send(self.links.lines.get(key), message)
 
     def reply(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> bool:
-        return self._send(self.unsent_answers.lines.get((listener, origin)), message)
+        return self._send(self._clients.lines.get((listener, origin)), message)
 
     def _send(self, line: _Line | None, message: Sequence[Part]) -> bool:
         if line is None:
@@ -345,7 +347,8 @@ class PlainSockets(Sockets):
     def _wait(self, seconds: float) -> None:
         """Wait once, and note what is readable."""
         timeout = max(0.0, seconds) * 1_000 / self._ms_per_unit
-        for fd, events in self._poller.poll(timeout):
+        found: list[tuple[int, int]] = self._poller.poll(timeout)
+        for fd, events in found:
             line = self._lines.get(fd)
             if line is None:
                 if fd in self._listener_of:
@@ -378,7 +381,7 @@ class PlainSockets(Sockets):
         messages = link.read()
         if line.is_blocked is not link.wants_to_write:
             self._watch_writing(line)
-        if line.group is self.unsent_to_peers:
+        if line.group is self.links:
             self._has_link_news |= link.has_news
             return messages
         if link.has_news and (link.is_up or not messages):  # messages come before the end
@@ -393,7 +396,7 @@ class PlainSockets(Sockets):
         self._held += size - line.held
         line.held = size
         if self._held > READ_AHEAD_BYTES_TOTAL_MAX:
-            largest = max(self.unsent_answers.lines.values(), key=lambda one: one.held)
+            largest = max(self._clients.lines.values(), key=lambda one: one.held)
             self._say_cut(largest, f"{largest.held >> 20} MB of its message are here, the most")
             self._drop(largest)
 
@@ -442,7 +445,7 @@ class PlainSockets(Sockets):
         while self._resting:
             self._poller.modify(self._resting.pop(), READ)
         for line in list(self._lines.values()):
-            if line.group is self.unsent_answers and now >= line.link.due:
+            if line.group is self._clients and now >= line.link.due:
                 self._follow(line, now)
             else:
                 self._watch_writing(line)

@@ -93,8 +93,8 @@ class ZeroMQSockets(Sockets):
             self._readiness.register(self._zap.socket)
         self._listeners: dict[Listener, zmq.Socket[bytes]] = {}
         self._watched: dict[Listener, Connections] = {}
-        self.unsent_answers: Unsent = Unsent()
-        self.unsent_to_peers: Unsent = Unsent()
+        self.unsent_answers = self._answers = Unsent()
+        self.unsent_to_peers = self._requests = Unsent()
         try:
             for listener, endpoint in endpoints.items():
                 self._listeners[listener] = self._bind(listener, endpoint)
@@ -132,11 +132,11 @@ class ZeroMQSockets(Sockets):
 
     def close_peer(self, key: PeerKey) -> None:
         super().close_peer(key)
-        self.unsent_to_peers.forget(key)
+        self._requests.forget(key)
 
     def renew_peer(self, key: PeerKey) -> None:
         super().renew_peer(key)
-        self.unsent_to_peers.forget(key)
+        self._requests.forget(key)
 
     def _has_news(self, link: LinkSocket) -> bool:
         return link.monitor in self._ready
@@ -147,18 +147,18 @@ class ZeroMQSockets(Sockets):
             return False
         socket = peer.socket.socket
         self._readiness.used(socket)
-        return _send(socket, message, key, self.unsent_to_peers)
+        return _send(socket, message, key, self._requests)
 
     def reply(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> bool:
         socket = self._listeners[listener]
         if socket.closed:
             return False
         self._readiness.used(socket)
-        return _send(socket, [origin, *message], (listener, origin), self.unsent_answers)
+        return _send(socket, [origin, *message], (listener, origin), self._answers)
 
     def look_around(self, now_ms: int) -> None:
         super().look_around(now_ms)
-        self.unsent_answers.sweep(now_ms)
+        self._answers.sweep(now_ms)
 
     # ---- keys
 

@@ -31,17 +31,20 @@ class Elections:
         self._until_ms: dict[GroupId, int] = {}
         """The end of the wait, for each partition that had no leader when it was last written."""
 
-    def keeps(self, partition: Partition, write: Callable[[], None]) -> bool:
-        """Whether the write has to wait. It is then called later."""
+    def must_wait(self, partition: Partition) -> bool:
+        """Whether a write that arrives now has to be kept."""
         group, now_ms = partition.group, self._env.now_ms
-        if group not in self._waiting:
-            if not partition.is_electing:
-                self._until_ms.pop(group, None)
-                return False
-            if now_ms >= self._until_ms.setdefault(group, now_ms + WAIT_MS):
-                return False
-        self._waiting.setdefault(group, []).append(write)
-        return True
+        if group in self._waiting:
+            return True
+        if partition.is_electing:
+            return now_ms < self._until_ms.setdefault(group, now_ms + WAIT_MS)
+        if group in self._until_ms:
+            del self._until_ms[group]
+        return False
+
+    def keep(self, partition: Partition, write: Callable[[], None]) -> None:
+        """Call `write` when the wait has ended."""
+        self._waiting.setdefault(partition.group, []).append(write)
 
     def turn(self) -> bool:
         """Continue the writes whose wait has ended. Returns whether there were any."""

@@ -137,10 +137,10 @@ class Produce:
         if isinstance(request.acks, Acks):
             call.acks = request.acks
         call.any_sequence = request.any_sequence is True
-        for slot, (one, part) in enumerate(zip(request.batches, parts, strict=True)):
+        for slot, one in enumerate(request.batches):
             try:
                 partition = self._env.replica(one.group)
-                batch = bytes(part)
+                batch = bytes(parts[slot])
                 settings = self._settings(partition)
                 header = check_batch(batch, settings.max_message_bytes)
             except PeerViolation:
@@ -149,9 +149,11 @@ class Produce:
                 call.refuse(slot, error)
                 continue
             stamps = bool(settings.kafka_configs) and stamps_append_time(settings)
-            place = partial(self._place, call, slot, partition, batch, header, name, stamps)
-            if not self._elections.keeps(partition, place):
-                place()
+            if self._elections.must_wait(partition):
+                place = partial(self._place, call, slot, partition, batch, header, name, stamps)
+                self._elections.keep(partition, place)
+            else:
+                self._place(call, slot, partition, batch, header, name, stamps)
 
     def _place(
         self,

@@ -14,11 +14,11 @@ unknown.
 from __future__ import annotations
 
 import logging
-from collections import defaultdict, deque
+from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from aegis_cluster.broker.replica.log_time import LogTime
 from aegis_cluster.broker.replica.snapshots import Package
@@ -74,7 +74,7 @@ from aegis_cluster.wire.frame import (
 from aegis_cluster.wire.protocol import decode_fields, encode_fields
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.replica.snapshots import Body, Copied
@@ -110,7 +110,8 @@ log_ = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class _Waiting(NamedTuple):
+@dataclass(slots=True)
+class _Waiting:
     """Called once an index is committed or lost; see `Partition.on_commit`."""
 
     then: Callable[[], None]
@@ -148,7 +149,8 @@ class Sender(Protocol):
     ) -> None: ...
 
 
-class _Proposal(NamedTuple):
+@dataclass(slots=True)
+class _Proposal:
     """A proposed batch whose frame is not encoded yet."""
 
     batch: bytes
@@ -157,7 +159,8 @@ class _Proposal(NamedTuple):
     annotation: bytes
 
 
-class _Framed(NamedTuple):
+@dataclass(slots=True)
+class _Framed:
     """A frame with its decoded header."""
 
     header: FrameHeader
@@ -217,12 +220,14 @@ class Partition:
         """The content of frames that the next step encodes: a batch, or another payload."""
         self._received: dict[tuple[LogIndex, Term], _Framed] = {}
         self._unapplied: deque[_Framed] = deque()
-        self._waiters: defaultdict[LogIndex, list[_Waiting]] = defaultdict(list)
+        self._waiters: dict[LogIndex, list[_Waiting]] = {}
         self._disk_waiters: deque[tuple[LogIndex, _Waiting]] = deque()
         """Callbacks that only wait for our own disk, ordered by index."""
         self._read_waiters: dict[int, _Waiting] = {}
         self._next_read = 0
         self._unfinished: deque[tuple[Effects, int | None]] = deque()
+        self._commit_confirmed = LogIndex(0)
+        """The commit index in the last finished effects; see `_advance`."""
         self._chain = log.last_chain
         self._chain_is_unproved = False
         self._next_offset = log.end_offset
@@ -480,7 +485,7 @@ class Partition:
         if index <= self.applied:
             then()
         else:
-            self._waiters[index].append(_Waiting(then, otherwise, own))
+            self._waiters.setdefault(index, []).append(_Waiting(then, otherwise, own))
 
     def on_own_disk(
         self,
@@ -570,6 +575,8 @@ class Partition:
         self._note_role()
         while self.replica.has_effects:
             self._stage(self.replica.take_effects())
+        if self._commit_confirmed > self.applied and self.stands:
+            self._apply_to(self._commit_confirmed)
 
     def _stage(self, effects: Effects) -> None:
         if effects.durable is not None:
@@ -599,6 +606,7 @@ class Partition:
             self._send_all(effects.send)
         self._send_all(effects.reply)
         self.replica.effects_done(effects)
+        self._commit_confirmed = effects.commit_index
         if self.log.commit_index < self.replica.commit_hint:
             self._store.note_commit(self.group, self.replica.commit_hint)
         while self._disk_waiters and self._disk_waiters[0][0] <= self.replica.durable_index:
@@ -629,7 +637,7 @@ class Partition:
             self.damage_met(error)
 
     def _fail_waiters(self) -> None:
-        waiting, self._waiters = self._waiters, defaultdict(list)
+        waiting, self._waiters = self._waiters, {}
         own, self._disk_waiters = self._disk_waiters, deque()
         reads, self._read_waiters = self._read_waiters, {}
         by_index = [one for index in sorted(waiting) for one in waiting[index]]
@@ -755,19 +763,19 @@ class Partition:
 
     def _append(self, entries: tuple[Entry, ...]) -> None:
         framed = [self._frame_of(entry) for entry in entries]
-        headers, frames = zip(*framed, strict=True)
-        self._store.append(self.group, frames, headers)
+        self._store.append(self.group, [one.data for one in framed], [one.header for one in framed])
         if self.log.last_chain != self._chain:
             invariant(False, "the log left its chain", group=self.group)
-        self._unapplied += framed
+        self._unapplied.extend(framed)
         if not self.leads:
             self._next_offset = self.log.end_offset
             self._read_marks(framed)
             self.time.received(framed[-1].header.time_ms)
 
-    def _read_marks(self, framed: Iterable[_Framed]) -> None:
+    def _read_marks(self, framed: list[_Framed]) -> None:
         """Read the clock settings that other leaders have written to this log."""
-        for header, frame in framed:
+        for one in framed:
+            header, frame = one.header, one.data
             if header.kind is FrameKind.NOOP:
                 self.time.read(header.index, header.time_ms, bytes(frame_payload(frame, header)))
 
@@ -847,7 +855,10 @@ class Partition:
             expected = LogIndex(expected + 1)
             if entry.index != expected:
                 raise PeerViolation(f"A leader sent frame {entry.index} as {expected}.")
-        return AppendRequest(*message[:5], expected, tuple(entries))
+        term, before, its_term, commit_index, acknowledged, _, _ = message
+        return AppendRequest(
+            term, before, its_term, commit_index, acknowledged, expected, tuple(entries)
+        )
 
     # ---- messages
 
@@ -897,7 +908,10 @@ class Partition:
     # ---- applying frames
 
     def _advance(self, effects: Effects) -> None:
-        if effects.commit_index > self.applied and not self.replica.damaged:
+        """Apply what is committed. A follower with new frames does that in the step after its
+        acknowledgement, because a writer waits for that."""
+        may_apply = not self.replica.damaged and (self.leads or not effects.append)
+        if may_apply and effects.commit_index > self.applied:
             self._apply_to(effects.commit_index)
         elif effects.install is not None:
             self.on_advance(self)
@@ -926,8 +940,9 @@ class Partition:
                 self._cannot_apply(index, error)
                 break
             self.applied = index
-            for waiter in self._waiters.pop(index, ()):
-                waiter.then()
+            if index in self._waiters:
+                for waiter in self._waiters.pop(index):
+                    waiter.then()
         self.replica.applied(self.applied)
         self._store.note_commit(self.group, self.replica.commit_hint)
         if self.snapshot_is_due:
@@ -959,7 +974,7 @@ class Partition:
         return unapplied.popleft()
 
     def _apply(self, framed: _Framed) -> None:
-        header, frame = framed
+        header, frame = framed.header, framed.data
         self._applied_ms = header.time_ms
         self._bytes_since_snapshot += header.size
         if header.kind is FrameKind.POSITION and header.index > self._folded:
@@ -977,7 +992,8 @@ class Partition:
         payload = frame_payload(frame, header)
         batch = batch_header(payload)
         if header.index > self._folded:
-            self.state.apply(header, batch, payload, frame_annotation(frame, header))
+            annotation = frame_annotation(frame, header) if header.annotation_size else None
+            self.state.apply(header, batch, payload, annotation)
         self.high_watermark = RecordOffset(batch.base_offset + batch.last_offset_delta + 1)
 
     @property

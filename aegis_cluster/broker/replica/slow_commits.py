@@ -6,11 +6,10 @@ The Raft core counts in ticks, which are much longer than a commit (`raft/thrift
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import GroupId, LogIndex
 
@@ -18,9 +17,10 @@ HURRY_MS: Final = 4
 """Longer than a commit takes on a machine and disk that are not overloaded."""
 
 
-class _Commit(NamedTuple):
+@dataclass(slots=True)
+class _Commit:
     partition: Partition
-    index: LogIndex  # type: ignore[assignment] # hides tuple.index
+    index: LogIndex
     due_ms: int
 
 
@@ -38,13 +38,15 @@ class SlowCommits:
             last_index = partition.replica.log.last_index
             self._commits.append(_Commit(partition, last_index, now_ms + HURRY_MS))
 
-    def late(self, now_ms: int) -> Iterator[Partition]:
-        """Yield the partitions that should send their entries to all members now."""
+    def late(self, now_ms: int) -> list[Partition]:
+        """Return the partitions that should send their entries to all members now."""
+        late = []
         while self._commits and self._commits[0].due_ms <= now_ms:
-            partition, index, _ = self._commits.popleft()
-            self._watched.discard(partition.group)
-            if partition.replica.commit_index < index:
-                yield partition
+            commit = self._commits.popleft()
+            self._watched.discard(commit.partition.group)
+            if commit.partition.replica.commit_index < commit.index:
+                late.append(commit.partition)
+        return late
 
     @property
     def due_ms(self) -> int | None:

@@ -8,7 +8,7 @@ shard's loop.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster import versions
 from aegis_cluster.broker.replica.producers import ProducerTable
@@ -16,11 +16,12 @@ from aegis_cluster.errors import CorruptLog, NotLeader, PeerViolation
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.storage.files.checked_file import pack_body, unpack_body
 from aegis_cluster.wire.layout import CONTROL_BIT
-from aegis_cluster.wire.markers import Marker, decode_marker
+from aegis_cluster.wire.markers import decode_marker
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Iterator, Mapping
 
+    from aegis_cluster.broker.replica.fold import Fold, FoldLoader
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.frame import FrameHeader
 
@@ -30,40 +31,6 @@ SNAPSHOT_VERSION: Final = versions.SNAPSHOT_STATES.newest
 PRODUCERS: Final = "producers"
 ABORTED: Final = "aborted"
 FOLD: Final = "fold"
-
-
-class FoldLoader(NamedTuple):
-    """Loads the slices of one state machine, which changes only on `finish`."""
-
-    add: Callable[[list[Any]], None]
-    finish: Callable[[], None]
-
-
-class Fold(Protocol):
-    """A state machine that a service keeps for a partition.
-
-    Those without transactions or uncommitted state inherit the methods for them, which do nothing.
-    """
-
-    def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
-        """Apply one committed frame.
-
-        data: its batch or, for those in `PartitionState.noted`, its annotation.
-        batch: None for a frame without records.
-        """
-
-    def transaction_ended(self, header: FrameHeader, marker: Marker) -> None:
-        """Handle the end of a transaction that includes this log."""
-        return
-
-    def leadership_lost(self) -> None:
-        """Discard the uncommitted state."""
-        return
-
-    def slices(self) -> Iterator[list[Any]]:
-        """Yield the state as it is at the time of the call, in pieces for a `FoldLoader`."""
-
-    def loader(self) -> FoldLoader: ...
 
 
 class PartitionState:

@@ -50,7 +50,7 @@ from aegis_cluster.limits import (
 )
 from aegis_cluster.wire.batch import BatchBuilder, check_row
 from aegis_cluster.wire.batch import Row as Row  # other packages import it from here
-from aegis_cluster.wire.messages.base import Results, read, read_result
+from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import Batch, Produce, Produced
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.protocol import Acks, Reply
@@ -102,6 +102,8 @@ class ProducerOptions:
     store it twice."""
     acks: Acks = Acks.QUORUM
     """The other values require `idempotent=False`."""
+    is_awaited: bool = False
+    """Whether each caller waits for its record before it adds another one."""
 
 
 class InTransaction(NamedTuple):
@@ -237,6 +239,10 @@ class Producer:
         """The call of `_turn` that is due in the next turn of the event loop."""
         self._turn_later: asyncio.TimerHandle | None = None
         """The call of `_turn` that is due at a later time."""
+        self._was_single = False
+        """Whether the last request had only one record."""
+        self._sends_at_once = False
+        """Whether `_turn` is called as soon as the present record is added."""
         self.lost = Lost()
         self._finishing = False
         """Whether new records are refused. Buffered ones are still sent."""
@@ -289,7 +295,7 @@ class Producer:
             or place >= BATCH_RECORDS_MAX
             or self._buffered + size > self._options.buffer_bytes
             or self.posts.placed is not None
-            or time.time_ns() // 1_000_000 != run.time_ms
+            or _now_ms() != run.time_ms
         ):
             return None
         opened.rows.append((run.time_ms, None, value, ()))
@@ -306,14 +312,22 @@ class Producer:
         info = cluster.metadata.topics.get(topic)
         if info is None or self.batch_filled or not self.is_ready or cluster.failure is not None:
             return None
-        partition = self.partition_of(info, row[1])
+        partition, deadline = self.partition_of(info, row[1]), cluster.deadline_in(wait_s)
+        # A program that publishes one record after the other gains nothing from a turn of the event
+        # loop, in which other tasks could add theirs.
+        at_once = self._options.is_awaited and self._was_single and not self.under_way
+        self._sends_at_once = at_once
         try:
-            added = self.try_add(info, partition, row, cluster.deadline_in(wait_s))
+            added = self.try_add(info, partition, row, deadline)
         except (KeyRequired, MessageTooLarge):
             return None
+        finally:
+            self._sends_at_once = False
         if added is None:
             return None
-        if row[1] is None and not row[3] and not self.batch_filled:
+        if at_once:
+            self._turn()
+        elif row[1] is None and not row[3] and not self.batch_filled:
             lane = self._lanes[topic, partition]
             assert lane.open is not None
             self._runs[topic] = _Run(lane.open, now_ms, lane.record_bytes_max)
@@ -618,18 +632,12 @@ class Producer:
         builder = BatchBuilder(compression=compression)
         future = StoredFuture(self.loop, self.lost)
         self.under_way.add(future)
-        future.add_done_callback(self._batch_ended)
         left, now = self._options.batch_bytes - builder.size_bytes, self.loop.time()
         lane.open = _Open(builder, future, now, deadline, left)
         self._cluster.renew_aside(now)  # sending alone would never refresh the metadata
         self._busy[lane.group] = lane
         self._wake()
         return lane.open
-
-    def _batch_ended(self, batch: StoredFuture) -> None:
-        self.under_way.discard(batch)
-        error = None if batch.cancelled() else batch.exception()
-        self.failure = self.failure or error
 
     def _close_batch(self, lane: _Lane) -> None:
         """Move the open batch to the queue."""
@@ -641,24 +649,29 @@ class Producer:
         opened.pack()
         if self._sticky.get(lane.info.name) == lane.partition:
             self._sticky[lane.info.name] = (lane.partition + 1) % len(lane.info.partitions)
-        future, room = opened.future, opened.room
 
         def done(result: Outcome | AegisError) -> None:
-            self.give_room(room)
-            if not isinstance(result, AegisError):
-                if not future.done():
-                    stored = Stored(lane.partition, result[0], opened.count, result[1])
-                    future.set_result(stored)
-            elif future.done():  # with acks="none", it was done when the batch was sent
-                self.lost.add(opened.count, result)
-            else:
-                future.fail(result, opened.count)
+            self.give_room(opened.room)
+            self._end(opened, lane.partition, result)
 
-        count = opened.count
-        batch = PendingBatch(opened.builder, opened.deadline, done, count=count, size=room)
+        batch = PendingBatch(opened.builder, opened.deadline, done, opened.count, opened.room)
         if self._options.acks is Acks.NONE:
-            batch.sent = lambda: _sent(future, lane.partition, count)
+            batch.sent = lambda: self._end(opened, lane.partition, (NO_OFFSET, _now_ms()))
         lane.queue.add(batch)
+
+    def _end(self, batch: _Open, partition: int, result: Outcome | AegisError) -> None:
+        """Tell the callers of a batch its outcome. With `acks="none"` they get one when it is sent,
+        and a later error only counts as a loss."""
+        future = batch.future
+        self.under_way.discard(future)
+        if not isinstance(result, AegisError):
+            if not future.done():
+                future.set_result(Stored(partition, result[0], batch.count, result[1]))
+        elif future.done():
+            self.lost.add(batch.count, result)
+        else:
+            self.failure = self.failure or result
+            future.fail(result, batch.count)
 
     async def wait_for_room(self, deadline: float) -> None:
         """Wait until records have left the buffer. Raises `RequestTimeout`."""
@@ -683,7 +696,7 @@ class Producer:
 
     def _wake(self) -> None:
         """Call `_turn` in the next turn of the event loop, because there may be batches to send."""
-        if self._turn_soon is None and not self._closed:
+        if self._turn_soon is None and not self._closed and not self._sends_at_once:
             self._turn_soon = self.loop.call_soon(self._turn)
 
     def wake_later(self, pause: float) -> None:
@@ -732,8 +745,8 @@ class Producer:
             self.posts.take_all()
         now = self.loop.time()
         pause: float | None = None
-        by_shard: dict[ShardAddress, list[_Lane]] = defaultdict(list)
-        for group, lane in list(self._busy.items()):
+        by_shard: dict[ShardAddress, list[_Lane]] = {}
+        for lane in list(self._busy.values()):
             if lane.open is not None and lane.open.deadline <= now:
                 self._close_batch(lane)  # its deadline has passed, so `expire` ends it
             lane.queue.expire(now)
@@ -741,7 +754,7 @@ class Producer:
                 if lane.queue.in_flight:
                     pause = EXPIRY_STEP_S
                 else:
-                    del self._busy[group]
+                    del self._busy[lane.group]
                 continue
             pause = EXPIRY_STEP_S
             if not lane.admitted:
@@ -755,7 +768,7 @@ class Producer:
             if address is None:
                 self._locate(lane)
                 continue
-            by_shard[address].append(lane)
+            by_shard.setdefault(address, []).append(lane)
         for address, lanes in by_shard.items():
             left = self._pump_shard(address, lanes, now)
             pause = left if pause is None else min(pause, left)
@@ -814,7 +827,7 @@ class Producer:
             [Batch(lane.group, lane.info.name, lane.partition) for lane, _ in batches]
         )
         parts = [batch.data for _, batch in batches]
-        deadline = max(batch.deadline for _, batch in batches)
+        deadline = max([batch.deadline for _, batch in batches])
         try:
             if self._within is not None:
                 request.acks = Acks.QUORUM
@@ -828,6 +841,7 @@ class Producer:
             self._failed(batches, error, unanswered=False)
             return
         self._in_flight[address.endpoint][self._requests] = deadline
+        self._was_single = len(batches) == 1 and batches[0][1].count == 1
         for lane, batch in batches:
             if lane.asked != address.node:
                 lane.asked, lane.moved_at = address.node, self.loop.time()
@@ -857,10 +871,7 @@ class Producer:
                 return
 
     def _settle(self, batches: list[tuple[_Lane, PendingBatch]], reply: Reply) -> None:
-        try:
-            results = read(Results, reply.fields).results
-        except AegisError:
-            results = []
+        results = reply.fields[0] if reply.fields and isinstance(reply.fields[0], list) else []
         for slot, (lane, batch) in enumerate(batches):
             try:
                 done = read_result(Produced, results[slot] if slot < len(results) else None)
@@ -1017,10 +1028,8 @@ class Producer:
             self._tasks[key] = self.loop.create_task(run())
 
 
-def _sent(future: StoredFuture, partition: int, count: int) -> None:
-    """End a batch with `acks="none"` as stored, because it was sent."""
-    if not future.done():
-        future.set_result(Stored(partition, NO_OFFSET, count, time.time_ns() // 1_000_000))
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 def hash_start(client_id: str, info: TopicInfo) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.client.message import Receipt, from_ms
 
@@ -20,13 +20,12 @@ NO_OFFSET: Final = -1
 """The offset of messages sent with `acks="none"`, which does not wait for it."""
 
 
-@dataclass(frozen=True, slots=True)
-class Stored:
+class Stored(NamedTuple):
     """The place of a stored batch. time_ms: the time at which the leader stored it, since 1970."""
 
     partition: int
     base_offset: int
-    count: int
+    count: int  # type: ignore[assignment]  # hides tuple.count
     time_ms: int
 
     def offset_at(self, place: int) -> int:

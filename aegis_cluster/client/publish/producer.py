@@ -14,7 +14,7 @@ import asyncio
 import atexit
 import logging
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict
 
 from aegis_cluster.basics import arguments
@@ -357,6 +357,11 @@ class Producer(LoopPosting, EarlierCalls):
         self._closed = True
 
     # ---- for the engine
+
+    def _for_engine(self) -> Self:
+        """Make this new producer the one of `engine.publish`, whose callers wait."""
+        self._options = replace(self._options, is_awaited=True)
+        return self
 
     async def _publish(self, topic: str, message: Message, deadline: float) -> Receipt:
         """Send one message and wait for its receipt."""

@@ -146,13 +146,9 @@ class RealFile:
             position += written
 
     def pwritev(self, buffers: Sequence[Buffer], position: int) -> None:
-        for start in range(0, len(buffers), _BUFFERS_PER_CALL):
-            part = buffers[start : start + _BUFFERS_PER_CALL]
-            want = sum(map(len, part))
-            written = os.pwritev(self._descriptor, part, position)
-            if written < want:
-                self.pwrite(b"".join(part)[written:], position + written)
-            position += want
+        written = os.pwritev(self._descriptor, buffers[:_BUFFERS_PER_CALL], position)
+        if written < sum(map(len, buffers)):
+            self.pwrite(memoryview(b"".join(buffers))[written:], position + written)
 
     def pread(self, size: int, position: int) -> bytes:
         data = self._read(size, position)

@@ -53,11 +53,14 @@ SECTOR_BYTES: Final = 512
 JOURNAL_NAMES: Final = ("journal-a", "journal-b")
 _MAGIC: Final = b"AEGISJRN"
 _VERSION: Final = struct.Struct("<8sHHI")
+_VERSION_CRC: Final = crc32c(JOURNAL_VERSION.to_bytes(4, "little"))
 _NUMBERS: Final = struct.Struct("<QQQIIIIQ")
 _PIECE_BYTES: Final = 1 << 20
 HEADER_BYTES: Final = _VERSION.size + _NUMBERS.size
 _CLAIM: Final = struct.Struct("<QQ")
+_CLAIM_BYTES: Final = _CLAIM.size
 _ITEM: Final = struct.Struct("<B3xIQQ")
+_ITEM_BYTES: Final = _ITEM.size
 _ZEROS: Final = bytes(SECTOR_BYTES)
 
 
@@ -106,7 +109,7 @@ class RoundHeader(NamedTuple):
 class RoundBuilder:
     """Builds the body of one round without copying frames."""
 
-    claims: Sequence[Claim] = ()
+    claims: list[Claim] = field(default_factory=list)
     size: int = 0
     """The size of the items so far."""
     items: int = 0
@@ -133,7 +136,7 @@ class RoundBuilder:
         size = sum(map(len, parts))
         self._parts.append(_ITEM.pack(kind, size, group, number))
         self._parts += parts
-        self.size += _ITEM.size + size
+        self.size += _ITEM_BYTES + size
         self.items += 1
 
     def encode(self, *, generation: int, number: int, synced_up_to: int) -> list[Buffer]:
@@ -143,33 +146,27 @@ class RoundBuilder:
         for part in self._parts:
             crc = crc32c_extend(crc, part)  # type: ignore[arg-type]  # parts are bytes
         body = len(claims) + self.size
-        header = encode_round_header(
-            RoundHeader(generation, number, synced_up_to, body, crc, len(self.claims), self.items)
+        numbers = _NUMBERS.pack(
+            generation, number, synced_up_to, body, crc, len(self.claims), self.items, 0
         )
+        header = _VERSION.pack(_MAGIC, JOURNAL_VERSION, 0, _header_crc(numbers)) + numbers
         padding = _ZEROS[: -(HEADER_BYTES + body) % SECTOR_BYTES]
-        return [header, claims, *self._parts, padding]
+        return [header + claims, *self._parts, padding]
 
 
 def round_bytes(body_size: int, claims: int) -> int:
     """Return the bytes that a round takes in the journal."""
-    size = HEADER_BYTES + claims * _CLAIM.size + body_size
+    size = HEADER_BYTES + claims * _CLAIM_BYTES + body_size
     return size + -size % SECTOR_BYTES
 
 
 def item_bytes(data_size: int) -> int:
     """Return the bytes that an item takes in a round."""
-    return _ITEM.size + data_size
+    return _ITEM_BYTES + data_size
 
 
-def encode_round_header(header: RoundHeader) -> bytes:
-    """Return the first 64 bytes of a round."""
-    numbers = _NUMBERS.pack(*header, 0)
-    crc = _header_crc(JOURNAL_VERSION, numbers)
-    return _VERSION.pack(_MAGIC, JOURNAL_VERSION, 0, crc) + numbers
-
-
-def _header_crc(version: int, numbers: bytes) -> int:
-    return crc32c(version.to_bytes(4, "little") + numbers)
+def _header_crc(numbers: bytes) -> int:
+    return crc32c_extend(_VERSION_CRC, numbers)
 
 
 def decode_round_header(data: Buffer, position: int) -> RoundHeader | None:
@@ -180,7 +177,7 @@ def decode_round_header(data: Buffer, position: int) -> RoundHeader | None:
     numbers = bytes(data[position + _VERSION.size : position + HEADER_BYTES])
     if magic != _MAGIC or version != JOURNAL_VERSION or reserved:
         return None
-    if _header_crc(version, numbers) != crc:
+    if _header_crc(numbers) != crc:
         return None
     return RoundHeader._make(_NUMBERS.unpack(numbers)[:7])
 
@@ -250,7 +247,7 @@ def round_claims(found: FoundRound) -> list[Claim]:
     """Return the claims of a valid round: the segments that were synced directly."""
     body = found.body
     invariant(body is not None, "only a good round is read")
-    end = found.header.claims * _CLAIM.size
+    end = found.header.claims * _CLAIM_BYTES
     return [
         Claim(GroupId(group), LogIndex(durable))
         for group, durable in _CLAIM.iter_unpack((body or b"")[:end])
@@ -260,10 +257,10 @@ def round_claims(found: FoundRound) -> list[Claim]:
 def round_items(found: FoundRound) -> Iterator[Item]:
     """Yield the items of a valid round in order. Raises `CorruptLog`."""
     body = found.body or memoryview(b"")
-    position = found.header.claims * _CLAIM.size
+    position = found.header.claims * _CLAIM_BYTES
     for _ in range(found.header.items):
         kind, size, group, number = _ITEM.unpack_from(body, position)
-        position += _ITEM.size
+        position += _ITEM_BYTES
         if position + size > len(body):
             raise CorruptLog("an item leaves its round", round=found.header.number)
         yield Item(ItemType(kind), GroupId(group), number, body[position : position + size])

@@ -51,9 +51,10 @@ class Round:
             self.files.update(before.files)
             self.directories |= before.directories
 
-    def finished(self) -> set[int]:
-        """Return the numbers of the rounds that this one's sync has made durable."""
-        return set(range(self.number - self.covers, self.number + 1)) if self.synced else set()
+    @property
+    def durable_from(self) -> int:
+        """The first round that this one's sync has made durable; the next one before that sync."""
+        return self.number - self.covers if self.synced else self.number + 1
 
 
 @dataclass(slots=True, eq=False)

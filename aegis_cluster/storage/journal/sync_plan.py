@@ -12,16 +12,16 @@ journal, because only the journal can distinguish its new frames from the old on
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from aegis_cluster.ids import GroupId
     from aegis_cluster.storage.types import StoreLimits
 
 
-class GroupWork(NamedTuple):
+@dataclass(slots=True)
+class GroupWork:
     """The staged work of one group for a round."""
 
     group: GroupId
@@ -31,10 +31,10 @@ class GroupWork(NamedTuple):
     """Whether it must use the journal."""
 
 
-def sync_plan(work: Sequence[GroupWork], limits: StoreLimits) -> frozenset[GroupId]:
+def sync_plan(work: list[GroupWork], limits: StoreLimits) -> set[GroupId]:
     """Return the groups whose segments are synced directly. All others use the journal."""
     able = [one for one in work if not one.forced and one.size >= limits.direct_group_bytes]
     if not able:
-        return frozenset()
+        return set()
     largest = sorted(able, key=lambda one: (-one.size, one.group))
-    return frozenset(one.group for one in largest[: limits.direct_groups])
+    return {one.group for one in largest[: limits.direct_groups]}

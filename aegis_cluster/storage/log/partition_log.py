@@ -49,7 +49,7 @@ class FramesOp:
     """Frames to add at the end of the log."""
 
     frames: Sequence[bytes]
-    metas: Sequence[FrameMeta]
+    metas: list[FrameMeta]
     size: int
     """The size of all frames."""
 
@@ -585,7 +585,8 @@ class PartitionLog:
         point = self.written
         rolls = self._is_old(segment, op.metas[0])
         bytes_max = min(self._limits.segment_bytes, self.roll_bytes or self._limits.segment_bytes)
-        for frame, meta in zip(op.frames, op.metas, strict=True):
+        for place, meta in enumerate(op.metas):
+            frame = op.frames[place]
             if (
                 position + meta.size > bytes_max
                 or rolls

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import NO_INDEX, LogIndex, RecordOffset
 from aegis_cluster.storage.types import LogPoint, ReadResult
-from aegis_cluster.wire.frame import FRAME_HEADER_BYTES, FrameKind, decode_header
+from aegis_cluster.wire.frame import FRAME_HEADER_BYTES, FrameKind, decode_header, frame_index
 from aegis_cluster.wire.layout import batch_header
 
 if TYPE_CHECKING:
@@ -28,7 +29,8 @@ FRAME_OVERHEAD_BYTES: Final = 400
 _COMPACT_AT: Final = 1_024
 
 
-class FrameMeta(NamedTuple):
+@dataclass(slots=True)
+class FrameMeta:
     """A frame's size, time and kind, and the state of the log after it."""
 
     after: LogPoint
@@ -172,7 +174,7 @@ class Tail:
             if not frame or (taken and size > bytes_max):
                 break
             taken += 1
-        if taken == 0 or decode_header(frames[0]).index != first:
+        if taken == 0 or frame_index(frames[0]) != first:
             return None
         data = frames[0] if taken == 1 else b"".join(frames[:taken])
         return ReadResult(data, first, LogIndex(first + taken - 1))
@@ -204,8 +206,9 @@ class TailCache:
     def extend(self, tail: Tail, frames: Sequence[bytes], metas: Sequence[FrameMeta]) -> None:
         """Add frames to one tail. `trim` applies the limit once they are written."""
         tail.extend(frames, metas)
-        self._bytes += sum(map(_cost, frames))
-        self._by_age.extend([tail] * len(frames))
+        for frame in frames:
+            self._bytes += _cost(frame)
+            self._by_age.append(tail)
 
     def cut(self, tail: Tail, from_index: LogIndex) -> None:
         """Remove the frames of one tail at or above `from_index`."""

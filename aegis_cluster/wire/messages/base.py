@@ -10,11 +10,11 @@ types state the limits, and `read` checks them.
 """
 
 from collections.abc import Iterator, Sequence
-from itertools import takewhile
 from typing import Annotated, Any, ClassVar, Generic, TypeVar, get_args
 
 import msgspec
 from msgspec import UNSET, Meta
+from msgspec.structs import astuple
 
 from aegis_cluster.ids import GroupId, TopicPartition
 from aegis_cluster.limits import (
@@ -48,7 +48,8 @@ class Message(msgspec.Struct, array_like=True):
 
     def __iter__(self) -> Iterator[Any]:
         """Yield the fields as they are sent, without trailing ones that are `UNSET`."""
-        return takewhile(_is_set, msgspec.structs.astuple(self))
+        fields = astuple(self)
+        return iter(fields[: fields.index(UNSET)] if UNSET in fields else fields)
 
 
 class Nothing(Message):
@@ -132,7 +133,3 @@ def read_result(kind: type[R], fields: Any) -> R:
     if isinstance(fields, list) and fields and fields[0] != 0:
         raise error_from_reply(fields[0], fields[1:])
     return read(kind, fields)
-
-
-def _is_set(value: object) -> bool:
-    return value is not UNSET
