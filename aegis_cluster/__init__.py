@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.message import PartitionOffsets as PartitionOffsets
     from aegis_cluster.client.message import Receipt as Receipt
     from aegis_cluster.client.message import ReceivedMessage as ReceivedMessage
-    from aegis_cluster.client.publish.outcome import Pending as Pending
+    from aegis_cluster.client.publish.pending import Pending as Pending
     from aegis_cluster.client.publish.producer import Producer as Producer
     from aegis_cluster.client.publish.producer import ProducerConfig as ProducerConfig
     from aegis_cluster.client.publish.transaction import Transaction as Transaction
@@ -91,7 +91,7 @@ _names, _find = later(
     __name__,
     {
         "client.message": "BatchReceipt Message Offset PartitionOffsets Receipt ReceivedMessage",
-        "client.publish.outcome": "Pending",
+        "client.publish.pending": "Pending",
         "client.publish.producer": "Producer ProducerConfig",
         "client.publish.transaction": "Transaction TransactionOutcome",
         "client.publish.transactional_ids": "PastOutcome TransactionDescription TransactionListing",

@@ -175,7 +175,7 @@ RAFT_ELECTION_TICKS_MAX: Final = 20
 RAFT_APPEND_BYTES_MAX: Final = 4 * MIB
 RAFT_IN_FLIGHT_APPENDS_MAX: Final = 64
 RAFT_IN_FLIGHT_BYTES_MAX: Final = 16 * MIB
-RAFT_THRIFT_ENTRIES: Final = 16
+RAFT_THRIFT_ENTRIES: Final = 32
 """A replica that no majority needs gets small entries together, up to this number."""
 RAFT_THRIFT_BYTES: Final = 64 * KIB
 

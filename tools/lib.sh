@@ -144,7 +144,7 @@ run_wheel() {
 
 # Compiles the hot modules, and moves to build/compiled, where everything uses them.
 use_compiled() {
-    run_wheel --compile-only
+    run_wheel --compile-only --no-profile
     cd "$ROOT/build/compiled"
     export PYTHONPATH=$PWD AEGIS_COMPILED=1
 }

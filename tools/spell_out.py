@@ -37,7 +37,7 @@ def spelled_out(source: str, source_of: Callable[[str], str]) -> str:
     """Return what the compiler should read. source_of: that of a module, "" if it is not ours."""
     tree = ast.parse(source)
     lines = [line.encode() for line in source.split("\n")] + [b""]
-    edits = [*_initializers(tree, lines), *_tuples(tree, _named_tuples(tree, source_of))]
+    edits = [*_initializers(tree, lines), *_tuples(tree, source_of)]
     for line, start, end, text in sorted(edits, reverse=True):
         lines[line - 1] = lines[line - 1][:start] + text.encode() + lines[line - 1][end:]
     source = b"\n".join(lines).decode().replace(FUTURE, FUTURE + NEW_TUPLE, 1)
@@ -93,27 +93,39 @@ def _parameter(field: ast.AnnAssign) -> tuple[str, str]:
 # ---- named tuples
 
 
-def _named_tuples(tree: ast.Module, source_of: Callable[[str], str]) -> dict[str, ast.ClassDef]:
-    """Return those that a module defines, or imports from where they are defined."""
-    found = {kind.name: kind for kind in _classes(tree)}
+def _tuples(tree: ast.Module, source_of: Callable[[str], str]) -> Iterator[Edit]:
+    """Replace `Point(x, y)` by `tuple.__new__(Point, (x, y))`, if all fields are given.
+
+    The class gets a `Final` name where it is defined or imported, so that it is not looked up.
+    """
+    counts = _field_counts(tree)
+    for kind in _classes(tree):
+        if kind.name in counts:
+            yield Edit((kind.end_lineno or 0) + 1, 0, 0, _final(kind.name))
     for node in tree.body:
         if isinstance(node, ast.ImportFrom) and node.module:
-            there = {kind.name: kind for kind in _classes(ast.parse(source_of(node.module)))}
-            found |= {n.asname or n.name: there[n.name] for n in node.names if n.name in there}
-    return {
-        name: kind
-        for name, kind in found.items()
-        if [*map(ast.unparse, kind.bases)] == ["NamedTuple"]
-    }
+            there = _field_counts(ast.parse(source_of(node.module)))
+            for name in [one.name for one in node.names if one.name in there and not one.asname]:
+                counts[name] = there[name]
+                yield _after(node, f"; {_final(name)}")
+    for call in ast.walk(tree):
+        match call:
+            case ast.Call(ast.Name(name), [_, _, *_] as given, []) if name in counts:
+                if [isinstance(one, ast.Starred) for one in given] == [False] * counts[name]:
+                    start, text = call.col_offset, f"_tuple_of(_class_{name}, "
+                    yield Edit(call.lineno, start, start + len(name), text)
+                    yield _after(call, ")")
 
 
-def _tuples(tree: ast.Module, known: dict[str, ast.ClassDef]) -> Iterator[Edit]:
-    """Replace `Point(x, y)` by `tuple.__new__(Point, (x, y))`, if all fields are given."""
-    for node in ast.walk(tree):
-        match node:
-            case ast.Call(ast.Name(name) as called, [_, _, *_] as given, []) if name in known:
-                is_counted = not any(isinstance(one, ast.Starred) for one in given)
-                if is_counted and len(given) == len(_fields(known[name])):
-                    start, end = called.col_offset, node.end_col_offset or 0
-                    yield Edit(called.lineno, start, start + len(name), f"_tuple_of({name}, ")
-                    yield Edit(node.end_lineno or 0, end, end, ")")
+def _field_counts(tree: ast.Module) -> dict[str, int]:
+    """Return the number of fields of each named tuple that a module defines."""
+    kinds = [kind for kind in _classes(tree) if [*map(ast.unparse, kind.bases)] == ["NamedTuple"]]
+    return {kind.name: len(_fields(kind)) for kind in kinds}
+
+
+def _final(name: str) -> str:
+    return f"_class_{name}: typing.Final[type[{name}]] = {name}"
+
+
+def _after(node: ast.stmt | ast.expr, text: str) -> Edit:
+    return Edit(node.end_lineno or 0, node.end_col_offset or 0, node.end_col_offset or 0, text)

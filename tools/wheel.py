@@ -4,7 +4,8 @@ The idea: mypyc translates the modules that `[tool.aegis]` in pyproject.toml lis
 `build/compiled` has the whole package with the compiled modules, and links to everything else in
 the project, so that tests and tools run there as usual. The wheel has the same package.
 
-Only what has changed is compiled again.
+For wheels and benchmarks the C files are compiled twice: first with counters, which a short
+benchmark fills, and then with that profile. Otherwise only what has changed is compiled again.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import tempfile
 import tomllib
 from base64 import urlsafe_b64encode
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from hashlib import sha256
 from importlib.metadata import version
 from pathlib import Path
@@ -30,7 +32,7 @@ from packaging.tags import sys_tags
 from tools.spell_out import spelled_out
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from setuptools import Extension
 
@@ -43,6 +45,15 @@ SUFFIX: Final = sysconfig.get_config_var("EXT_SUFFIX")
 RECIPE: Final = ("pyproject.toml", "tools/spell_out.py", "tools/wheel.py")
 DIRECT_CALLS: Final = ["-fvisibility=hidden", "-fno-plt"]
 """With these options, compiled functions call each other and Python without a detour."""
+COUNTING: Final = ("-fprofile-generate",)
+PROFILED: Final = (
+    "-fprofile-use",
+    "-fprofile-correction",  # threads count without locks
+    "-fprofile-partial-training",  # what the benchmark does not run is optimized as usual
+    "-Wno-missing-profile",
+)
+TRAINING: Final = ("latency", "partitions", "publish_many", "send", "read_messages", "events")
+"""The scenarios of `aegis bench` that make the profile."""
 
 
 def hot_modules() -> list[str]:
@@ -88,38 +99,41 @@ def source_of(module: str) -> str:
     return path.read_text() if path.exists() else ""
 
 
-def build(extensions: Iterable[Extension]) -> set[Path]:
-    """Compile and link what has changed, on all processors; return all compiled modules."""
+def build(extensions: Iterable[Extension], profile: Sequence[str] = ()) -> set[Path]:
+    """Compile and link on all processors; return all compiled modules.
+
+    profile: the options that make or use a profile.
+    """
     built = set()
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         for one in extensions:
             options = [*one.extra_compile_args, *DIRECT_CALLS]
             options += [f"-I{place}" for place in one.include_dirs]
-            objects = pool.map(compile_c, one.sources, [options] * len(one.sources))
+            objects = pool.map(partial(compile_c, options=options, profile=profile), one.sources)
             target = COMPILED / (one.name.replace(".", "/") + SUFFIX)
-            link(list(objects), target)
+            link([*profile, *objects], target)
             built.add(target)
     return built
 
 
-def compile_c(source: str, options: list[str]) -> str:
-    """Compile a C file if it has changed, or a file that it includes, or this program."""
-    target = Path(source).with_suffix(SUFFIX).with_suffix(".o")  # each Python has its own
+def compile_c(source: str, options: list[str], profile: Sequence[str]) -> str:
+    """Compile a C file, unless that was done since it or its headers have changed."""
+    target = Path(source).with_suffix(SUFFIX)  # each Python has its own
+    target = target.with_suffix(".profiled.o" if profile else ".o")
     includes = target.with_suffix(".d")
     known = includes.read_text().replace("\\\n", " ").split()[1:] if includes.exists() else [""]
-    if not is_newer(target, [*known, __file__]):
-        command = [*setting("CC"), *setting("CFLAGS"), *setting("CCSHARED"), *options, "-MMD"]
-        command += [f"-I{sysconfig.get_path('include')}", "-c", source, "-o", str(target)]
+    if profile or not is_newer(target, [*known, __file__]):
+        command = [*setting("CC"), *setting("CFLAGS"), *setting("CCSHARED"), *options, *profile]
+        command += ["-MMD", f"-I{sysconfig.get_path('include')}", "-c", source, "-o", str(target)]
         subprocess.run(command, check=True)
     return str(target)
 
 
-def link(objects: list[str], target: Path) -> None:
-    if not is_newer(target, objects):
-        target.parent.mkdir(parents=True, exist_ok=True)
-        new = target.with_suffix(".new")  # running programs keep the old file
-        subprocess.run([*setting("LDSHARED"), "-s", *objects, "-o", str(new)], check=True)
-        new.replace(target)
+def link(arguments: list[str], target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    new = target.with_suffix(".new")  # running programs keep the old file
+    subprocess.run([*setting("LDSHARED"), "-s", *arguments, "-o", str(new)], check=True)
+    new.replace(target)
 
 
 def is_newer(target: Path, sources: Iterable[str]) -> bool:
@@ -137,13 +151,39 @@ def setting(name: str) -> list[str]:
 # ---- the compiled package
 
 
-def ensure_compiled() -> None:
-    """Bring `build/compiled` up to date."""
-    stamp, now = COMPILED / ".stamp", checksum()
-    if not (stamp.exists() and stamp.read_text() == now):
-        print(f"Compiling {len(hot_modules())} modules.", file=sys.stderr, flush=True)
-        lay_out(build(translate()))
-        stamp.write_text(now)
+def ensure_compiled(*, profiled: bool) -> None:
+    """Bring `build/compiled` up to date. profiled: use a profile, if the compiler is GCC."""
+    profiled = profiled and is_gcc()
+    stamp, wanted = COMPILED / ".stamp", checksum() + (" profiled" if profiled else "")
+    if stamp.exists() and stamp.read_text().startswith(wanted):
+        return
+    stamp.unlink(missing_ok=True)
+    how = " twice, which takes about five minutes" if profiled else ""
+    print(f"Compiling {len(hot_modules())} modules{how}.", file=sys.stderr, flush=True)
+    extensions = translate()
+    if profiled:
+        for old in WORK.rglob("*.gcda"):
+            old.unlink()
+        lay_out(build(extensions, COUNTING))
+        train()
+    lay_out(build(extensions, PROFILED if profiled else ()))
+    stamp.write_text(wanted)
+
+
+def is_gcc() -> bool:
+    said = subprocess.run([*setting("CC"), "-v"], capture_output=True, text=True)
+    return "gcc version" in said.stderr
+
+
+def train() -> None:
+    """Run a short benchmark with the modules in `build/compiled`."""
+    command = [sys.executable, "-m", "aegis_cluster.cli", "bench", "--seconds=1", "--repeats=1"]
+    command += ["--durability=fsync", *(f"--only={name}" for name in TRAINING)]
+    with tempfile.TemporaryDirectory() as folder:
+        environment = {**os.environ, "PYTHONPATH": str(COMPILED)}
+        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    if done.returncode:
+        sys.exit(f"The benchmark that makes the compiler's profile has failed:\n{done.stderr}")
 
 
 def checksum() -> str:
@@ -212,9 +252,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="./tools/wheel", description=__doc__.splitlines()[0])
     parser.add_argument("--pure", action="store_true", help="without compiled modules")
     parser.add_argument("--compile-only", action="store_true", help="only build/compiled")
+    parser.add_argument("--no-profile", action="store_true", help="in less than half the time")
     options = parser.parse_args()
     if not options.pure:
-        ensure_compiled()
+        ensure_compiled(profiled=not options.no_profile)
     if not options.compile_only:
         target = ROOT / "dist"
         target.mkdir(exist_ok=True)

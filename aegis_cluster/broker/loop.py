@@ -165,7 +165,8 @@ class ShardLoop:
         received = self._sockets.receive(listener)
         if received is None:
             return
-        size, taken, until_ms = 0, 0, monotonic_ms() + SHARD_DRAIN_MS
+        size, taken = 0, 0
+        until_ms = None if listener is Listener.PEERS else monotonic_ms() + SHARD_DRAIN_MS
         while received is not None:
             origin, message = received
             if listener is Listener.PEERS:
@@ -175,7 +176,7 @@ class ShardLoop:
             size, taken = size + sum(map(len, message)), taken + 1
             if size >= SHARD_DRAIN_BYTES or taken >= SHARD_DRAIN_MESSAGES:
                 return
-            if listener is not Listener.PEERS and monotonic_ms() >= until_ms:
+            if until_ms is not None and monotonic_ms() >= until_ms:
                 return
             received = self._sockets.receive(listener)
 

@@ -87,6 +87,10 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.wire.protocol import Part
 
+IDLE_TICK_MS: Final = 3 * RAFT_TICK_MS
+"""The interval of ticks while all replicas are quiet and no request waits. Waking up is most of
+what such a shard costs. It is shorter than the pauses that coordinators take for a stall."""
+
 log = logging.getLogger(__name__)
 
 
@@ -145,7 +149,7 @@ class Shard:
         self.context = context
         self.store = store
         self.supervisor = supervisor
-        self._next_tick_ms = now_ms + RAFT_TICK_MS
+        self._ticked_ms = now_ms
         self._refusals: dict[PeerKey, str] = {}
         """The last logged refusal of each link, so that repeats are not logged."""
         self.links = Links(
@@ -377,7 +381,7 @@ class Shard:
         if now_ms >= self._next_tick_ms:
             # One tick is enough after any pause. The inbox was read first, and time that this
             # process spent suspended says nothing about other nodes.
-            self._next_tick_ms = now_ms + RAFT_TICK_MS
+            self._ticked_ms = now_ms
             self._jobs.run(now_ms)
         self.backend.turn()
         self.manager.turn(now_ms)
@@ -387,6 +391,11 @@ class Shard:
         self.offsets.turn()
         self.fetches.turn()
         self.links.flush()
+
+    @property
+    def _next_tick_ms(self) -> int:
+        is_idle = self.manager.is_quiet and not self.clients.are_waiting
+        return self._ticked_ms + (IDLE_TICK_MS if is_idle else RAFT_TICK_MS)
 
     @property
     def has_more_to_do(self) -> bool:

@@ -26,7 +26,7 @@ import zmq
 from aegis_cluster.config import host_of
 from aegis_cluster.limits import KIB, MIB
 from aegis_cluster.network.dialer import CONNECTED, LOST, LinkSocket
-from aegis_cluster.network.zeromq import COPY_BYTES, HANDSHAKE_MS, HEARTBEAT_MS, STALL_MS
+from aegis_cluster.network.zeromq import HANDSHAKE_MS, HEARTBEAT_MS, STALL_MS
 from aegis_cluster.network.zmtp import DEALER, PING, ROUTER, Zmtp, encode
 from aegis_cluster.security.handshakes import UNREACHABLE
 
@@ -43,6 +43,8 @@ CONNECT_S: Final = 1.0
 long outage it would wait equally long for the next one."""
 READ_BYTES: Final = 64 * KIB
 READ_LARGE_BYTES: Final = 1 * MIB
+JOINED_BYTES: Final = 64 * KIB
+"""The frames of a smaller message are cheaper to copy than to pass one by one."""
 QUEUE_FRAMES_MAX: Final = 2_000
 """Headers and parts that may wait here. Another message is refused then."""
 QUEUED_BYTES_MIN: Final = 16 * KIB
@@ -192,7 +194,7 @@ class PlainConnection:
         answer = b"".join(zmtp.answers)
         zmtp.answers.clear()
         # Who does not read gets no more answers to pings, and hears what waits.
-        if answer and self.unsent < COPY_BYTES:
+        if answer and self.unsent < JOINED_BYTES:
             self._write([answer], len(answer))
         if zmtp.failure is not None:
             self._end(LOST if zmtp.is_ready else REFUSED)
@@ -211,28 +213,34 @@ class PlainConnection:
     def _write(self, frames: list[Part], size: int) -> bool:
         self._has_sent = True
         sent = 0
-        if size < COPY_BYTES:
+        if size < JOINED_BYTES:
             frames = [b"".join(frames)]
-        with self._sending:
+        self._sending.acquire()  # `with` is slow in compiled code
+        try:
             if not self.wants_to_write:
-                try:
-                    if len(frames) == 1:
-                        sent = self._handle.send(frames[0])
-                    else:
-                        sent = self._handle.sendmsg(frames[:FRAMES_PER_CALL])
-                except BlockingIOError:
-                    pass
-                except OSError:
-                    return self._fall_silent()
+                sent = self._send_now(frames)
                 if sent == size:
                     return True
             self.wants_to_write = True
+        except OSError:
+            return self._fall_silent()
+        finally:
+            self._sending.release()
         if size < len(frames) * QUEUED_BYTES_MIN:
             frames = [b"".join(frames)]
         self._queue.extend(frames)
         self.unsent += size
         self._sent(sent)
         return True
+
+    def _send_now(self, frames: list[Part]) -> int:
+        """Return how many bytes the kernel has taken."""
+        try:
+            if len(frames) == 1:
+                return self._handle.send(frames[0])
+            return self._handle.sendmsg(frames[:FRAMES_PER_CALL])
+        except BlockingIOError:
+            return 0
 
     def ping_aside(self) -> None:
         """Let the other end hear something while the owner is busy. Another thread calls this."""

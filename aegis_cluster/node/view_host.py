@@ -12,6 +12,7 @@ stops shards. Errors are written to the log and to replies.
 from __future__ import annotations
 
 import contextlib
+import math
 import socket
 import threading
 import time
@@ -41,8 +42,6 @@ if TYPE_CHECKING:
 
 VOTERS_MAX: Final = 3
 """The number of voters, which are the first nodes in the list of peers. The others only read."""
-LOOP_MS: Final = 150
-"""The longest wait of the loop, which is the time between two appends. Messages end it early."""
 PROBE_S: Final = 2.0
 STOP_S: Final = 1.0
 _PAUSE_S: Final = 0.2
@@ -153,10 +152,10 @@ class ViewHost:
         time.sleep(_PAUSE_S)
 
     def _turn(self) -> None:
-        self._wait()
-        while (event := self._inbox.get(0)) is not None:
-            event()
-        self._answer_shards()  # even while there is no view
+        if self._wait():
+            while (event := self._inbox.get(0)) is not None:
+                event()
+            self._answer_shards()  # even while there is no view
         if self._view is None:
             self._view = self._open_view()
         now = time.monotonic()
@@ -180,13 +179,15 @@ class ViewHost:
         place = Place(self._cluster_id, self._node, voters, listen=listen, keys=keys)
         return View(place, log=self._log)
 
-    def _wait(self) -> None:
-        """Wait until something arrives, at most for `LOOP_MS`."""
-        poller = zmq.Poller()
-        sockets = self._view.sockets if self._view is not None else []
-        for source in (self._inbox, *sockets, *(shard.line for shard in self._shards.values())):
+    def _wait(self) -> bool:
+        """Wait until something arrives, or the view is due. Returns whether there is something from
+        this node."""
+        view, poller = self._view, zmq.Poller()
+        own = [self._inbox.fileno(), *(shard.line.fileno() for shard in self._shards.values())]
+        for source in (*own, *(view.sockets if view else ())):
             poller.register(source, zmq.POLLIN)
-        poller.poll(LOOP_MS)
+        wait_s = (view and view.wait_s) or _PAUSE_S
+        return any(source in own for source, _ in poller.poll(math.ceil(wait_s * 1_000)))
 
     # ---- shards
 

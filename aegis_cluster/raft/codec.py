@@ -82,6 +82,7 @@ _LAYOUTS: Final[dict[int, tuple[type[Message], int, _Check | None]]] = {
     10: (TimeoutNow, 1, None),
     11: (InstallSnapshot, 3, membership_from_fields),
 }
+_new_tuple: Final = tuple.__new__
 _NUMBERS: Final = {kind: number for number, (kind, _, _) in _LAYOUTS.items()}
 
 
@@ -113,7 +114,9 @@ def message_from_fields(fields: Sequence[object]) -> Message:
             raise PeerViolation("not a number of the log", have=value)
     if last is not None:
         values[-1] = last(values[-1])
-    message = kind(*values)
+    if kind is AppendRequest:
+        values.append(())
+    message = _new_tuple(kind, values)
     if isinstance(message, AppendRequest) and message.last_index < message.prev_index:
         raise PeerViolation("an append that ends before it begins", have=message.last_index)
     return message

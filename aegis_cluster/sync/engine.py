@@ -26,7 +26,7 @@ from aegis_cluster.client.portal import (
     reads,
     result_of,
 )
-from aegis_cluster.client.publish import outcome, producer, transaction
+from aegis_cluster.client.publish import pending, producer, transaction
 from aegis_cluster.client.publish.posting import Posting
 from aegis_cluster.client.read import consumer_group, subscriber
 from aegis_cluster.client.subscriptions import persistent
@@ -44,12 +44,12 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Pending(Blocking[outcome.Pending]):
+class Pending(Blocking[pending.Pending]):
     """A message that is being sent; see `aegis_cluster.Pending`."""
 
-    result = blocking(outcome.Pending.receipt)
+    result = blocking(pending.Pending.receipt)
 
-    def __init__(self, portal: Portal, pending: outcome.Pending) -> None:
+    def __init__(self, portal: Portal, pending: pending.Pending) -> None:
         super().__init__(portal, pending)
 
     @property

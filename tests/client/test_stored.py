@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aegis_cluster.client.publish.outcome import Lost, Stored, StoredFuture
+from aegis_cluster.client.publish.outcome import BatchOutcome, Lost, Stored
 from aegis_cluster.errors import OutcomeUnknown
 
 OUTCOME = Stored(partition=0, base_offset=7, count=2, time_ms=1)
@@ -14,17 +14,17 @@ OUTCOME = Stored(partition=0, base_offset=7, count=2, time_ms=1)
 
 def test_early_and_late_waiters_get_the_outcome() -> None:
     async def main() -> None:
-        batch = StoredFuture(asyncio.get_running_loop())
+        batch = BatchOutcome(asyncio.get_running_loop(), Lost())
         waiters = [batch.waiter(), batch.waiter()]
-        batch.set_result(OUTCOME)
-        assert await asyncio.gather(*waiters, batch, batch.waiter()) == [OUTCOME] * 4
+        batch.end(OUTCOME, 2)
+        assert await asyncio.gather(*waiters, batch.waiter()) == [OUTCOME] * 3
 
     asyncio.run(main())
 
 
 def test_a_cancelled_waiter_does_not_cancel_the_others() -> None:
     async def main() -> None:
-        batch = StoredFuture(asyncio.get_running_loop())
+        batch = BatchOutcome(asyncio.get_running_loop(), Lost())
 
         async def wait() -> Stored:
             return await batch.waiter()
@@ -34,8 +34,8 @@ def test_a_cancelled_waiter_does_not_cancel_the_others() -> None:
         given_up.cancel()
         with pytest.raises(asyncio.CancelledError):
             await given_up
-        assert not batch.done()
-        batch.set_result(OUTCOME)
+        assert not batch.is_known
+        batch.end(OUTCOME, 2)
         assert await patient is OUTCOME
 
     asyncio.run(main())
@@ -43,10 +43,10 @@ def test_a_cancelled_waiter_does_not_cancel_the_others() -> None:
 
 def test_early_and_late_waiters_get_the_error() -> None:
     async def main() -> None:
-        batch = StoredFuture(asyncio.get_running_loop())
+        batch = BatchOutcome(asyncio.get_running_loop(), Lost())
         waiter = batch.waiter()
-        batch.set_exception(OutcomeUnknown("nobody answered"))
-        for one in (waiter, batch, batch.waiter()):
+        batch.end(OutcomeUnknown("nobody answered"), 2)
+        for one in (waiter, batch.waiter()):
             with pytest.raises(OutcomeUnknown, match="nobody answered"):
                 await one
 
@@ -56,10 +56,10 @@ def test_early_and_late_waiters_get_the_error() -> None:
 def test_only_messages_without_a_reported_error_count_as_lost() -> None:
     async def main() -> None:
         lost = Lost()
-        batch = StoredFuture(asyncio.get_running_loop(), lost)
+        batch = BatchOutcome(asyncio.get_running_loop(), lost)
         waits, has_given_up = batch.waiter(2), batch.waiter()
         has_given_up.cancel()
-        batch.fail(OutcomeUnknown("nobody answered"), 5)
+        batch.end(OutcomeUnknown("nobody answered"), 5)
         assert (lost.count, str(lost.first)) == (3, "nobody answered")
         with pytest.raises(OutcomeUnknown):
             await waits

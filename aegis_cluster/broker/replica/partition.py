@@ -99,6 +99,7 @@ TOPIC_SNAPSHOT_FRAMES: Final = 10_000
 """The limit for users' topics. Applying this number of frames again takes a third of a second, and
 no partition is served until all have done so."""
 APPLY_READ_BYTES: Final = 1 * MIB
+FOLLOWER_APPLIES_FRAMES: Final = 16
 _NEED_ROOM: Final = frozenset({FrameKind.DATA, FrameKind.POSITION})
 """The frames of users' writes, which are not accepted while the disk is full."""
 SNAPSHOT_TICKS: Final = 100
@@ -226,8 +227,6 @@ class Partition:
         self._read_waiters: dict[int, _Waiting] = {}
         self._next_read = 0
         self._unfinished: deque[tuple[Effects, int | None]] = deque()
-        self._commit_confirmed = LogIndex(0)
-        """The commit index in the last finished effects; see `_advance`."""
         self._chain = log.last_chain
         self._chain_is_unproved = False
         self._next_offset = log.end_offset
@@ -575,8 +574,6 @@ class Partition:
         self._note_role()
         while self.replica.has_effects:
             self._stage(self.replica.take_effects())
-        if self._commit_confirmed > self.applied and self.stands:
-            self._apply_to(self._commit_confirmed)
 
     def _stage(self, effects: Effects) -> None:
         if effects.durable is not None:
@@ -606,7 +603,6 @@ class Partition:
             self._send_all(effects.send)
         self._send_all(effects.reply)
         self.replica.effects_done(effects)
-        self._commit_confirmed = effects.commit_index
         if self.log.commit_index < self.replica.commit_hint:
             self._store.note_commit(self.group, self.replica.commit_hint)
         while self._disk_waiters and self._disk_waiters[0][0] <= self.replica.durable_index:
@@ -908,10 +904,7 @@ class Partition:
     # ---- applying frames
 
     def _advance(self, effects: Effects) -> None:
-        """Apply what is committed. A follower with new frames does that in the step after its
-        acknowledgement, because a writer waits for that."""
-        may_apply = not self.replica.damaged and (self.leads or not effects.append)
-        if may_apply and effects.commit_index > self.applied:
+        if self._should_apply(effects):
             self._apply_to(effects.commit_index)
         elif effects.install is not None:
             self.on_advance(self)
@@ -923,6 +916,16 @@ class Partition:
             waiter = self._read_waiters.pop(context, None)
             if waiter is not None:
                 waiter.otherwise(self.not_leader())
+
+    def _should_apply(self, effects: Effects) -> bool:
+        """Whether to apply committed frames now.
+
+        A writer waits for a follower with new frames, and nobody reads that follower's state. So it
+        applies them at the next heartbeat, or when there are many.
+        """
+        may_wait = bool(effects.append) and not self.leads and not self.is_internal
+        least = FOLLOWER_APPLIES_FRAMES if may_wait else 1
+        return effects.commit_index - self.applied >= least and not self.replica.damaged
 
     def _apply_to(self, commit_index: LogIndex) -> None:
         while self.applied < commit_index:

@@ -226,6 +226,11 @@ class ReplicaManager:
         """Process a replica in this turn."""
         self._due[partition.group] = partition
 
+    @property
+    def is_quiet(self) -> bool:
+        """Whether no replica needs ticks."""
+        return not self._awake
+
     def tick(self) -> None:
         """Run one Raft tick for every replica that is not quiet."""
         self._ticks += 1

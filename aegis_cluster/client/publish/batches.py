@@ -25,8 +25,9 @@ from aegis_cluster.client.publish.columns import (
     Columns,
     headers_bytes,
 )
-from aegis_cluster.client.publish.outcome import NO_OFFSET, Lost, Pending, Stored, StoredFuture
+from aegis_cluster.client.publish.outcome import NO_OFFSET, BatchOutcome, Lost, Stored
 from aegis_cluster.client.publish.partition_queue import Outcome, PartitionQueue, PendingBatch
+from aegis_cluster.client.publish.pending import Pending
 from aegis_cluster.client.publish.posting import Posts
 from aegis_cluster.errors import (
     AegisError,
@@ -51,9 +52,9 @@ from aegis_cluster.limits import (
 from aegis_cluster.wire.batch import BatchBuilder, check_row
 from aegis_cluster.wire.batch import Row as Row  # other packages import it from here
 from aegis_cluster.wire.messages.base import read_result
-from aegis_cluster.wire.messages.records import Batch, Produce, Produced
+from aegis_cluster.wire.messages.records import Produced
 from aegis_cluster.wire.partitioner import partition_for
-from aegis_cluster.wire.protocol import Acks, Reply
+from aegis_cluster.wire.protocol import Acks, Api, Reply
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -128,7 +129,7 @@ class _Open:
     """
 
     builder: BatchBuilder
-    future: StoredFuture
+    outcome: BatchOutcome
     since: float
     deadline: float
     left: int
@@ -209,9 +210,8 @@ class Producer:
         self.batch_filled = False
         """Set when a batch is full. Callers that add records without waiting reset it, and then let
         the event loop send the batch."""
-        self.under_way: set[asyncio.Future[Any]] = set()
-        """The batches without an outcome, and one more future while posted messages are in no
-        batch."""
+        self.under_way: set[BatchOutcome] = set()
+        """The batches whose outcome is not known."""
         self.failure: BaseException | None = None
         """The first error of a batch since the caller has reset this."""
         self.loop = asyncio.get_running_loop()
@@ -303,7 +303,7 @@ class Producer:
         opened.room += size
         opened.left -= length + PACKED_OVERHEAD_BYTES
         self._buffered += size
-        return Pending(topic, opened.future, place)
+        return Pending(topic, opened.outcome, place)
 
     def send_now(self, topic: str, row: Row, now_ms: int, wait_s: float) -> Pending | None:
         """Add one record. Returns None, and adds nothing, if the caller has to wait or to look at
@@ -362,8 +362,8 @@ class Producer:
         deadline: float,
         *,
         is_admitted: bool = False,
-    ) -> tuple[StoredFuture, int] | None:
-        """Add one record to the open batch of its partition. Returns the future of the batch and
+    ) -> tuple[BatchOutcome, int] | None:
+        """Add one record to the open batch of its partition. Returns the outcome of the batch and
         the index of the record in it; None if the buffer is full. Raises `MessageTooLarge`,
         `KeyRequired`.
 
@@ -410,11 +410,11 @@ class Producer:
             self._close_batch(lane)
             self.batch_filled = True
             self._wake()
-        return opened.future, place
+        return opened.outcome, place
 
     async def add(
         self, info: TopicInfo, partition: int, row: Row, deadline: float
-    ) -> tuple[StoredFuture, int]:
+    ) -> tuple[BatchOutcome, int]:
         """Add one record, and wait while the buffer is full. Raises `MessageTooLarge`,
         `KeyRequired`, `RequestTimeout`."""
         while (added := self.try_add(info, partition, row, deadline)) is None:
@@ -430,10 +430,10 @@ class Producer:
         deadline: float,
         *,
         is_admitted: bool = False,
-    ) -> tuple[StoredFuture, int, int] | None:
+    ) -> tuple[BatchOutcome, int, int] | None:
         """Add as many records as fit to the open batch of the partition, from index `start` on.
 
-        Returns the future of the batch, the index of the first record in it, and the number of
+        Returns the outcome of the batch, the index of the first record in it, and the number of
         added records; None if the buffer is full. The caller has to check that no record is too
         large. is_admitted: as in `try_add`.
         """
@@ -461,7 +461,7 @@ class Producer:
             self._close_batch(lane)
             self.batch_filled = True
             self._wake()
-        return opened.future, place, opened.count - place
+        return opened.outcome, place, opened.count - place
 
     # ---- for posted messages
 
@@ -553,6 +553,12 @@ class Producer:
             self._close_batch(lane)
         self._wake()
 
+    def waiters(self) -> set[asyncio.Future[Any]]:
+        """Futures that are done when every present record has an outcome, or is in a batch if it
+        was posted."""
+        found: set[asyncio.Future[Any]] = {batch.waiter(0) for batch in self.under_way}
+        return found if self.posts.placed is None else found | {self.posts.placed}
+
     @property
     def unfinished(self) -> int:
         """The number of records without an outcome."""
@@ -630,10 +636,10 @@ class Producer:
             raise self.ended()
         compression = self._options.compression or lane.info.settings.compression
         builder = BatchBuilder(compression=compression)
-        future = StoredFuture(self.loop, self.lost)
-        self.under_way.add(future)
+        outcome = BatchOutcome(self.loop, self.lost)
+        self.under_way.add(outcome)
         left, now = self._options.batch_bytes - builder.size_bytes, self.loop.time()
-        lane.open = _Open(builder, future, now, deadline, left)
+        lane.open = _Open(builder, outcome, now, deadline, left)
         self._cluster.renew_aside(now)  # sending alone would never refresh the metadata
         self._busy[lane.group] = lane
         self._wake()
@@ -662,16 +668,16 @@ class Producer:
     def _end(self, batch: _Open, partition: int, result: Outcome | AegisError) -> None:
         """Tell the callers of a batch its outcome. With `acks="none"` they get one when it is sent,
         and a later error only counts as a loss."""
-        future = batch.future
-        self.under_way.discard(future)
+        outcome, count = batch.outcome, batch.count
+        self.under_way.discard(outcome)
         if not isinstance(result, AegisError):
-            if not future.done():
-                future.set_result(Stored(partition, result[0], batch.count, result[1]))
-        elif future.done():
-            self.lost.add(batch.count, result)
+            if not outcome.is_known:
+                outcome.end(Stored(partition, result[0], count, result[1]), count)
+        elif outcome.is_known:
+            self.lost.add(count, result)
         else:
             self.failure = self.failure or result
-            future.fail(result, batch.count)
+            outcome.end(result, count)
 
     async def wait_for_room(self, deadline: float) -> None:
         """Wait until records have left the buffer. Raises `RequestTimeout`."""
@@ -823,20 +829,18 @@ class Producer:
     def _send(
         self, link: Link, address: ShardAddress, batches: list[tuple[_Lane, PendingBatch]]
     ) -> None:
-        request = Produce(
-            [Batch(lane.group, lane.info.name, lane.partition) for lane, _ in batches]
-        )
+        """Send the fields of a `Produce`. Making that object first would delay a single record."""
+        fields: list[Any] = [[(lane.group, lane.info.name, lane.partition) for lane, _ in batches]]
+        if self._within is not None:
+            fields += [Acks.QUORUM, self._within.transactional_id]
+        elif self._options.acks is not Acks.QUORUM:
+            fields.append(self._options.acks)
         parts = [batch.data for _, batch in batches]
         deadline = max([batch.deadline for _, batch in batches])
+        self._requests += 1
+        answered = partial(self._answered, address.endpoint, self._requests, batches)
         try:
-            if self._within is not None:
-                request.acks = Acks.QUORUM
-                request.transactional_id = self._within.transactional_id
-            elif self._options.acks is not Acks.QUORUM:
-                request.acks = self._options.acks
-            self._requests += 1
-            answered = partial(self._answered, address.endpoint, self._requests, batches)
-            link.send(request.api, request, parts, deadline=deadline, done=answered)
+            link.send(Api.PRODUCE, fields, parts, deadline=deadline, done=answered)
         except AegisError as error:
             self._failed(batches, error, unanswered=False)
             return
@@ -874,14 +878,14 @@ class Producer:
         results = reply.fields[0] if reply.fields and isinstance(reply.fields[0], list) else []
         for slot, (lane, batch) in enumerate(batches):
             try:
-                done = read_result(Produced, results[slot] if slot < len(results) else None)
+                outcome = _outcome(results[slot] if slot < len(results) else None)
             except PeerViolation as error:  # an invalid result counts as a missing reply
                 self._failed([(lane, batch)], error, unanswered=True)
             except AegisError as error:
                 self._refused(lane, batch, error)
             else:
                 lane.failures = 0
-                lane.queue.acknowledged(batch, (done.offset, done.time_ms))
+                lane.queue.acknowledged(batch, outcome)
 
     def _refused(self, lane: _Lane, batch: PendingBatch, error: AegisError) -> None:
         if isinstance(error, NotLeader):
@@ -1026,6 +1030,16 @@ class Producer:
         last = self._tasks.get(key)
         if (last is None or last.done()) and not self._closed:
             self._tasks[key] = self.loop.create_task(run())
+
+
+def _outcome(result: Any) -> Outcome:
+    """Return the outcome in a `Produced`, or raise the error in its place."""
+    if isinstance(result, list) and len(result) == 3 and result[0] == 0:
+        _, offset, time_ms = result
+        if type(offset) is int and type(time_ms) is int and offset >= 0 and time_ms >= 0:
+            return offset, time_ms  # the usual one needs no conversion
+    done = read_result(Produced, result)
+    return done.offset, done.time_ms
 
 
 def _now_ms() -> int:

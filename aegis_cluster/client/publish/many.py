@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.publish.batches import Producer as Lanes
     from aegis_cluster.client.publish.batches import Row
     from aegis_cluster.client.publish.columns import Part
-    from aegis_cluster.client.publish.outcome import Stored, StoredFuture
+    from aegis_cluster.client.publish.outcome import BatchOutcome, Stored
     from aegis_cluster.wire.descriptions import TopicInfo
 
 CHUNK: Final = 2_500
@@ -46,7 +46,7 @@ class Outcomes:
     """The outcome of every input of one call. refused: by number, the errors of inputs that are in
     no batch."""
 
-    batches: defaultdict[StoredFuture, list[_Run]] = field(
+    batches: defaultdict[BatchOutcome, list[_Run]] = field(
         default_factory=lambda: defaultdict(list)
     )
     refused: dict[int, AegisError] = field(default_factory=dict)
@@ -59,17 +59,17 @@ class Outcomes:
     async def receipts(self) -> list[BatchReceipt]:
         """Wait until all messages are stored, and return their receipts. Raises the first error if
         no message is stored, and `PartlyPublished` if only some are."""
-        if self.batches:
-            asked = {
-                batch.waiter(sum(len(run.numbers) for run in runs))
-                for batch, runs in self.batches.items()
-            }
+        asked = {
+            batch.waiter(sum(len(run.numbers) for run in runs)): runs
+            for batch, runs in self.batches.items()
+        }
+        if asked:
             await asyncio.wait(asked)
         receipts: list[BatchReceipt] = []
         failed: list[int] = list(self.refused)
         unknown: list[int] = []
         first: BaseException | None = next(iter(self.refused.values()), None)
-        for batch, runs in self.batches.items():
+        for batch, runs in asked.items():
             error = batch.exception()
             if error is None:
                 receipts.extend(_receipts(batch.result(), runs))

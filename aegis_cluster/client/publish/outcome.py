@@ -7,14 +7,11 @@ delays a single message noticeably.
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
-
-from aegis_cluster.client.message import Receipt, from_ms
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Generator
+    import asyncio
 
 NO_OFFSET: Final = -1
 """The offset of messages sent with `acks="none"`, which does not wait for it."""
@@ -49,72 +46,46 @@ class Lost:
         self.count = max(0, self.count + count)
 
 
-class StoredFuture(asyncio.Future[Stored]):
-    """The outcome of one batch. Callers that may be cancelled await a `waiter`."""
+class BatchOutcome:
+    """The outcome of one batch. Callers await a `waiter`."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, lost: Lost | None = None) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, lost: Lost) -> None:
         """lost: counts the messages that are not stored and that no caller waits for."""
-        super().__init__(loop=loop)
+        self._loop = loop
+        self._lost = lost
+        self._outcome: Stored | BaseException | None = None
         self._waiters: list[tuple[asyncio.Future[Stored], int]] = []
-        self._lost = Lost() if lost is None else lost
+
+    @property
+    def is_known(self) -> bool:
+        return self._outcome is not None
 
     def waiter(self, count: int = 1) -> asyncio.Future[Stored]:
         """A future for one caller, which has to await it at once. count: the number of messages
         that the caller waits for."""
-        if self.done():
-            error = self.exception()
-            if error is not None:
-                self._lost.add(-count, error)
-            return self
-        waiter: asyncio.Future[Stored] = self.get_loop().create_future()
-        self._waiters.append((waiter, count))
+        waiter: asyncio.Future[Stored] = self._loop.create_future()
+        if self._outcome is None:
+            self._waiters.append((waiter, count))
+        else:
+            self._tell(waiter, count, self._outcome)
         return waiter
 
-    def set_result(self, result: Stored, /) -> None:
-        super().set_result(result)
-        for waiter, _ in self._waiters:
+    def end(self, outcome: Stored | BaseException, count: int) -> None:
+        """outcome: an error if the messages may not be stored. count: the number of messages."""
+        self._outcome = outcome
+        if isinstance(outcome, BaseException):
+            self._lost.add(count, outcome)
+        for waiter, its_count in self._waiters:
             if not waiter.done():
-                waiter.set_result(result)
+                self._tell(waiter, its_count, outcome)
+        self._waiters.clear()
 
-    def set_exception(self, exception: type[BaseException] | BaseException, /) -> None:
-        super().set_exception(exception)
-        self.exception()  # so that asyncio does not log it if nobody awaits this
-        for waiter, _ in self._waiters:
-            if not waiter.done():
-                waiter.set_exception(exception)
-                waiter.exception()
-
-    def fail(self, error: BaseException, count: int) -> None:
-        """End with an error: the messages may not be stored. count: the number of messages."""
-        asked = sum(mine for waiter, mine in self._waiters if not waiter.done())
-        self._lost.add(count - asked, error)
-        self.set_exception(error)
-
-
-class Pending:
-    """A message that is being sent; `await` it to get its receipt, or its error.
-
-    Awaiting is optional: the message is sent in any case, and `flush` raises its error.
-    """
-
-    __slots__ = ("_batch", "_place", "_topic")
-
-    def __init__(self, topic: str, batch: StoredFuture, place: int) -> None:
-        self._topic = topic
-        self._batch = batch
-        self._place = place
-
-    @property
-    def done(self) -> bool:
-        """Whether the outcome is known, so that awaiting returns at once."""
-        return self._batch.done()
-
-    def __await__(self) -> Generator[Any, None, Receipt]:
-        return self.receipt().__await__()
-
-    async def receipt(self) -> Receipt:
-        """The place of the stored message. Raises `Refused` or `OutcomeUnknown`, by its
-        deadline."""
-        stored = await self._batch.waiter()
-        offset = stored.offset_at(self._place)
-        return Receipt(self._topic, stored.partition, offset, from_ms(stored.time_ms))
+    def _tell(
+        self, waiter: asyncio.Future[Stored], count: int, outcome: Stored | BaseException
+    ) -> None:
+        if isinstance(outcome, Stored):
+            waiter.set_result(outcome)
+        else:
+            self._lost.add(-count, outcome)
+            waiter.set_exception(outcome)
+            waiter.exception()  # so that asyncio does not log it if nobody awaits this

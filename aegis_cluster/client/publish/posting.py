@@ -49,7 +49,6 @@ class Lanes(Protocol):
 
     loop: asyncio.AbstractEventLoop
     is_ready: bool
-    under_way: set[asyncio.Future[Any]]
     posts: Posts
 
     @property
@@ -272,7 +271,6 @@ class Posts:
         lanes.wake_later(pause)
         if self.placed is None:
             self.placed = lanes.loop.create_future()
-            lanes.under_way.add(self.placed)
         return queue
 
     def take_all(self) -> None:
@@ -305,7 +303,6 @@ class Posts:
 
     def _settle(self) -> None:
         if self.placed is not None and not self.queues and not self._unplaced:
-            self._lanes.under_way.discard(self.placed)
             if not self.placed.done():
                 self.placed.set_result(None)
             self.placed = None

@@ -33,7 +33,7 @@ from aegis_cluster.client.message import BatchReceipt, now_ms, to_row
 from aegis_cluster.client.publish.batches import Producer as Lanes
 from aegis_cluster.client.publish.batches import ProducerOptions
 from aegis_cluster.client.publish.many import Publication
-from aegis_cluster.client.publish.outcome import Pending as Pending  # noqa: TC001 - found here too
+from aegis_cluster.client.publish.pending import Pending as Pending  # noqa: TC001 - found here too
 from aegis_cluster.client.publish.posting import LoopPosting
 from aegis_cluster.client.session import leaving_s
 from aegis_cluster.errors import ConfigError, Misuse, OutcomeUnknown
@@ -307,7 +307,7 @@ class Producer(LoopPosting, EarlierCalls):
             lanes.close_batches()
             if timeout is not None:
                 left = max(0.0, begun + timeout - lanes.loop.time())
-        waiting: set[asyncio.Future[Any]] = set(lanes.under_way)
+        waiting = lanes.waiters()
         answers = (
             asyncio.ensure_future(lanes.emptied()) if self._options.acks is Acks.NONE else None
         )

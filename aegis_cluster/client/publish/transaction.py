@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.publish.batches import ProducerOptions
     from aegis_cluster.client.publish.columns import Columns
-    from aegis_cluster.client.publish.outcome import Pending
+    from aegis_cluster.client.publish.pending import Pending
     from aegis_cluster.client.session import Session
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.messages.transactions import Identity, Outcome
@@ -393,8 +393,8 @@ class Transaction(LoopPosting, EarlierCalls):
         if lanes is None or lanes.failure is None:
             lanes = self._lanes_now()
         lanes.close_batches()
-        while lanes.under_way:
-            await asyncio.wait(set(lanes.under_way))
+        while waiting := lanes.waiters():
+            await asyncio.wait(waiting)
         self._is_committing = True
         failure = lanes.failure or next(iter(self._left_out.values()), None)
         if failure is not None:

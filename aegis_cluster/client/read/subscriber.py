@@ -18,6 +18,7 @@ import sys
 import uuid
 from collections import deque
 from contextvars import ContextVar
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, ClassVar, Final, Protocol, TypeVar
@@ -163,10 +164,7 @@ class Subscriber(EarlierCalls):
         self._is_waiting = False
         self._has_runs = False
         """Whether messages can be delivered in runs; see `__aiter__`."""
-        self._run: Block | None = None
-        """The block of the present run."""
-        self._run_from = 0
-        """The index of the first message of the run."""
+        self._run = _Run()
         self._filled: TopicPartition | None = None
         """The partition whose records were fetched last."""
 
@@ -226,6 +224,7 @@ class Subscriber(EarlierCalls):
 
         steps: the program's iterator, which needs another generator after an error.
         """
+        run = self._run  # `EarlierCalls` makes attributes too slow for the inner loop
         while not self._closed:
             try:
                 message = await self.__anext__()
@@ -243,7 +242,7 @@ class Subscriber(EarlierCalls):
                 for message in block.messages:
                     block.at += 1
                     yield message
-                    if self._run is not block:
+                    if run.block is not block:
                         break
             except Corruption:
                 block.messages = None  # the next step raises the error, with the offset
@@ -259,15 +258,15 @@ class Subscriber(EarlierCalls):
             if self._membership.has_failed:
                 return None
             self._membership.all_handled()  # so that it commits soon, however long the run is
-        self._run, self._run_from = block, block.at
+        self._run.block, self._run.start = block, block.at
         return block
 
     def _tell(self) -> None:
         """End the run, and tell the membership which messages it had. The program has handled all
         of them except the last one."""
-        block, self._run = self._run, None
-        if block is not None and self._membership is not None and block.at > self._run_from:
-            offsets = block.columns.offsets[self._run_from : block.at]
+        block, start, self._run.block = self._run.block, self._run.start, None
+        if block is not None and self._membership is not None and block.at > start:
+            offsets = block.columns.offsets[start : block.at]
             self._membership.run_handed_out(block.place, offsets)
 
     async def __anext__(self) -> ReceivedMessage:
@@ -1006,6 +1005,14 @@ class Subscriber(EarlierCalls):
             elif group is not None:
                 fetcher.remove(name)
             fetcher.add(info, positions)
+
+
+@dataclass(slots=True)
+class _Run:
+    """The block whose messages `async for` delivers in a run, from the record `start` on."""
+
+    block: Block | None = None
+    start: int = 0
 
 
 class _Steps:

@@ -186,6 +186,6 @@ async def _write(
             (await lanes.add(info, one.partition, one.row, deadline))[0]: None for one in letters
         }
         lanes.close_batches()
-        await asyncio.gather(*stored)
+        await asyncio.gather(*(batch.waiter(0) for batch in stored))
     finally:
         await lanes.close()

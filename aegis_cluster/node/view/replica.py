@@ -58,7 +58,9 @@ no_pickle.install()  # before any object of the library is created
 
 LIBRARY_VERSIONS: Final = ("0.3.16", "0.3.17")
 """The same as in pyproject.toml."""
-APPEND_S: Final = 0.15
+APPEND_S: Final = 0.19
+FOLLOWER_WAIT_S: Final = 0.22
+"""A follower is woken by an append before this time is over."""
 ELECTION_S_MIN: Final = 0.6
 ELECTION_S_MAX: Final = 1.2
 LEADER_ALONE_S: Final = 1.2
@@ -177,6 +179,14 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
         return self.cut_back or self.table.diverged or self.replicated.unreadable
 
     # ---- running it
+
+    @property
+    def wait_s(self) -> float:
+        """The longest time until the next step."""
+        if not self.leads:
+            return FOLLOWER_WAIT_S
+        left_s: float = self._SyncObj__newAppendEntriesTime - _library_s()
+        return min(max(left_s, 0.005), APPEND_S)
 
     def step(self) -> None:
         """Read messages, maintain the links and run the library.

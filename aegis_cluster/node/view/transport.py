@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 PING_S: Final = 0.25
 DEAD_S: Final = 1.0
 """A link is down if no frame arrives for this long."""
+_KEEP_S: Final = 0.02
+"""The links are not checked again for each of the replies to an append."""
 _DRAIN_FRAMES: Final = 500
 _READER_ID_MAX: Final = 1_000_000
 
@@ -140,6 +142,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         self._incarnation = time.time_ns() // 1_000
         self._links: dict[str, _Link] = {}
         self._readers: dict[str, _Link] = {}
+        self._keep_at = 0.0
         self._router: zmq.Socket[bytes] | None = None
         self._ahead: ReadAhead | None = None
         if place.is_voter:
@@ -280,6 +283,9 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
     def keep_links(self) -> None:
         """Close silent links, and send pings on the others."""
         now = time.monotonic()
+        if now < self._keep_at:
+            return
+        self._keep_at = now + _KEEP_S
         for link in list(self._links.values()):
             self._follow(link, now)
         for link in [*self._links.values(), *self._readers.values()]:

@@ -98,6 +98,11 @@ class View:
         own = [] if self._zap is None else [self._zap.socket]
         return own + ([] if self._replica is None else self._replica.transport.sockets)
 
+    @property
+    def wait_s(self) -> float | None:
+        """The longest time until the next turn; None while there is no replica."""
+        return None if self._replica is None else self._replica.wait_s
+
     def turn(self) -> None:
         """Do everything that is due now."""
         now = time.monotonic()

@@ -1,0 +1,41 @@
+"""What `producer.send` returns: a message whose receipt can be awaited."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from aegis_cluster.client.message import Receipt, from_ms
+
+if TYPE_CHECKING:
+    from collections.abc import Generator
+
+    from aegis_cluster.client.publish.outcome import BatchOutcome
+
+
+class Pending:
+    """A message that is being sent; `await` it to get its receipt, or its error.
+
+    Awaiting is optional: the message is sent in any case, and `flush` raises its error.
+    """
+
+    __slots__ = ("_batch", "_place", "_topic")
+
+    def __init__(self, topic: str, batch: BatchOutcome, place: int) -> None:
+        self._topic = topic
+        self._batch = batch
+        self._place = place
+
+    @property
+    def done(self) -> bool:
+        """Whether the outcome is known, so that awaiting returns at once."""
+        return self._batch.is_known
+
+    def __await__(self) -> Generator[Any, None, Receipt]:
+        return self.receipt().__await__()
+
+    async def receipt(self) -> Receipt:
+        """The place of the stored message. Raises `Refused` or `OutcomeUnknown`, by its
+        deadline."""
+        stored = await self._batch.waiter()
+        offset = stored.offset_at(self._place)
+        return Receipt(self._topic, stored.partition, offset, from_ms(stored.time_ms))
