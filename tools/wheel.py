@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -171,8 +172,7 @@ def ensure_compiled(*, profiled: bool) -> None:
 
 
 def is_gcc() -> bool:
-    said = subprocess.run([*setting("CC"), "-v"], capture_output=True, text=True)
-    return "gcc version" in said.stderr
+    return "gcc version" in subprocess.getoutput(shlex.join([*setting("CC"), "-v"]))
 
 
 def train() -> None:

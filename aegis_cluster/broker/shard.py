@@ -87,9 +87,10 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.wire.protocol import Part
 
+IDLE_MS: Final = 5_000
+"""A shard is idle if its replicas are quiet, and no client has sent a request for this time."""
 IDLE_TICK_MS: Final = 3 * RAFT_TICK_MS
-"""The interval of ticks while all replicas are quiet and no request waits. Waking up is most of
-what such a shard costs. It is shorter than the pauses that coordinators take for a stall."""
+"""Waking up is most of what an idle shard costs. Coordinators take longer pauses for a stall."""
 
 log = logging.getLogger(__name__)
 
@@ -394,7 +395,7 @@ class Shard:
 
     @property
     def _next_tick_ms(self) -> int:
-        is_idle = self.manager.is_quiet and not self.clients.are_waiting
+        is_idle = self.manager.is_quiet and self.now_ms - self.client_api.heard_ms >= IDLE_MS
         return self._ticked_ms + (IDLE_TICK_MS if is_idle else RAFT_TICK_MS)
 
     @property

@@ -416,9 +416,8 @@ def test_a_full_buffer_makes_senders_wait_and_ends_their_wait_at_the_deadline() 
                 assert not third.done()
                 gate.set()
                 futures.append((await third)[0])
-                assert sorted(
-                    stored.base_offset for stored in await asyncio.gather(*futures)
-                ) == sorted(f.result().base_offset for f in futures)
+                offsets = [(await batch.waiter()).base_offset for batch in futures]
+                assert offsets == [0, 0, 2]
                 assert producer._buffered == 0
                 assert node.end(1) == 3
             finally:

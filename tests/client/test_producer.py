@@ -259,3 +259,39 @@ def test_a_leader_that_cannot_be_reached_causes_no_storm_of_requests() -> None:
             assert node.count(Api.METADATA) < 100
 
     run(test())
+
+
+def test_a_lone_publish_leaves_at_once_and_concurrent_ones_find_together_again() -> None:
+    async def test() -> None:
+        async with (
+            fake_node(topic_info()) as node,
+            StreamingEngine.connect(node.endpoint) as engine,
+        ):
+            await engine.publish("t", b"first")
+            link = engine.cluster.link(f"tcp://127.0.0.1:{node.base_port + 2}")
+            lone = asyncio.create_task(engine.publish("t", b"lone"))
+            await asyncio.sleep(0)  # the task runs up to its first wait
+            assert link._pending
+            await lone
+            for values in ([b"a", b"b", b"c"], [b"d", b"e", b"f"]):
+                await asyncio.gather(*(engine.publish("t", value) for value in values))
+            sent = [b"".join(values) for ((_, values),) in node.produced]
+            assert sent == [b"first", b"lone", b"a", b"bc", b"def"]
+
+    run(test())
+
+
+@pytest.mark.parametrize("result", [[0, -1, 5], [0, "1", 5], [0, 1], [0, True, 5], "text"])
+def test_a_result_that_makes_no_sense_is_no_receipt(result: Any) -> None:
+    async def test() -> None:
+        async with (
+            fake_node(topic_info()) as node,
+            StreamingEngine.connect(node.endpoint) as engine,
+        ):
+            await engine.publish("t", b"first")
+            answers = iter([[[result]]])
+            node.answers[Api.PRODUCE] = lambda request: next(answers, None) or node.produce(request)
+            assert (await engine.publish("t", b"second")).offset == 1
+            assert node.count(Api.PRODUCE) == 3
+
+    run(test())

@@ -281,7 +281,7 @@ def test_reading_stops_at_a_record_that_cannot_be_decoded(
         ]
         for row in rows:
             stored, _ = await lanes.add(info, 0, row, deadline)
-        await stored
+        await stored.waiter()
         await lanes.close()
         async with engine.subscribe(topic, EARLIEST) as subscriber:
             assert await read(subscriber) == [b"a"]

@@ -137,7 +137,7 @@ def test_a_loop_stops_at_a_record_that_cannot_be_decoded(
         for number in range(5):
             headers = [("aegis", b"?")] if number == good else []
             stored, _ = await lanes.add(info, 0, (0, None, b"%d" % number, headers), deadline)
-        await stored
+        await stored.waiter()
         await lanes.close()
         async with engine.subscribe(topic, start="earliest") as subscriber:
             messages = aiter(subscriber)

@@ -105,9 +105,12 @@ class ClientListeners(_Listeners):
     ) -> None:
         super().__init__(env, handlers, violations)
         self._clients = clients
+        self.heard_ms = env.now_ms
+        """The time of the last message of any client."""
 
     def handle(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> None:
         """Handle one message of a client."""
+        self.heard_ms = self._env.now_ms
         self._take(self._clients.at(listener, origin), message)
 
     def _greet(self, client: Client, hello: Hello) -> None:

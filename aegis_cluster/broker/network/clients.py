@@ -105,11 +105,6 @@ class Clients:
         self._transport = transport
         self._clients: OrderedDict[tuple[Listener, bytes], Client] = OrderedDict()
 
-    @property
-    def are_waiting(self) -> bool:
-        """Whether any request has no answer yet."""
-        return self.in_flight_bytes + self.items_waiting + self.question_bytes > 0
-
     def at(self, listener: Listener, origin: bytes) -> Client:
         """Return the client of a connection. It is a new one if no hello is known."""
         client = self._clients.get((listener, origin))

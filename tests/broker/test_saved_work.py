@@ -1,0 +1,71 @@
+"""A shard puts off work that nobody waits for, but not for long."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from aegis_cluster.broker import raft_messages
+from aegis_cluster.broker.groups.coordinator import EXPIRE_EVERY_MS
+from aegis_cluster.broker.replica.partition import FOLLOWER_APPLIES_FRAMES
+from aegis_cluster.broker.shard import IDLE_MS, IDLE_TICK_MS
+from aegis_cluster.broker.subscriptions.coordinator import STALL_MS
+from aegis_cluster.errors import PeerViolation
+from aegis_cluster.limits import RAFT_HEARTBEAT_TICKS, RAFT_TICK_MS
+from aegis_cluster.wire.messages.records import Fetch, FetchItem
+from tests.broker.harness import Client, Cluster, Host, batch
+
+
+def test_a_follower_applies_after_many_frames_or_the_next_heartbeat() -> None:
+    cluster = Cluster()
+    group = cluster.topic().partitions[0].group
+    client = Client(cluster, cluster.elect(group))
+    followers = [host.partition(group) for host in cluster.followers(group)]
+    lags = set()
+    for number in range(3 * FOLLOWER_APPLIES_FRAMES - 5):
+        sent = client.produce(group, batch(b"1"))
+        cluster.settle()
+        assert client.outcome(sent)[0] == number
+        lags |= {one.replica.commit_index - one.applied for one in followers}
+    assert max(lags) == FOLLOWER_APPLIES_FRAMES - 1
+    cluster.tick(RAFT_HEARTBEAT_TICKS)
+    assert [one.high_watermark for one in followers] == [number + 1] * 2
+
+
+def pause_ms(cluster: Cluster, host: Host) -> int:
+    """Return the time from the shard's next tick to the one after it."""
+    due_ms = host.alive.next_turn_ms
+    cluster.until(lambda: cluster.now_ms >= due_ms, "a tick")
+    return host.alive.next_turn_ms - cluster.now_ms
+
+
+@pytest.mark.parametrize("work", ["a write", "a waiting fetch"])
+def test_an_idle_shard_ticks_seldom_until_it_has_work(work: str) -> None:
+    cluster = Cluster()
+    group = cluster.topic().partitions[0].group
+    leader = cluster.elect(group)
+    client = Client(cluster, leader)
+    cluster.until(lambda: leader.alive.manager.is_quiet, "quiet replicas")
+    cluster.tick(IDLE_MS // RAFT_TICK_MS)
+    assert pause_ms(cluster, leader) == IDLE_TICK_MS
+    if work == "a write":
+        client.produce(group, batch(b"1"))
+    else:
+        fetch = Fetch(5_000, [FetchItem(group, 0, 1_000)])
+        client.send(fetch.api, list(fetch))
+    cluster.settle()
+    assert pause_ms(cluster, leader) == RAFT_TICK_MS
+
+
+def test_coordinators_do_not_take_an_idle_shard_for_a_stalled_one() -> None:
+    assert min(2 * EXPIRE_EVERY_MS, STALL_MS) > IDLE_TICK_MS
+
+
+@pytest.mark.parametrize(
+    "item", [[-1, 0, []], [2**63, 0, []], [1, -2, []], [True, 0, []], [1, 0, "x"], [1, 0], 7]
+)
+def test_raft_messages_that_skip_the_conversion_are_checked_as_well(item: Any) -> None:
+    with pytest.raises(PeerViolation):
+        raft_messages._items([[[1, -1, []], item]])
+    assert raft_messages._items([[[1, -1, [8], "a later field"]]]) == [[1, -1, [8]]]
