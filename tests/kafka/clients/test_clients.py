@@ -9,6 +9,7 @@ from contextlib import closing
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
+from kafka.net.inet import KafkaNetSocket
 
 from aegis_cluster.kafka.messages.records import FetchPartition, FetchRequest, FetchTopic
 from tests.kafka.clients.programs import (
@@ -28,6 +29,22 @@ pytestmark = pytest.mark.processes
 
 BEGUN_MS = time.time_ns() // 1_000_000
 _numbers = itertools.count()
+
+
+@pytest.fixture(autouse=True)
+def _kafka_python_leaves_no_socket(monkeypatch):
+    """If it is closed while it connects, it leaves that socket to the garbage collector, whose
+    warning would fail a later test."""
+    made, make = [], KafkaNetSocket.socket
+
+    def noted(*arguments):
+        made.append(make(*arguments))
+        return made[-1]
+
+    monkeypatch.setattr(KafkaNetSocket, "socket", noted)
+    yield
+    for one in made:
+        one.close()
 
 
 @pytest.fixture(params=[KafkaPython, Kcat, KafkaJs, FranzGo, Java])
