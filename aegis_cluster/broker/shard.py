@@ -90,7 +90,7 @@ if TYPE_CHECKING:
 IDLE_MS: Final = 5_000
 """A shard is idle if its replicas are quiet, and no client has sent a request for this time."""
 IDLE_TICK_MS: Final = 3 * RAFT_TICK_MS
-"""Waking up is most of what an idle shard costs. Coordinators take longer pauses for a stall."""
+"""Waking up is most of what an idle shard costs. A longer pause would look like a stall."""
 
 log = logging.getLogger(__name__)
 

@@ -920,7 +920,7 @@ class Partition:
     def _should_apply(self, effects: Effects) -> bool:
         """Whether to apply committed frames now.
 
-        A writer waits for a follower with new frames, and nobody reads that follower's state. So it
+        A writer waits for a follower with new frames, and no client reads from that follower. So it
         applies them at the next heartbeat, or when there are many.
         """
         may_wait = bool(effects.append) and not self.leads and not self.is_internal
