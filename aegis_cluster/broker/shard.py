@@ -319,7 +319,6 @@ class Shard:
             key = PeerKey(NodeId(number + 1), ShardId(0))
             if key != self.env.here:
                 self.env.ensure_link(key)
-        self.backend.reconcile()
         self.groups.metadata_changed()
 
     def _join_metadata(self, leader: Member) -> Partition | None:
@@ -418,7 +417,7 @@ class Shard:
     def metadata_changed(self) -> None:
         """Handle a change of the committed metadata, or that this shard has caught up with it."""
         self.raft.metadata_changed()
-        self.backend.reconcile()
+        self.backend.reconcile(is_fresh=self.metadata.is_fresh)
         for key in self.links.open():
             self.env.ensure_link(key)  # its address may have changed
         self.topics.metadata_changed()

@@ -1,4 +1,4 @@
-"""Deleting a topic while a helper thread works for it does not disturb its shard."""
+"""A deleted topic does not disturb its shard: not in a helper thread, nor after a restart."""
 
 from __future__ import annotations
 
@@ -70,3 +70,23 @@ def test_a_read_from_disk_is_refused_when_its_topic_is_deleted() -> None:
     assert reply is not None
     ((code, *details),) = reply.fields[0]
     assert isinstance(error_from_reply(code, details), OffsetOutOfRange)
+
+
+def test_a_removed_replica_is_not_opened_again_from_the_older_metadata_on_disk() -> None:
+    """Two such empty replicas would elect a leader for a third one that still has its records."""
+    cluster = Cluster(3)
+    group = cluster.topic().partitions[0].group
+    cluster.tick(400)  # a checkpoint records that the topic's creation is committed
+    controller = cluster.elect()
+    host = cluster.followers()[0]
+    assert Client(cluster, controller).ask(Api.DELETE_TOPIC, ["t"]).code == 0
+    cluster.until(lambda: group not in host.alive.env.partitions, "the removal")
+    cluster.kill(host)
+    cluster.isolate(host.key.node)
+    host.start()
+    cluster.tick(20)
+    assert "t" in host.alive.env.table.topics, "its disk does not know of the deletion"
+    assert group not in host.alive.env.partitions
+    cluster.heal()
+    cluster.until(lambda: "t" not in host.alive.env.table.topics, "the deletion")
+    assert group not in host.alive.env.partitions

@@ -3,6 +3,9 @@
 A partition that the metadata places here is opened, and one whose topic was deleted is removed. A
 replica on disk that the metadata does not know stays as it is, because the metadata may just be out
 of date. If a group no longer needs its replica here, the log of that replica is deleted.
+
+The rule it protects: a removed replica is never opened again, for it would vote with an empty log.
+The metadata on disk may be older than the removal, so nothing is opened until it has caught up.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ class ReplicaReconciler:
         self._patrol = Patrol(env.partitions)
         self._replicas = replicas
         self._copies = copies
-        self._done_index = LogIndex(0)
+        self._done_index = self._newest_index = LogIndex(0)
         self._to_remove: deque[GroupId] = deque()
         self._to_open: deque[ManifestEntry] = deque()
         self._preparing = False
@@ -55,14 +58,17 @@ class ReplicaReconciler:
 
     # ---- replicas
 
-    def reconcile(self) -> None:
+    def reconcile(self, *, is_fresh: bool) -> None:
         """Find the replicas to open and to remove. `turn` then removes a few at a time."""
-        table = self._env.table
-        if table.index == self._done_index:
-            return
-        self._done_index = table.index
+        if is_fresh and self._env.table.index != self._done_index:
+            self._plan()
+
+    def _plan(self) -> None:
+        self._done_index = index = self._env.table.index
+        self._newest_index = max(self._newest_index, index)
         self._to_remove = deque(self._gone())
-        self._to_open = deque(self._missing())
+        # The table is older than before while damaged metadata is read again.
+        self._to_open = deque(self._missing() if index == self._newest_index else ())
         self._prepare()
 
     def turn(self) -> None:
@@ -161,10 +167,7 @@ class ReplicaReconciler:
             if prefers_us(self._env, partition):
                 self._replicas.campaigns.want(partition)
             partition.due()
-        # The metadata may have changed in the meantime, so the lists are made again.
-        self._to_remove = deque(self._gone())
-        self._to_open = deque(self._missing())
-        self._prepare()
+        self._plan()  # the metadata may have changed in the meantime
 
     # ---- registration
 
