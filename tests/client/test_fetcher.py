@@ -186,3 +186,34 @@ def test_a_leader_that_joined_the_cluster_later_is_found() -> None:
                 await fetcher.close()
 
     run(test())
+
+
+@pytest.mark.parametrize("how", ["seek", "hold", "remove"])
+def test_a_long_poll_whose_reply_would_be_ignored_reserves_no_buffer(how: str) -> None:
+    async def test() -> None:
+        budgets = []
+        async with fake_node(topic_info()) as node:
+
+            async def fetch(request: Request) -> Any:
+                budgets.append(request.fields[1][0][2])
+                await asyncio.Event().wait()
+
+            node.answers[Api.FETCH] = fetch
+            async with StreamingEngine.connect(node.endpoint) as engine:
+                info = await engine.cluster.topic("t", engine.cluster.deadline_in(10))
+                place, fetcher = TopicPartition("t", 0), Fetcher(engine.cluster, required=["t"])
+                fetcher.add(info, {0: 0})
+                for number in range(1, 20):
+                    await until(lambda number=number: len(budgets) >= number)
+                    if how == "seek":
+                        fetcher.seek(place, number)
+                    elif how == "hold":
+                        fetcher.hold(place, held=True)
+                        fetcher.hold(place, held=False)
+                    else:
+                        fetcher.remove("t")
+                        fetcher.add(info, {0: 0})
+                await fetcher.close()
+        assert len(set(budgets)) == 1
+
+    run(test())

@@ -81,6 +81,20 @@ class _Chunk:
 
 
 @dataclass(slots=True, eq=False)
+class _Poll:
+    """A fetch in flight. wanted: the number of its partitions that still wait for the reply."""
+
+    task: asyncio.Task[None]
+    wanted: int
+
+    def leave(self) -> None:
+        """End the fetch when its last partition leaves, so that it reserves no buffer."""
+        self.wanted -= 1
+        if not self.wanted:
+            self.task.cancel()
+
+
+@dataclass(slots=True, eq=False)
 class _Cursor:
     """The positions in one partition: the next offset to fetch, and the next one to deliver.
 
@@ -92,7 +106,7 @@ class _Cursor:
     fetch_offset: int
     read_offset: int
     skip_before_ms: int | None = None
-    fetching: bool = False
+    poll: _Poll | None = None
     held: bool = False
     retry_at: float = 0.0
     failures: int = 0
@@ -197,8 +211,10 @@ class Fetcher:
         self._room.set()
 
     def _drop(self, place: TopicPartition) -> None:
-        """Drop the fetched records of a partition, and the failure if this partition has caused
-        it."""
+        """Drop the fetch and the fetched records of a partition, and the failure if this partition
+        has caused it."""
+        if (poll := self._cursors[place].poll) is not None:
+            poll.leave()
         if place == self.failure_of:
             self._failure = self.failure_of = None
         dropped = sum(len(c.frames) for c in self._chunks if c.place == place)
@@ -324,7 +340,7 @@ class Fetcher:
         pause: float | None = None
         by_shard: dict[ShardAddress, list[_Cursor]] = defaultdict(list)
         for cursor in self._cursors.values():
-            if cursor.fetching or cursor.held:
+            if cursor.poll is not None or cursor.held:
                 continue
             if cursor.retry_at > now:
                 left = cursor.retry_at - now
@@ -342,9 +358,9 @@ class Fetcher:
         return pause
 
     def _begin(self, address: ShardAddress, cursors: list[_Cursor]) -> None:
+        poll = _Poll(self._spawn(self._fetch(address, cursors)), len(cursors))
         for cursor in cursors:
-            cursor.fetching = True
-        self._spawn(self._fetch(address, cursors))
+            cursor.poll = poll
 
     async def _fetch(self, address: ShardAddress, cursors: list[_Cursor]) -> None:
         loop = asyncio.get_running_loop()
@@ -372,7 +388,7 @@ class Fetcher:
         finally:
             self._asked -= asked
             for cursor in cursors:
-                cursor.fetching = False
+                cursor.poll = None
             self._room.set()
 
     def _take_reply(
@@ -475,10 +491,11 @@ class Fetcher:
             ):
                 cursor.info = fresh
 
-    def _spawn(self, work: Any) -> None:
+    def _spawn(self, work: Any) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
+        return task
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         """Report the error of a failed task. Otherwise the reader would wait for ever."""
