@@ -616,7 +616,7 @@ class Simulation:
     def _compare_replicas(self, deadline_us: int) -> None:
         if not self._wait(deadline_us, self.operations.is_whole):
             self._stuck("not every group has the members that it should have")
-        elif not self._wait(deadline_us, self._replicas_agree):
+        elif not self._wait(deadline_us + self._flow_control_us(), self._replicas_agree):
             self._stuck("replicas did not catch up")
         elif not self._wait(deadline_us, self._deleted_are_gone):
             self._stuck("a deleted topic still has replicas")
@@ -626,6 +626,22 @@ class Simulation:
             self.report.check(found + check_folds(self.nodes, group))
         if self.event_writer is not None:
             self._check_events(self.event_writer)
+
+    def _flow_control_us(self) -> int:
+        """The time that the plan's small appends need for the largest backlog of a replica.
+
+        Each append may be half empty, and wait for the syncs of a segment, the journal and a
+        checkpoint. With the product's own size of appends, this is no time at all.
+        """
+        backlog = 0
+        for group in self.operations.groups:
+            sizes = [
+                sum(segment.end for segment in partition.log.segments)
+                for partition in self.operations.members(group)
+            ]
+            backlog = max(backlog, max(sizes, default=0) - min(sizes, default=0))
+        appends = 2 * backlog // self.plan.raft.append_bytes_max
+        return appends * 3 * max(node.traits.sync_us for node in self.nodes)
 
     def _check_events(self, writer: EventWriter) -> None:
         logs = whole_logs(self.nodes, self.events.groups[0])

@@ -29,6 +29,12 @@ def test_promises_are_kept(start: int) -> None:
 
 
 @pytest.mark.slow
+def test_a_replica_has_time_for_a_long_backlog_in_small_appends() -> None:
+    report = run_seed(449)
+    assert report.verdict is Verdict.OK, describe(report)
+
+
+@pytest.mark.slow
 def test_a_seed_always_gives_the_same_run() -> None:
     first, second = run_seed(5), run_seed(5)
     assert first.trace == second.trace
