@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
+import pytest
+
+from aegis_cluster.broker.loop import ShardLoop
 from aegis_cluster.broker.sync_pace import QUICK_IN_A_ROW, QUICK_MS, SyncPace
+from tests.compiled import COMPILED
 
 
 def test_a_disk_without_measurements_is_not_waited_for() -> None:
@@ -39,3 +45,15 @@ def test_a_slower_sync_requires_more_quick_ones() -> None:
         pace.note(1.0)
     pace.note(QUICK_MS + 1)
     quick(pace, 400)
+
+
+@pytest.mark.skipif(COMPILED, reason="it passes a stand-in for the loop")
+@pytest.mark.parametrize("in_memory", [False, True])
+def test_large_writes_begin_early_only_while_the_loop_waits_for_each_sync(in_memory: bool) -> None:
+    loop = Mock(_pace=SyncPace())
+    loop.shard.manager.in_memory = in_memory
+    seen = []
+    for took_ms in [1.0] * QUICK_IN_A_ROW + [QUICK_MS + 1]:
+        ShardLoop._synced(loop, 1, Mock(), took_ms)
+        seen.append(loop._store.syncs_at_once)
+    assert seen == [False] * (QUICK_IN_A_ROW - 1) + [not in_memory, False]
