@@ -43,6 +43,9 @@ if TYPE_CHECKING:
 
 INDEX_BYTES: Final = 1 * MIB
 """The size of the piece of a log that is read and indexed at once."""
+INDEX_EVERY_TICKS: Final = 20
+"""Without a reader, new frames wait up to this long. A transaction of the index writes each of its
+pages once, so a few large ones cost less than many small ones."""
 REBUILDS_MAX: Final = 2
 """The most rebuilds for one read. If a new index does not match either, another won't help."""
 
@@ -93,6 +96,9 @@ class Indexer:
         """How many times the index was deleted. Progress from before the last time is not valid."""
         self._behind: dict[GroupId, Partition] = {}
         """Partitions with new frames that the index may lack."""
+        self._catching_up: set[GroupId] = set()
+        """Partitions whose last piece ended before their last applied frame."""
+        self._ticks = 0
         self._running: set[GroupId] = set()
         self._waiting: defaultdict[GroupId, list[tuple[int, Callable[[AegisError | None], None]]]]
         self._waiting = defaultdict(list)
@@ -154,11 +160,20 @@ class Indexer:
             self._done.pop(group, None)
             self._answer(group, _gone())
             self._read_later(_forgetting(self._index, group), _nothing)
+        self._ticks += 1
         for group, partition in list(self._behind.items()):
-            if self._lacks(partition):
-                self._follow(partition)
-            else:
+            if not self._lacks(partition):
                 del self._behind[group]
+            elif self._is_due(group):
+                self._follow(partition)
+
+    def _is_due(self, group: GroupId) -> bool:
+        return (
+            (self._ticks + group) % INDEX_EVERY_TICKS == 0
+            or group not in self._done
+            or group in self._waiting
+            or group in self._catching_up
+        )
 
     def _lacks(self, partition: Partition) -> bool:
         """Whether a partition has events, and frames that are not indexed."""
@@ -188,6 +203,7 @@ class Indexer:
 
         def done(result: int | _Trouble) -> None:
             self._running.discard(group)
+            self._catching_up.discard(group)
             if self._partitions.get(group) is not partition:
                 # The replica was removed or reopened; `tick` starts again.
                 self._answer(group, _gone())
@@ -195,6 +211,8 @@ class Indexer:
             if lost != self._lost:
                 self._follow(partition)
             elif isinstance(result, int):
+                if result < applied:
+                    self._catching_up.add(group)
                 self._reached(partition, result)
             elif isinstance(result.error, IndexDamaged):
                 self._start_over(result.error, lost)

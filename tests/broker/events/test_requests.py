@@ -290,7 +290,7 @@ def test_events_that_were_being_indexed_when_the_index_was_dropped_are_indexed_a
     numbers = [store.client.send(Api.EVENT_READ, fields) for _ in range(2)]
     store.cluster.settle()
     store.append(["a", 4, ids(5)])
-    store.cluster.tick()
+    store.cluster.tick(indexer.INDEX_EVERY_TICKS)
     assert len(jobs) == 3, "two jobs read the index, and one extends it"
     while jobs:
         work, done = jobs.popleft()
@@ -299,6 +299,42 @@ def test_events_that_were_being_indexed_when_the_index_was_dropped_are_indexed_a
     replies = [one for one in store.client.replies if one.correlation in numbers]
     assert [sum(count for _, count, _ in one.fields[4]) for one in replies] == [5, 5]
     assert caplog.text.count("is rebuilt") == 1
+
+
+def test_without_a_reader_many_appends_are_indexed_together(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    store = Store(nodes=1)
+    store.append(["a", NO_STREAM, ids(0)])
+    store.read("a")
+    added, add = [], StreamIndex.add
+
+    def counting(self: StreamIndex, group: GroupId, spans: list[Span], *, upto: int) -> None:
+        added.append(len(spans))
+        add(self, group, spans, upto=upto)
+
+    monkeypatch.setattr(StreamIndex, "add", counting)
+    for number in range(1, 1 + indexer.INDEX_EVERY_TICKS):
+        store.append(["a", ANY, ids(number)])
+        store.cluster.tick()
+    store.cluster.tick(indexer.INDEX_EVERY_TICKS)
+    assert sum(added) == indexer.INDEX_EVERY_TICKS
+    assert len(added) <= 2
+
+
+def test_a_long_backlog_is_indexed_with_a_piece_in_every_tick(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(indexer, "INDEX_BYTES", 1)
+    store = Store(nodes=1)
+    store.append(["a", NO_STREAM, ids(0)])
+    store.read("a")
+    for number in range(1, 11):
+        store.append(["a", ANY, ids(number)])
+    store.cluster.tick(indexer.INDEX_EVERY_TICKS + 10)
+    host = store.client.host
+    index = host.alive.events._indexer._index
+    assert index.progress(store.group) == host.partition(store.group).applied
 
 
 def test_reads_are_refused_when_too_many_wait_for_a_damaged_index(
