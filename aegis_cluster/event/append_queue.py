@@ -12,6 +12,7 @@ shares a batch holds back later ones to its stream until it is answered.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from functools import partial
@@ -87,6 +88,9 @@ class _Shard:
     """Whether `_flush` runs in this turn of the event loop."""
     is_connecting: bool = False
     """Whether a request waits for the connection. Later ones must not overtake it."""
+    alarm: asyncio.TimerHandle | None = None
+    alarm_at: float = math.inf
+    """No append has an earlier deadline. One timer for all costs less than one for each."""
 
 
 class AppendQueue:
@@ -97,37 +101,51 @@ class AppendQueue:
         self._shards: defaultdict[ShardAddress, _Shard] = defaultdict(_Shard)
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def submit(
+    def submit(
         self,
         address: ShardAddress,
         append: Append,
         records: Sequence[Row] | bytes,
         size: int,
         deadline: float,
-    ) -> Appended:
-        """Send an append to the leader at this address, and return its result. size: about that of
-        its batch. Raises the leader's refusal, `Unavailable` if nothing was sent, and
-        `OutcomeUnknown`."""
-        loop = asyncio.get_running_loop()
+    ) -> asyncio.Future[Appended]:
+        """Send an append to the leader at this address. size: about that of its batch. The future
+        raises the leader's refusal, `Unavailable` if nothing was sent, and `OutcomeUnknown`."""
         names = tuple([stream.stream for stream in append.streams])
         is_alone = len(names) > 1 or isinstance(records, bytes)
-        future: asyncio.Future[Appended] = loop.create_future()
-        item = Item(append, records, deadline, future, names, is_alone, size)
-        self._shards[address].waiting.append(item)
-        self._wake(address)
-        late = loop.call_at(deadline, self._give_up, item, address)  # faster than asyncio.timeout
-        try:
-            return await item.future
-        finally:
-            late.cancel()
+        future: asyncio.Future[Appended] = asyncio.get_running_loop().create_future()
+        shard = self._shards[address]
+        shard.waiting.append(Item(append, records, deadline, future, names, is_alone, size))
+        if not shard.is_due:
+            self._wake(address)
+        if deadline < shard.alarm_at:
+            self._set_alarm(address, deadline)
+        return future
 
-    def _give_up(self, item: Item, address: ShardAddress) -> None:
-        if item.is_sent:
-            error: AegisError = OutcomeUnknown(f"No answer came from {address.endpoint} in time.")
-        else:
-            error = Unavailable(f"Nothing answers at {address.endpoint}.")
-        _fail([item], error)
-        self._wake(address)  # its request may be over now
+    def _set_alarm(self, address: ShardAddress, at: float) -> None:
+        shard = self._shards[address]
+        if shard.alarm is not None:
+            shard.alarm.cancel()
+        shard.alarm, shard.alarm_at = None, at
+        if at != math.inf:
+            shard.alarm = asyncio.get_running_loop().call_at(at, self._expire, address)
+
+    def _expire(self, address: ShardAddress) -> None:
+        """Give up the appends whose deadlines have passed."""
+        shard, earliest = self._shards[address], math.inf
+        now = max(self._cluster.now(), shard.alarm_at)  # a timer may be a little early
+        sent = [item for one in shard.in_flight for group in one.groups for item in group]
+        for item in sent + shard.waiting:
+            if item.future.done():
+                continue
+            if item.deadline > now:
+                earliest = min(earliest, item.deadline)
+            elif item.is_sent:
+                _fail([item], OutcomeUnknown(f"No answer came from {address.endpoint} in time."))
+            else:
+                _fail([item], Unavailable(f"Nothing answers at {address.endpoint}."))
+        self._set_alarm(address, earliest)
+        self._wake(address)  # a request may be over now
 
     def _wake(self, address: ShardAddress) -> None:
         shard = self._shards[address]

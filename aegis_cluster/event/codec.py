@@ -11,11 +11,13 @@ from __future__ import annotations
 import json
 import time
 from bisect import bisect_left
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.errors import CorruptRecord, Misuse, UnsupportedPayload
+from aegis_cluster.errors import CorruptRecord, MessageTooLarge, Misuse, UnsupportedPayload
 from aegis_cluster.event.model import Event
 from aegis_cluster.event.subjects import ERASED
+from aegis_cluster.limits import BATCH_BYTES_MAX
 from aegis_cluster.wire.event_frames import EVENT_ID_BYTES, decode_annotation
 from aegis_cluster.wire.payload import PAYLOAD_HEADER, decode_payload, encode_payload
 
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.event.subjects import SubjectKeys
     from aegis_cluster.wire.batch import Row
+    from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import Headers, Record, RecordColumns
 
 TYPE_HEADER: Final = "event-type"
@@ -33,14 +36,54 @@ SUBJECT_HEADER: Final = "event-subject"
 SEALED_HEADER: Final = "event-sealed"
 """Replaces the header with the type of a payload in encrypted events, so that readers without the
 key get the data as bytes."""
+RECORD_OVERHEAD_BYTES: Final = 4_096
+FRAMING_BYTES: Final = 100
+"""The bytes of one event in a batch besides its contents, including the names of its headers."""
 _new_event: Final = Event.__new__
+_metadata_of: Final = attrgetter("metadata")
 
 
 def to_rows(stream: str, events: Sequence[Event], keys: SubjectKeys | None = None) -> list[Row]:
     """Encode events as the records of one append to a stream. Raises `UnsupportedPayload`,
     `MessageTooLarge`, `SubjectErased`, `Misuse`."""
     key, now_ms = stream.encode(), int(time.time() * 1000)
-    return [(now_ms, key, *_encoded(event, keys)) for event in events]
+    rows: list[Row] = []
+    for event in events:
+        value, headers = _encoded(event, keys)
+        rows.append((now_ms, key, value, headers))
+    return rows
+
+
+def ids_of(stream: str, events: Sequence[Event]) -> bytes:
+    """Join the ids of the events of one append. Raises `Misuse`."""
+    ids = [event.id_bytes for event in events]
+    if len(set(ids)) != len(ids):
+        raise Misuse(f"An append to {stream!r} has two events with one id.")
+    return b"".join(ids)
+
+
+def checked_size(records: Sequence[Row], info: TopicInfo) -> int:
+    """Return the approximate size of a batch with these records. Raises `MessageTooLarge`."""
+    limit, together = info.settings.max_message_bytes, 0
+    for _, key, value, headers in records:
+        size = len(key or b"") + len(value or b"")
+        for _, content in headers:
+            size += len(content or b"")
+        together += size + FRAMING_BYTES
+        if size > limit + RECORD_OVERHEAD_BYTES:
+            raise MessageTooLarge(
+                f"An event of about {size} bytes is over the limit of {limit} of {info.name}.",
+                have=size,
+                at_most=limit,
+            )
+    if together + RECORD_OVERHEAD_BYTES > BATCH_BYTES_MAX:
+        raise MessageTooLarge(
+            f"The events of an append take about {together} bytes in a partition, over the limit of"
+            f" {BATCH_BYTES_MAX}. Append fewer at a time.",
+            have=together,
+            at_most=BATCH_BYTES_MAX,
+        )
+    return together
 
 
 def _encoded(
@@ -57,13 +100,11 @@ def _encoded(
             *((SEALED_HEADER, marker) for _, marker in headers),
             (SUBJECT_HEADER, event.subject.encode()),
         ]
-    headers = [
-        *headers,
-        (TYPE_HEADER, event.event_type.encode()),
-        (ID_HEADER, event.id_bytes),
-    ]
-    if event.metadata:
-        metadata, marker = encode_payload(event.metadata)
+    headers.append((TYPE_HEADER, event.event_type.encode()))
+    headers.append((ID_HEADER, event.id_bytes))
+    # A program may have set it to anything, which compiled code would refuse with a `TypeError`.
+    if given := _metadata_of(event):
+        metadata, marker = encode_payload(given)
         if not marker:
             raise UnsupportedPayload("An event's metadata is a JSON-like mapping.")
         headers.append((METADATA_HEADER, metadata))

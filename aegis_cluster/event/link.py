@@ -10,6 +10,7 @@ if the deadline passes after it was sent.
 from __future__ import annotations
 
 from contextlib import suppress
+from itertools import starmap
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster.client.connection.cluster import CONNECT_S
@@ -99,7 +100,7 @@ class EventLink:
         """
 
         async def ask(leader: ShardAddress, log: GroupId, until: float) -> Placed:
-            append = Append(log, tuple(StreamAppend(*row) for row in rows), transactional_id)
+            append = Append(log, tuple(starmap(StreamAppend, rows)), transactional_id)
             found = await self._appends.submit(leader, append, records, size, until)
             streams = zip(found.versions, found.offsets, strict=True)
             return Placed([(*versions, offset) for versions, offset in streams], found.known)

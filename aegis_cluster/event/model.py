@@ -77,7 +77,7 @@ class Event:
             raise Misuse(f"An event's subject is the name of a person, not {subject!r}.")
         self.event_type = event_type
         self.data: Any = {} if data is None else data
-        self.metadata: dict[str, Any] = dict(metadata or {})
+        self.metadata: dict[str, Any] = dict(metadata) if metadata else {}
         if correlation_id is not None:
             self.metadata[CORRELATION_ID] = correlation_id
         if causation_id is not None:

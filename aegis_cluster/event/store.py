@@ -18,7 +18,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.quantities import parse_duration
 from aegis_cluster.errors import AegisError, MessageTooLarge, Misuse, WrongExpectedVersion
 from aegis_cluster.event.aggregate import AggregateRoot
-from aegis_cluster.event.codec import from_record, to_rows
+from aegis_cluster.event.codec import checked_size, from_record, ids_of, to_rows
 from aegis_cluster.event.consumer import EventConsumer
 from aegis_cluster.event.fingerprint import fingerprint
 from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, whole
@@ -27,7 +27,7 @@ from aegis_cluster.event.names import check_stream
 from aegis_cluster.event.state import packed, unpacked
 from aegis_cluster.event.subscription import EventSubscription, Filter, Position
 from aegis_cluster.event.transactions import EventTransactions, Part
-from aegis_cluster.limits import BATCH_BYTES_MAX, EVENTS_PER_APPEND_MAX, STREAMS_PER_APPEND_MAX
+from aegis_cluster.limits import EVENTS_PER_APPEND_MAX, STREAMS_PER_APPEND_MAX
 from aegis_cluster.wire.event_frames import (
     DELETED,
     MAX_AGE_MS,
@@ -51,9 +51,6 @@ if TYPE_CHECKING:
 
     A = TypeVar("A", bound=AggregateRoot)
 
-RECORD_OVERHEAD_BYTES: Final = 4_096
-FRAMING_BYTES: Final = 100
-"""The bytes of one event in a batch besides its contents, including the names of its headers."""
 VERSION_MAX: Final = 2**63 - 1
 EXPECTED_WORDS: Final = frozenset(map(int, ExpectedVersion))
 SNAPSHOT_TYPE: Final = "Snapshot"
@@ -126,10 +123,17 @@ class EventStore(EventLog):
         Raises `WrongExpectedVersion` (`.expected`, `.actual`), `StreamDeleted`, `MessageTooLarge`,
         `UnsupportedPayload`, `Misuse`, `RequestTimeout`, `OutcomeUnknown`.
         """
-        found = await self.append_many(
-            {stream: events}, {stream: expected_version}, timeout=timeout
-        )
-        return found[stream]
+        deadline = self._engine.deadline(timeout)
+        info = await self._info(deadline)
+        expected, listed = _version(expected_version), _events(stream, events)
+        check_stream(stream)
+        partition = partition_for(stream.encode(), len(info.partitions))
+        rows = [(stream, expected, ids_of(stream, listed), None)]
+        records = to_rows(stream, listed, self._keys)
+        size = checked_size(records, info)
+        placed = await self._events.append(partition, rows, records, size, deadline)
+        first, last, offset = placed.streams[0]
+        return Appended(stream, first, last, partition, offset)
 
     async def append_many(
         self,
@@ -191,15 +195,14 @@ class EventStore(EventLog):
             )
         for name in names:
             listed = chosen.get(name, [])
-            ids = b"".join(event.id_bytes for event in listed)
-            rows.append([name, expected.get(name, ExpectedVersion.ANY), ids, None])
+            rows.append([name, expected.get(name, ExpectedVersion.ANY), ids_of(name, listed), None])
             records += to_rows(name, listed, self._keys)
         is_condition = not records
         if is_condition:  # the leader only holds streams for a batch with at least one record
             event, settings = Event(CONDITION_TYPE), SETTINGS_PREFIX + names[0]
             rows.append([settings, ExpectedVersion.ANY, event.id_bytes, {}])
             records += to_rows(settings, [event], self._keys)
-        return Part(rows, records, _checked_size(records, info), is_condition)
+        return Part(rows, records, checked_size(records, info), is_condition)
 
     async def _append_parts(
         self, parts: Mapping[int, Part], deadline: float
@@ -275,7 +278,7 @@ class EventStore(EventLog):
             [SETTINGS_PREFIX + stream, ExpectedVersion.ANY, event.id_bytes, marks],
         ]
         partition = await self._partition(stream, deadline)
-        size = _checked_size(records, await self._info(deadline))
+        size = checked_size(records, await self._info(deadline))
         await self._events.append(partition, rows, records, size, deadline)
 
     # ---- subscriptions
@@ -483,11 +486,11 @@ def _age_ms(value: object) -> int | None:
 
 
 def _events(stream: str, events: Any) -> list[Event]:
-    what = f"What is appended to {stream!r}"
-    found = [events] if isinstance(events, Event) else events
-    if type(found) is not list:
-        found = arguments.many(found, what, "give events")
-    listed = [arguments.instance(one, Event, what, "give events") for one in found]
+    listed: list[Event] = [events] if isinstance(events, Event) else events
+    if type(listed) is not list or set(map(type, listed)) != {Event}:
+        what = f"What is appended to {stream!r}"
+        found = arguments.many(listed, what, "give events")
+        listed = [arguments.instance(one, Event, what, "give events") for one in found]
     if not listed:
         raise Misuse(f"An append to {stream!r} needs at least one event.")
     if len(listed) > EVENTS_PER_APPEND_MAX:
@@ -497,33 +500,9 @@ def _events(stream: str, events: Any) -> list[Event]:
             have=len(listed),
             at_most=EVENTS_PER_APPEND_MAX,
         )
-    if len({event.id_bytes for event in listed}) != len(listed):
-        raise Misuse(f"An append to {stream!r} has two events with one id.")
     return listed
 
 
 def _check_mapping(name: str, value: object) -> None:
     if not isinstance(value, Mapping):
         raise Misuse(f"{name} is a mapping by the names of streams, not {type(value).__name__}.")
-
-
-def _checked_size(records: Sequence[Any], info: TopicInfo) -> int:
-    """Return the approximate size of a batch with these records. Raises `MessageTooLarge`."""
-    limit, together = info.settings.max_message_bytes, 0
-    for _, key, value, headers in records:
-        size = len(key) + len(value or b"") + sum([len(content or b"") for _, content in headers])
-        together += size + FRAMING_BYTES
-        if size > limit + RECORD_OVERHEAD_BYTES:
-            raise MessageTooLarge(
-                f"An event of about {size} bytes is over the limit of {limit} of {info.name}.",
-                have=size,
-                at_most=limit,
-            )
-    if together + RECORD_OVERHEAD_BYTES > BATCH_BYTES_MAX:
-        raise MessageTooLarge(
-            f"The events of an append take about {together} bytes in a partition, over the limit of"
-            f" {BATCH_BYTES_MAX}. Append fewer at a time.",
-            have=together,
-            at_most=BATCH_BYTES_MAX,
-        )
-    return together

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.errors import WrongExpectedVersion
+from aegis_cluster.client.connection.metadata import ShardAddress
+from aegis_cluster.errors import OutcomeUnknown, Unavailable, WrongExpectedVersion
 from aegis_cluster.event import Appended, Event, EventStore, ExpectedVersion
 from aegis_cluster.event.append_queue import (
+    IN_FLIGHT,
     SHARED_APPENDS,
     AppendQueue,
     Item,
@@ -157,5 +159,27 @@ def test_appends_go_on_after_a_program_has_cancelled_all_tasks() -> None:
             await asyncio.sleep(0)
         assert link.sent == 1
         waiting.cancel()
+
+    asyncio.run(work())
+
+
+def test_each_append_ends_at_its_own_deadline_and_says_whether_it_was_sent() -> None:
+    async def work() -> None:
+        loop, sent = asyncio.get_running_loop(), asyncio.Event()
+        link = type("Link", (), {"is_ready": True, "send": lambda *_, **__: sent.set()})()
+        cluster = type("Cluster", (), {"link": lambda *_: link, "now": lambda _: loop.time()})()
+        queue, address = AppendQueue(cluster), ShardAddress(1, 0, "a", "a")
+
+        def submit(name: str, seconds: float) -> Any:
+            rows = [(0, b"s", b"", [])]
+            return queue.submit(address, item(name).append, rows, 100, loop.time() + seconds)
+
+        patient = [submit(f"s-{number}", 1_000) for number in range(IN_FLIGHT)]
+        in_flight = submit("in flight", 0.02)
+        await sent.wait()
+        waiting = [submit("second", 0.04), submit("first", 0.01)]
+        found = await asyncio.gather(in_flight, *waiting, return_exceptions=True)
+        assert list(map(type, found)) == [OutcomeUnknown, Unavailable, Unavailable]
+        assert not any(one.done() for one in patient)
 
     asyncio.run(work())
