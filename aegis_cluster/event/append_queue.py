@@ -203,7 +203,7 @@ class AppendQueue:
         if not groups:
             return
         fields = AppendEvents(tuple(map(_joined, groups)))
-        link.send(
+        link.begin(
             fields.api,
             fields,
             list(map(_batch_of, groups)),

@@ -151,6 +151,22 @@ def test_unanswered_requests_do_not_block_later_messages() -> None:
     run(test())
 
 
+def test_a_link_keeps_no_batches_whose_deadline_has_passed() -> None:
+    async def test() -> None:
+        async with (
+            fake_node(topic_info()) as node,
+            StreamingEngine.connect(node.endpoint) as engine,
+        ):
+            await engine.publish("t", Message(payload=0))
+            node.answers[Api.PRODUCE] = mute
+            for _ in range(6):
+                with pytest.raises((OutcomeUnknown, RequestTimeout)):
+                    await engine.publish("t", Message(payload=0), timeout=0.05)
+            assert sum(len(link._pending) for link in engine.cluster._links.values()) <= 2
+
+    run(test())
+
+
 def test_batches_grow_while_their_leader_is_busy() -> None:
     async def test() -> None:
         async with (

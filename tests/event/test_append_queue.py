@@ -133,7 +133,7 @@ def test_appends_go_on_after_a_program_has_cancelled_all_tasks() -> None:
         async def ready(self, _: float) -> None:
             await asyncio.Event().wait()
 
-        def send(self, *_: Any, **__: Any) -> None:
+        def begin(self, *_: Any, **__: Any) -> None:
             self.sent += 1
 
     async def work() -> None:
@@ -166,7 +166,7 @@ def test_appends_go_on_after_a_program_has_cancelled_all_tasks() -> None:
 def test_each_append_ends_at_its_own_deadline_and_says_whether_it_was_sent() -> None:
     async def work() -> None:
         loop, sent = asyncio.get_running_loop(), asyncio.Event()
-        link = type("Link", (), {"is_ready": True, "send": lambda *_, **__: sent.set()})()
+        link = type("Link", (), {"is_ready": True, "begin": lambda *_, **__: sent.set()})()
         cluster = type("Cluster", (), {"link": lambda *_: link, "now": lambda _: loop.time()})()
         queue, address = AppendQueue(cluster), ShardAddress(1, 0, "a", "a")
 

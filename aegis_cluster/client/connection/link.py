@@ -268,6 +268,10 @@ class Link:
         self._pending[number] = done
         return number
 
+    def forget(self, number: int) -> None:
+        """Stop waiting for the reply to a request of `send`; its `done` is not called."""
+        self._pending.pop(number, None)
+
     def fail(self, refusal: AegisError) -> None:
         """Refuse later requests, because the other side has failed permanently. Requests without a
         reply end as unknown."""

@@ -228,9 +228,9 @@ class Producer:
         self._runs: dict[str, _Run] = {}
         self._buffered = 0
         self._room: list[asyncio.Future[None]] = []
-        self._in_flight: defaultdict[str, dict[int, float]] = defaultdict(dict)
-        """By address and number, the requests in flight with the latest deadline of their batches.
-        After that, a request without a reply no longer counts as in flight."""
+        self._in_flight: defaultdict[str, dict[int, tuple[float, int]]] = defaultdict(dict)
+        """By address and number, the requests in flight with the latest deadline of their batches,
+        and their number on the link. After the deadline, a request without a reply is dropped."""
         self._requests = 0
         """The number of requests that were sent."""
         self._within = within
@@ -789,8 +789,8 @@ class Producer:
             return self._start_link(link, lanes, now)
         pause = EXPIRY_STEP_S
         under_way = self._in_flight[address.endpoint]
-        for number in [number for number, until in under_way.items() if until <= now]:
-            del under_way[number]
+        for number in [number for number, (until, _) in under_way.items() if until <= now]:
+            link.forget(under_way.pop(number)[1])  # or the link would keep its batches
         for lane in lanes:
             opened = lane.open
             # If its shard has enough requests, the batch may grow until an answer comes.
@@ -842,11 +842,11 @@ class Producer:
         self._requests += 1
         answered = partial(self._answered, address.endpoint, self._requests, batches)
         try:
-            link.send(Api.PRODUCE, fields, parts, deadline=deadline, done=answered)
+            number = link.send(Api.PRODUCE, fields, parts, deadline=deadline, done=answered)
         except AegisError as error:
             self._failed(batches, error, unanswered=False)
             return
-        self._in_flight[address.endpoint][self._requests] = deadline
+        self._in_flight[address.endpoint][self._requests] = (deadline, number)
         self._was_single = len(batches) == 1 and batches[0][1].count == 1
         for lane, batch in batches:
             if lane.asked != address.node:

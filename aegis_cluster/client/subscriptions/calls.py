@@ -83,7 +83,7 @@ class SubscriptionCalls:
         if link is not None:
             deadline = self.cluster.now() + ASK_S
             with suppress(Unavailable):
-                link.send(request.api, request, deadline=deadline, done=lambda _: None)
+                link.begin(request.api, request, deadline=deadline, done=lambda _: None)
 
     def _link(self) -> Link | None:
         info = self.cluster.metadata.topics.get(SUBSCRIPTIONS_TOPIC)
