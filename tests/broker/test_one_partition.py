@@ -64,7 +64,7 @@ def test_a_replica_that_the_file_system_refuses_stops_only_itself() -> None:
         assert "File name too long" in told[0]["why"]
         cluster.kill(host)
         host.start()
-        cluster.tick(2)
+        cluster.until(lambda: host.alive.metadata.is_fresh, "replicas may be opened")
     assert Client(cluster, cluster.elect()).ask(Api.DELETE_TOPIC, [long]).code == 0
     cluster.tick(2)
     assert host.alive.damaged == []
