@@ -139,7 +139,7 @@ def test_appends_go_on_after_a_program_has_cancelled_all_tasks() -> None:
     async def work() -> None:
         link: Any = Link()
         cluster: Any = type("Cluster", (), {"link": lambda *_: link, "now": lambda _: 0.0})()
-        queue, address = AppendQueue(cluster), type("Address", (), {"endpoint": "a"})()
+        queue, address = AppendQueue(cluster), ShardAddress(1, 0, "a", "a")
         deadline = asyncio.get_running_loop().time() + 100
         rows = [(0, b"s", b"", [])]
 
