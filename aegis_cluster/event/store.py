@@ -123,6 +123,9 @@ class EventStore(EventLog):
         Raises `WrongExpectedVersion` (`.expected`, `.actual`), `StreamDeleted`, `MessageTooLarge`,
         `UnsupportedPayload`, `Misuse`, `RequestTimeout`, `OutcomeUnknown`.
         """
+        if type(self).append_many is not EventStore.append_many:  # a subclass sees every append
+            versions = {stream: expected_version}
+            return (await self.append_many({stream: events}, versions, timeout=timeout))[stream]
         deadline = self._engine.deadline(timeout)
         info = await self._info(deadline)
         expected, listed = _version(expected_version), _events(stream, events)

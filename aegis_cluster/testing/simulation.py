@@ -631,7 +631,7 @@ class Simulation:
         """The time that the plan's small appends need for the largest backlog of a replica.
 
         Each append may be half empty, and wait for the syncs of a segment, the journal and a
-        checkpoint. With the product's own size of appends, this is no time at all.
+        checkpoint. A backlog below half an append adds no time.
         """
         backlog = 0
         for group in self.operations.groups:

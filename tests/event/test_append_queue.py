@@ -183,3 +183,20 @@ def test_each_append_ends_at_its_own_deadline_and_says_whether_it_was_sent() -> 
         assert not any(one.done() for one in patient)
 
     asyncio.run(work())
+
+
+def test_a_subclass_that_overrides_append_many_sees_every_append(store_run: Run) -> None:
+    seen = []
+
+    class Watched(EventStore):
+        async def append_many(self, events: Any, *rest: Any, **options: Any) -> Any:
+            seen.extend(events)
+            return await super().append_many(events, *rest, **options)
+
+    async def work(store: EventStore) -> None:
+        watched = Watched(store.engine, store.topic)
+        await watched.append("s", Event("E"), expected_version=ExpectedVersion.NO_STREAM)
+        assert (await watched.append("s", Event("E"), expected_version=0)).version == 1
+
+    store_run(work)
+    assert seen == ["s", "s"]
