@@ -1,23 +1,78 @@
-"""Runs simulations with a mistake that a test has planted in the program, until a seed finds it."""
+"""Runs simulations with a mistake that a test has planted in the program, until a seed finds it.
+
+known_seeds.txt has a seed that finds each mistake, which spares the search. A change of timing
+deals the seeds anew, so a run names those that are stale, and `./tools/seeds` renews the file.
+"""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Generator
+
+    from _pytest.terminal import TerminalReporter
 
     Mistake = Callable[[pytest.MonkeyPatch], None]
 
+KNOWN = Path(__file__).with_name("known_seeds.txt")
+_HEAD = "# A seed that finds each planted mistake. ./tools/seeds writes this file.\n"
+_found: list[tuple[str, int]] = []
+"""What the running test has found, until its report takes it to the process that prints."""
 
-def find(mistake: Mistake, is_found: Callable[[int], bool], seeds: Iterable[int]) -> None:
-    """Fail unless one of these seeds finds the planted mistake."""
-    tried = 0
-    for seed in seeds:
+
+def known_seeds() -> dict[str, int]:
+    lines = KNOWN.read_text().removeprefix(_HEAD).splitlines()
+    return {name: int(seed) for name, seed in map(str.split, lines)}
+
+
+def find(mistake: Mistake, is_found: Callable[[int], bool], seeds: int = 50) -> int:
+    """Return a seed that finds the planted mistake: the known one, or the first of so many."""
+    name = mistake.__name__
+    for seed in dict.fromkeys([known_seeds().get(name, 0), *range(seeds)]):
         if is_found(seed):
-            print(f"SEED {seed}")  # noqa: T201 - the seed, for an update of the table
-            return
-        tried += 1
-    pytest.fail(f"{mistake.__name__} survived {tried} seeds")
+            _found.append((name, seed))
+            return seed
+    pytest.fail(f"{name} survived {seeds} seeds")
+
+
+# ---- the plugin
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--renew-seeds", action="store_true", help=f"write {KNOWN.name} anew")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    try:
+        return (yield)
+    finally:
+        item.user_properties += [("seed", found) for found in _found]
+        _found.clear()
+
+
+def pytest_terminal_summary(
+    terminalreporter: TerminalReporter, exitstatus: int, config: pytest.Config
+) -> None:
+    known = known_seeds()
+    found = dict(
+        value
+        for report in terminalreporter.stats.get("passed", [])
+        for name, value in report.user_properties
+        if name == "seed"
+    )
+    stale = sorted(name for name, seed in found.items() if known.get(name) != seed)
+    if config.getoption("--renew-seeds"):
+        # Only a run that has found every mistake knows which ones no longer exist.
+        is_whole = exitstatus == 0 and not config.option.keyword and not config.option.file_or_dir
+        kept = found if is_whole else known | found
+        KNOWN.write_text(_HEAD + "".join(f"{name} {kept[name]}\n" for name in sorted(kept)))
+        terminalreporter.write_line(f"{len(stale)} of {len(found)} known seeds were renewed.")
+    elif stale:
+        terminalreporter.write_line(
+            f"These mistakes had to be searched for, which ./tools/seeds ends: {', '.join(stale)}"
+        )

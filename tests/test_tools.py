@@ -120,6 +120,6 @@ def test_that_comes_later():
 """)
     pytest_run = f'"{sys.executable}" -m pytest -p no:cacheprovider -s'
     script = f"trap '' INT HUP; cd '{tmp_path}'; {pytest_run} >&2 || true"
-    said = bash(script)
+    said = bash(script, PYTHONPATH=str(TOOLS.parent), PATH=os.environ["PATH"])
     assert "2 passed" in said
     assert said.index("FAILED test_two.py::test_that_fails (call)") < said.index("later")

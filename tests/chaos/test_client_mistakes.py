@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.plan import Plan
     from tests.planted import Mistake
 
-pytestmark = pytest.mark.usefixtures("quiet")
+pytestmark = [pytest.mark.mistakes, pytest.mark.usefixtures("quiet")]
 
 SEEDS_MAX: Final = 50
 """The number of seeds to try, from 0, if the known seed does not find the mistake."""
@@ -44,38 +44,33 @@ def jobs(seed: int) -> Plan:
     return plan
 
 
-MISTAKES: Final[list[tuple[Mistake, Callable[[int], Plan], int]]] = [
-    # The mistake, the plan, and a seed that is known to find it and is tried first.
-    (planted.a_broken_link_says_that_nothing_was_sent, old_leader, 9),
-    (planted.answered_requests_are_kept, old_leader, 6),
-    (planted.what_was_given_up_keeps_its_epoch, old_leader, 1),
-    (planted.a_retry_goes_behind_what_waits, old_leader, 3),
-    (planted.answers_count_after_a_seek, retention, 3),
-    (planted.aborted_records_are_handed_out, transactional, 0),
-    (planted.a_group_begins_at_the_end, jobs, 0),
-    (planted.an_abort_hands_nothing_out_again, transactional, 11),
-    (planted.a_commit_waits_for_nothing, transactional, 0),
-    (planted.events_get_another_id_with_each_try, events, 4),
+MISTAKES: Final[list[tuple[Mistake, Callable[[int], Plan]]]] = [
+    (planted.a_broken_link_says_that_nothing_was_sent, old_leader),
+    (planted.answered_requests_are_kept, old_leader),
+    (planted.what_was_given_up_keeps_its_epoch, old_leader),
+    (planted.a_retry_goes_behind_what_waits, old_leader),
+    (planted.answers_count_after_a_seek, retention),
+    (planted.aborted_records_are_handed_out, transactional),
+    (planted.a_group_begins_at_the_end, jobs),
+    (planted.an_abort_hands_nothing_out_again, transactional),
+    (planted.a_commit_waits_for_nothing, transactional),
+    (planted.events_get_another_id_with_each_try, events),
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    ("mistake", "plan", "first"), MISTAKES, ids=[one[0].__name__ for one in MISTAKES]
-)
+@pytest.mark.parametrize(("mistake", "plan"), MISTAKES, ids=[one[0].__name__ for one in MISTAKES])
 def test_some_seed_finds_the_planted_mistake(
-    mistake: Mistake, plan: Callable[[int], Plan], first: int, monkeypatch: pytest.MonkeyPatch
+    mistake: Mistake, plan: Callable[[int], Plan], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mistake(monkeypatch)
 
     def is_found(seed: int) -> bool:
         return run_seed(seed, plan(seed)).verdict not in (Verdict.OK, Verdict.CRASH)
 
-    find(mistake, is_found, [first, *range(SEEDS_MAX)])
+    find(mistake, is_found, SEEDS_MAX)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_an_unknown_end_that_is_told_as_an_abort_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients give up sooner than usual here, because few outages last long enough."""
@@ -88,4 +83,4 @@ def test_an_unknown_end_that_is_told_as_an_abort_is_found(monkeypatch: pytest.Mo
 
     assert not is_found(0)
     planted.an_unknown_end_is_told_as_an_abort(monkeypatch)
-    find(planted.an_unknown_end_is_told_as_an_abort, is_found, range(SEEDS_MAX))
+    find(planted.an_unknown_end_is_told_as_an_abort, is_found, SEEDS_MAX)

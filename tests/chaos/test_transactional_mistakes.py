@@ -10,14 +10,14 @@ from aegis_cluster.testing.simulation import Verdict, run_seed
 from aegis_cluster.testing.simulator.scheduler import MS
 from chaos.scenarios import transactional
 from tests.chaos import transactional_mistakes as planted
-from tests.planted import find
+from tests.planted import find, known_seeds
 
 if TYPE_CHECKING:
     from tests.planted import Mistake
 
-pytestmark = pytest.mark.usefixtures("quiet")
+pytestmark = [pytest.mark.mistakes, pytest.mark.usefixtures("quiet")]
 
-SEEDS_MAX: Final = 20
+SEEDS_MAX: Final = 60
 """The number of seeds to try, from 0, if the known seed does not find the mistake."""
 
 LOST_TO_ITS_GROUP: Final[dict[str, Any]] = {
@@ -44,18 +44,12 @@ open transaction freeze until the next coordinator ends it."""
 
 FOLDED_AGAIN: Final[dict[str, Any]] = {"restarts": True, "balance_bytes": 200}
 
-MISTAKES: Final[list[tuple[Mistake, dict[str, int], dict[str, Any], int]]] = [
-    # The mistake, the faults, the load, and a seed that is known to find it and is tried first.
-    (planted.offset_commits_are_not_fenced, {}, LOST_TO_ITS_GROUP, 27),
-    (
-        planted.markers_leave_before_the_decision_is_durable,
-        {"cut_coordinator": 1},
-        CUT_OFF,
-        2,
-    ),
-    (planted.fetches_that_waited_ignore_the_last_stable_offset, {}, {}, 0),
-    (planted.sequences_are_lost_with_the_leader, {"cut_leader": 2, "reset": 2}, {}, 1),
-    (planted.compaction_drops_markers, {}, FOLDED_AGAIN, 1),
+MISTAKES: Final[list[tuple[Mistake, dict[str, int], dict[str, Any]]]] = [
+    (planted.offset_commits_are_not_fenced, {}, LOST_TO_ITS_GROUP),
+    (planted.markers_leave_before_the_decision_is_durable, {"cut_coordinator": 1}, CUT_OFF),
+    (planted.fetches_that_waited_ignore_the_last_stable_offset, {}, {}),
+    (planted.sequences_are_lost_with_the_leader, {"cut_leader": 2, "reset": 2}, {}),
+    (planted.compaction_drops_markers, {}, FOLDED_AGAIN),
 ]
 
 
@@ -67,24 +61,21 @@ def is_found(seed: int, faults: dict[str, int], load: dict[str, Any]) -> bool:
     return run_seed(seed, plan).verdict is Verdict.SAFETY
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    ("mistake", "faults", "load", "first"), MISTAKES, ids=[one[0].__name__ for one in MISTAKES]
+    ("mistake", "faults", "load"), MISTAKES, ids=[one[0].__name__ for one in MISTAKES]
 )
 def test_some_seed_finds_the_planted_mistake(
     mistake: Mistake,
     faults: dict[str, int],
     load: dict[str, Any],
-    first: int,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     mistake(monkeypatch)
-    find(mistake, lambda seed: is_found(seed, faults, load), [first, *range(SEEDS_MAX)])
+    find(mistake, lambda seed: is_found(seed, faults, load), SEEDS_MAX)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_same_seeds_pass_without_a_mistake() -> None:
-    for _, faults, load, first in MISTAKES:
-        assert not is_found(first, faults, load)
+    for mistake, faults, load in MISTAKES:
+        assert not is_found(known_seeds().get(mistake.__name__, 0), faults, load)
