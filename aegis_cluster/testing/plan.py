@@ -11,6 +11,7 @@ import random
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster import versions
 from aegis_cluster.broker.machine_clock import PATIENCE_MS
 from aegis_cluster.raft.config import RaftConfig
 from aegis_cluster.storage.types import StoreLimits
@@ -178,6 +179,8 @@ class Plan:
     slice_rows: int = 0
     """The limit for rows in one slice of a state, when it is stored or sent; 0 for the product's
     default."""
+    finalized: int = versions.NEWEST
+    """The release at which the cluster is finalized; the newest, as in every new cluster."""
 
     @property
     def expires(self) -> bool:

@@ -193,6 +193,7 @@ class Simulation:
             scheduler=self.scheduler,
             network=self.network,
             limits=self.plan.limits,
+            finalized=self.plan.finalized,
             on_turn=self.watch.look,
         )
         for node, traits in zip(nodes, self.plan.machines, strict=False):

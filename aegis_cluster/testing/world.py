@@ -18,6 +18,7 @@ import random
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from aegis_cluster import versions
 from aegis_cluster.errors import Misuse
 from aegis_cluster.testing.load.clients import Topic
 from aegis_cluster.testing.plan import CLIENT_FAULT, SMALL_STORE, Plan
@@ -51,9 +52,11 @@ class World:
         nodes: int = 3,
         shards: int = 1,
         faults: Mapping[str, int] | None = None,
+        finalized: int = versions.NEWEST,
     ) -> None:
         """nodes: the size of the cluster, which starts at once; 0 for no cluster. faults: kinds
-        from `FAULTS` with their weights; they happen at random moments until `heal`."""
+        from `FAULTS` with their weights; they happen at random moments until `heal`. finalized:
+        the number of an older release, for a cluster that was upgraded and is not finalized yet."""
         self.seed = seed
         self.scheduler = Scheduler()
         self._rng = random.Random(f"world {seed}")
@@ -66,6 +69,7 @@ class World:
             scheduler=self.scheduler,
             network=self.network,
             limits=SMALL_STORE,
+            finalized=finalized,
         )
         """The nodes, which have `kill`, `start`, `lose_power`, `pause` and `resume`."""
         self._adversary = self._new_adversary(faults) if faults else None
@@ -142,10 +146,11 @@ def simulated(
     nodes: int = 3,
     shards: int = 1,
     faults: Mapping[str, int] | None = None,
+    finalized: int = versions.NEWEST,
 ) -> Iterator[World]:
     """Simulate a cluster and its network until the end of the block. The arguments are those of
     `World`."""
-    world = World(seed, nodes=nodes, shards=shards, faults=faults)
+    world = World(seed, nodes=nodes, shards=shards, faults=faults, finalized=finalized)
     try:
         yield world
     finally:

@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from types import ModuleType
 
-    from aegis_cluster.broker.context import ShardContext
     from aegis_cluster.errors import AegisError
     from aegis_cluster.testing.plan import Plan
     from aegis_cluster.testing.simulation import Report
@@ -127,22 +126,7 @@ class RolledNode(SimulatedNode):
     """A node that can be restarted with another release."""
 
     release = OLD
-    finalized = versions.OLDEST
-    """The finalized release in its directory; see `node.identity`."""
-
     process_kind = RolledProcess
-
-    def context(self, shard: int, boot: int) -> ShardContext:
-        return replace(super().context(shard, boot), finalized=self.finalized)
-
-    def note_release(self, release: int) -> None:
-        """Note that the cluster is finalized, so that the older program no longer opens the
-        directory."""
-        self.finalized = release
-
-    def wipe(self) -> Any:
-        self.finalized = versions.OLDEST
-        return super().wipe()
 
     def roll(self, release: str) -> None:
         """Restart with another program, unless the directory does not allow it."""
@@ -164,6 +148,7 @@ class RolledSimulation(Simulation):
         self._is_rolling = False
 
     def _make_nodes(self) -> list[SimulatedNode]:
+        self.plan.finalized = versions.OLDEST
         _suit(self.plan, self._rolls)
         self.history.expires = self.plan.expires
         return super()._make_nodes()

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from aegis_cluster import Message, StreamingEngine
+from aegis_cluster import Message, StreamingEngine, versions
 from aegis_cluster.errors import Misuse, OutcomeUnknown, Refused
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.scheduler import Runaway
@@ -505,3 +505,14 @@ def test_garbage_collection_does_not_change_a_run() -> None:
             gc.set_threshold(*before)
 
     assert trace(100) == trace(100_000)
+
+
+# Releases
+
+
+@pytest.mark.parametrize("options", [{}, {"finalized": versions.OLDEST}])
+def test_a_cluster_is_finalized_unless_an_older_release_is_asked_for(options) -> None:
+    with simulated(1, **options) as world:
+        world.run(asyncio.sleep(5))
+        found = {shard.table.release for node in world.nodes for shard in node.running()}
+    assert found == {options.get("finalized", versions.NEWEST)}

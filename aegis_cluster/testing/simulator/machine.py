@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster import versions
 from aegis_cluster.broker.context import ShardContext
 from aegis_cluster.broker.machine_clock import MachineClock
 from aegis_cluster.config import NodeAddress
@@ -38,11 +39,14 @@ class Machine:
         rng: random.Random,
         limits: StoreLimits,
         shards: int = 1,
+        finalized: int = versions.NEWEST,
     ) -> None:
         self.number = number
         self.member = founders[number - 1]
         self.directory = NODE_DIR
         self.disk = new_disk()
+        self.finalized = finalized
+        """The finalized release in its directory; see `node.identity`."""
         self.limits = limits
         self.traits = MachineTraits()
         self.shards = shards
@@ -103,7 +107,12 @@ class Machine:
             boot_id=f"{self.number}-{boot}",
             founders=self._founders if self.is_founder else (),
             peers=tuple(self.address_of(number) for number in range(1, len(self._founders) + 1)),
+            finalized=self.finalized,
         )
+
+    def note_release(self, release: int) -> None:
+        """Note that the cluster is finalized, so that no older program opens the directory."""
+        self.finalized = release
 
     @staticmethod
     def address_of(node: int) -> NodeAddress:

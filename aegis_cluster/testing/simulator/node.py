@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster import versions
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import Corruption, StorageFailed
 from aegis_cluster.ids import GroupId, Member, NodeId
@@ -117,6 +118,7 @@ class SimulatedNode(Machine):
         self.kill("its disk was wiped")
         lost, self.disk = self.disk, new_disk()
         self.member = self._next_member()
+        self.finalized = versions.OLDEST  # until it has joined, and reads the cluster's release
         self.settled, self.older = {}, {}
         return lost
 
