@@ -17,7 +17,7 @@ import pytest
 
 from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.node.node_files import Wanted, write_nodes
-from tests.cli.test_real_cluster import ENVIRONMENT, Directory
+from tests.cluster_directory import ENVIRONMENT, Directory
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:

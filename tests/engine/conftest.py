@@ -15,7 +15,7 @@ import pytest
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.node.free_ports import free_base_port
-from tests.cli.test_real_cluster import Directory
+from tests.cluster_directory import Directory
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator

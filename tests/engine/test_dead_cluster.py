@@ -12,7 +12,7 @@ import pytest
 from aegis_cluster import Message, Offset, StreamingEngine, SubscribeConfig, TopicConfig
 from aegis_cluster.errors import OutcomeUnknown, Refused
 from aegis_cluster.node.free_ports import free_base_port
-from tests.cli.test_real_cluster import Directory
+from tests.cluster_directory import Directory
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator

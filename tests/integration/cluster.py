@@ -15,7 +15,7 @@ from aegis_cluster.client.message import Offset, ReceivedMessage
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.node.run_file import read_run_file
-from tests.cli.test_real_cluster import Directory
+from tests.cluster_directory import Directory
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterator

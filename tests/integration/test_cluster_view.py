@@ -24,7 +24,7 @@ from aegis_cluster.config import view_endpoint
 from aegis_cluster.engine import TopicConfig
 from aegis_cluster.errors import LeaseHeld
 from aegis_cluster.node.run_file import read_run_file
-from tests.cli.test_real_cluster import ENVIRONMENT
+from tests.cluster_directory import ENVIRONMENT
 from tests.integration.cluster import RunningCluster, cluster, run
 from tests.waiting import wait_until
 

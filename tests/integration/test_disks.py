@@ -21,7 +21,7 @@ from aegis_cluster.engine import TopicConfig
 from aegis_cluster.ids import ShardId
 from aegis_cluster.node.identity import read_identity
 from aegis_cluster.storage.files.disk import RealDisk
-from tests.cli.test_real_cluster import ENVIRONMENT
+from tests.cluster_directory import ENVIRONMENT
 from tests.integration.cluster import RunningCluster, cluster, read_all, run
 from tests.waiting import wait_until
 

@@ -37,7 +37,7 @@ from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.protocol import PROTOCOL_VERSION, Acks, Api, encode_request
 from chaos.hostile import GREETING, READY
-from tests.cli.test_real_cluster import ENVIRONMENT
+from tests.cluster_directory import ENVIRONMENT
 from tests.integration.cluster import RunningCluster, cluster, read_all, run
 
 if TYPE_CHECKING:
