@@ -1,9 +1,11 @@
 """The release of this program, and the versions of each protocol and stored format that it knows.
 
-The idea: a release works together with the one before it, and an upgraded cluster can go back to
-that one until somebody runs `aegis cluster finalize`. So this module lists, for each format, the
-release that first wrote each version. Readers accept all versions from `oldest` on. Writers use the
-version of the release at which the cluster is finalized: `Format.written`, `may_write`.
+The idea: a release opens the data of all earlier ones and serves their clients, and an upgraded
+cluster can go back until somebody runs `aegis cluster finalize`. So this module lists, for each
+format, the release that first wrote each version. Readers accept every version that a release has
+written. Writers use the version of the release at which the cluster is finalized, however old that
+is: `Format.written`, `may_write`. Only nodes that run at the same time have to be of neighbouring
+releases.
 
 The rule it protects: nothing that an older release cannot read is written while a node may still go
 back to it. The page docs/compatibility.md is made from these tables.
@@ -18,18 +20,21 @@ from aegis_cluster.errors import UnsupportedVersion
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-PROGRAM: Final = "0.2.0.dev0"
+PROGRAM: Final = "0.3.0.dev0"
 
-RELEASES: Final = {1: "0.1", 2: "0.2"}
+RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3"}
 """Release names, by the number that programs use. The number is also the newest version of the
-protocol that a release speaks; it speaks the version of the release before, too."""
-NEWEST: Final = 2
+protocol that a release speaks; it speaks all earlier ones, too."""
+NEWEST: Final = max(RELEASES)
 """The number of this release."""
-OLDEST: Final = 1
-"""The oldest release whose nodes, clients and data this one works with."""
+PREVIOUS: Final = NEWEST - 1
+"""The oldest release whose nodes run beside ours, in a rolling upgrade. It limits nothing else."""
 FIRST: Final = 1
+"""Every release opens the data of this one, and serves its clients."""
 FIRST_PROGRAM: Final = "0.1.0"
-"""The first release. It does not send its version, nor the release of a cluster."""
+"""It does not send its version, nor the release of a cluster."""
+OLDEST: Final = FIRST
+"""The name that programs for release 0.2 use."""
 
 
 class Format(NamedTuple):
@@ -72,9 +77,9 @@ VIEW_TABLE: Final = Format("snapshots of the cluster view", {1: 1})
 # --- contents of logs -----------------------------------------------------------------------------
 
 FRAMES: Final = Format("frames of a log", {1: 1})
-METADATA_COMMANDS: Final = Format("commands in `__cluster`", {1: 1, 2: 2})
-"""Only the commands that release 0.1 does not know have version 2, so it refuses them with a clear
-reason."""
+METADATA_COMMANDS: Final = Format("commands in `__cluster`", {one: one for one in RELEASES})
+"""A command has the version of the first release that knows it, so older ones refuse it with a
+clear reason. Each release has at least one of its own: the one that finalizes a cluster at it."""
 GROUP_COMMANDS: Final = Format("commands in `__groups`", {1: 1})
 TRANSACTION_COMMANDS: Final = Format("commands in `__transactions`", {1: 1})
 SUBSCRIPTION_COMMANDS: Final = Format("commands in `__subscriptions`", {1: 1})
@@ -162,13 +167,20 @@ def may_write(addition: Addition, finalized: int) -> bool:
     return addition.is_passed_over or addition.since <= finalized
 
 
+def needed_for(addition: str, otherwise: int) -> int:
+    """The release that first writes an addition, which is given as its `str`."""
+    return next((one.since for one in ADDITIONS if str(one) == addition), otherwise)
+
+
 def too_old(node: str, program: str) -> UnsupportedVersion:
     """The error for a cluster that cannot be finalized yet, because a node is too old."""
-    wanted = name_of(NEWEST)
+    if release_of(program) < PREVIOUS:
+        how = "Stop all nodes and start them with that"
+    else:
+        how = f"Install that there and restart the node (`aegis cluster restart {node}`)"
     return UnsupportedVersion(
         f"{node} runs aegis-cluster {program}, and would have no part in a cluster that is"
-        f" finalized at release {wanted}. Install that there and restart the node (`aegis cluster"
-        f" restart {node}`), then finalize the cluster.",
+        f" finalized at release {name_of(NEWEST)}. {how}, then finalize the cluster.",
         node=node,
     )
 
@@ -184,3 +196,9 @@ def not_finalized(what: str, finalized: int) -> UnsupportedVersion:
 def name_of(release: int) -> str:
     """The name of a release, such as "0.2"."""
     return RELEASES.get(release, f"of protocol {release}")
+
+
+def release_of(program: str) -> int:
+    """The release of a version such as "0.2.1". An unknown one counts as the next release."""
+    known = (release for release, name in RELEASES.items() if program.startswith(f"{name}."))
+    return next(known, NEWEST + 1)

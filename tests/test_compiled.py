@@ -34,11 +34,9 @@ def test_programs_that_tests_start_have_the_same_modules(tmp_path: Path) -> None
         assert done.stdout.strip() == importlib.import_module(HOT[0]).__file__, done.stderr
 
 
-def test_constants_that_simulations_replace_are_not_final(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_constants_that_simulations_replace_are_not_final() -> None:
     """Compiled code does not look up `Final` names, and its own functions and classes."""
-    wanted: list = []
-    monkeypatch.setattr(simulation, "replaced", wanted.extend)
-    simulation._knobs(Plan(events=True, producers_known=2, slice_rows=2))
+    wanted = simulation.knobs(Plan(events=True, producers_known=2, slice_rows=2))
     found = [(module.__name__, name) for module, name, _ in wanted if module.__name__ in HOT]
     assert found
     for module, name in found:

@@ -40,7 +40,7 @@ class ShardContext:
     in_memory: bool = False
     event_index: str | None = None
     embedded: bool = False
-    finalized: int = versions.OLDEST
+    finalized: int = versions.FIRST
 
     @property
     def hello(self) -> Hello:

@@ -277,14 +277,16 @@ class Running(NamedTuple):
 
 
 def finalize(
-    table: MetadataTable, running: Mapping[NodeId, Sequence[Running | None]]
+    table: MetadataTable,
+    running: Mapping[NodeId, Sequence[Running | None]],
+    release: int = versions.NEWEST,
 ) -> Finalize | None:
-    """Finalize the cluster at this release, so that no node can go back to an older one.
+    """Finalize the cluster at a release, so that no node can go back to an older one.
 
     Returns None if that is already done. running: the processes of each node, by shard; None for
     one that does not reply. Raises `NotReady`, `UnsupportedVersion`.
     """
-    if table.release >= versions.NEWEST:
+    if table.release >= release:
         return None
     wanted = versions.name_of(versions.NEWEST)
     for node, processes in sorted(running.items()):
@@ -297,9 +299,9 @@ def finalize(
                     " cluster up`, or `aegis node format --join` first). Then finalize again.",
                     node=name,
                 )
-            if process.newest < versions.NEWEST:
+            if process.newest < release:
                 raise versions.too_old(name, process.program)
-    return Finalize(versions.NEWEST)
+    return Finalize(release)
 
 
 def raised_to(table: MetadataTable, release: int) -> Finalize | None:

@@ -42,7 +42,7 @@ def packed_for_old(state: Any, name: str) -> str:
         return json.dumps(state)
     except (TypeError, ValueError, RecursionError) as error:
         raise UnsupportedPayload(
-            f"{name} is not kept: {error}. Release {versions.name_of(versions.OLDEST)}, to which"
+            f"{name} is not kept: {error}. Release {versions.name_of(versions.FIRST)}, to which"
             " this cluster may still go back, cannot read it; run `aegis cluster finalize` first."
         ) from error
 

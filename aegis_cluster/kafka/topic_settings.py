@@ -186,7 +186,7 @@ def changes_for(
         changes["kafka_configs"] = texts
     for name in () if stores else _PROMISES:
         if texts.get(name) not in (None, OBEYED[name]):
-            raise ConfigError(str(versions.not_finalized(name, versions.OLDEST)))
+            raise ConfigError(str(versions.not_finalized(name, versions.FIRST)))
     try:
         check_settings(topic, settings_with(settings, changes))
     except InvalidTopic as error:

@@ -75,7 +75,7 @@ class Identity(NamedTuple):
     incarnation: str
     founders: tuple[Founder, ...]
     """All founders, including this node; empty if this node joined a cluster."""
-    release: int = versions.OLDEST
+    release: int = versions.FIRST
     """The release at which the cluster is finalized, as far as this node knows; see `versions`."""
 
     @property
@@ -138,22 +138,10 @@ def read_identity(disk: Disk, directory: str) -> Identity | None:
         founders = found.first
         if founders is None:
             founders = msgspec.convert(found.founders, tuple[Founder, ...])
-    if found.release < versions.OLDEST:
-        raise _skipped(directory, found.release)
     if found.release > versions.NEWEST:
         why = " ".join(map(str, found.founders))  # the message from `_for_older_programs`
         raise ConfigError(f"{directory} is not opened by {versions.PROGRAM}. {why}")
     return Identity(found.cluster, found.node, found.incarnation, founders, found.release)
-
-
-def _skipped(directory: str, release: int) -> ConfigError:
-    through = versions.name_of(release + 1)
-    return ConfigError(
-        f"{directory} has data of release {versions.name_of(release)}, and {versions.PROGRAM} reads"
-        f" release {versions.name_of(versions.OLDEST)} or later. Start all nodes with release"
-        f" {through}, run `aegis cluster finalize`, and then install the next release",
-        path=directory,
-    )
 
 
 def load_identity(disk: Disk, config: NodeConfig) -> Identity:

@@ -51,7 +51,6 @@ from aegis_cluster.wire.descriptions import EVENT_STORE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator, Sequence
-    from contextlib import AbstractContextManager
     from types import ModuleType
 
     from aegis_cluster.engine import StreamingEngine
@@ -209,7 +208,7 @@ class Simulation:
     def run(self) -> Report:
         """Run both stages. Errors of the cluster are reported, not raised."""
         try:
-            with _knobs(self.plan), self.programs.surroundings:
+            with replaced(knobs(self.plan)), self.programs.surroundings:
                 self._run()
         except (Runaway, MemoryError) as error:
             self.report.fail(
@@ -676,8 +675,8 @@ class Simulation:
         return True
 
 
-def _knobs(plan: Plan) -> AbstractContextManager[None]:
-    """Replace constants of the product by the values that the plan has chosen.
+def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
+    """The constants of the product that the plan replaces, as `replaced` takes them.
 
     They are not `Final`, since compiled modules do not look up the value of a `Final` name.
     """
@@ -696,7 +695,7 @@ def _knobs(plan: Plan) -> AbstractContextManager[None]:
         wanted += [(producers, "PRODUCERS_MAX", plan.producers_known)]
     if plan.slice_rows:
         wanted += [(module, name, plan.slice_rows) for module, name in SLICES]
-    return replaced(wanted)
+    return wanted
 
 
 @contextmanager

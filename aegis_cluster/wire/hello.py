@@ -61,33 +61,31 @@ def agree(theirs: Hello, finalized: int = 0) -> int:
     """Return the newest protocol version that both sides of a link speak.
 
     finalized: for a link between nodes, the release at which their cluster is finalized; 0 for
-    other links.
+    links of clients, which may be of any release.
 
     Raises `UnsupportedVersion`, which says what to install on which side.
     """
     have = f"{theirs.sender} runs aegis-cluster {theirs.program}"
-    if theirs.newest < versions.OLDEST:
-        through = versions.name_of(theirs.newest + 1)
-        why = (
-            f"{have}, which {versions.PROGRAM} does not work with. Go through release {through}:"
-            f" install that there first{_ON_NODES if theirs.node else ''}, then the next one."
-        )
-    elif theirs.newest < finalized:
-        wanted = versions.name_of(finalized)
-        why = (
-            f"{have}, and this cluster is finalized at release {wanted}. Install that on node"
-            f" {theirs.node} and start it again; its data is taken up as it is."
-        )
-    elif theirs.protocol_version > versions.NEWEST:
-        ours = versions.name_of(versions.NEWEST)
+    ours = versions.name_of(versions.NEWEST)
+    oldest = max(finalized, versions.PREVIOUS) if finalized else versions.FIRST
+    if theirs.protocol_version > versions.NEWEST:
         why = (
             f"{have}, which does not work with {versions.PROGRAM}. Go through the release"
-            f" that follows {ours}: install that first where {ours} is"
-            f"{_ON_NODES if theirs.node else ''}, then the next one."
+            f" that follows {ours}: install that first where {ours} is, then the next one."
+        )
+    elif theirs.newest >= oldest:
+        return min(theirs.newest, versions.NEWEST)
+    elif oldest == finalized:
+        why = (
+            f"{have}, and this cluster is finalized at release {versions.name_of(finalized)}."
+            f" Install that on node {theirs.node} and start it again; its data is taken up as it"
+            " is."
         )
     else:
-        return min(theirs.newest, versions.NEWEST)
-    raise UnsupportedVersion(why, have=theirs.newest, oldest=max(versions.OLDEST, finalized))
-
-
-_ON_NODES: Final = " and run `aegis cluster finalize`"
+        why = (
+            f"{have}, which does not run beside {versions.PROGRAM}. Stop all nodes and start them"
+            f" with release {ours}. Or, to upgrade one node at a time, go through release"
+            f" {versions.name_of(theirs.newest + 1)}: install that on all nodes first, then the"
+            " next one."
+        )
+    raise UnsupportedVersion(why, have=theirs.newest, oldest=oldest)

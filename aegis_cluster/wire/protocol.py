@@ -26,8 +26,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-PROTOCOL_VERSION: Final = versions.OLDEST
-"""The oldest protocol version that we speak. Greetings begin with it."""
+PROTOCOL_VERSION: Final = versions.FIRST
+"""The oldest protocol version that we speak. Greetings begin with it, and clients of release 0.1
+accept no other."""
 
 REQUEST_CONTROL_BYTES_MAX: Final = 1 * limits.MIB
 """Limits the msgpack part of a request. Replies may be larger because they carry all metadata."""

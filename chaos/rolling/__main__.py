@@ -1,4 +1,4 @@
-"""Upgrades a cluster of 0.1.0 to today's program, goes back, and upgrades it again.
+"""Upgrades a cluster of the last release to today's program, goes back, and upgrades it again.
 
 Exit codes are those of `tools/soak`: 127 no verdict or a crash, 128 no progress, 129 a broken
 promise. Failed runs are kept in `soak/`.
@@ -19,7 +19,7 @@ from aegis_cluster.testing.simulation import Verdict as Outcome
 from chaos.processes.run import describe
 from chaos.processes.soak import KEPT, outcome
 from chaos.rolling.checks import GAP_MAX_S, judge_all
-from chaos.rolling.programs import released
+from chaos.rolling.programs import PREVIOUS, released
 from chaos.rolling.run import Run
 from chaos.rolling.schedule import draw
 from chaos.soak import commit
@@ -37,7 +37,7 @@ def run_seed(seed: int, directions: str, gap_max_s: float, *, keep: bool) -> Out
     run = Run(
         seed,
         draw(seed, directions),
-        released("0.1.0"),
+        released(PREVIOUS),
         directory,
         lambda line: print(line, flush=True),
         gap_max_s=gap_max_s,

@@ -10,12 +10,10 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.node import processes
-from aegis_cluster.node.catching_up import CatchingUp
 from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.node.node_files import NODES_DIRECTORY, load_nodes
 from aegis_cluster.node.run_file import running_mark
-from chaos.processes.watched import Watched, wait_for
-from chaos.rolling.programs import TODAY
+from chaos.processes.watched import Watched
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -25,7 +23,6 @@ if TYPE_CHECKING:
 
 NODES: Final = 3
 END_MS: Final = 10_000
-CAUGHT_UP_S: Final = 90.0
 
 
 class RollingCluster(Watched):
@@ -35,18 +32,10 @@ class RollingCluster(Watched):
         super().__init__(load_nodes(directory))
         self.directory = directory
 
-    def restart(self, name: str, program: Program) -> list[str]:
-        """Restart a node with this program. Returns when the next node may be restarted, or what is
-        missing at the deadline."""
+    def restart(self, name: str, program: Program) -> None:
+        """Restart a node with this program. Returns when the next node may be restarted. Raises
+        `CommandFailed`."""
         program.aegis(self.directory, "cluster", "restart", name)
-        catching_up = CatchingUp(name)
-
-        def missing() -> list[str]:
-            view = self.status()
-            return ["an answer"] if view is None else catching_up.missing(view)
-
-        # Today's command has waited for this already; that of 0.1.0 does not.
-        return [] if program is TODAY else wait_for(missing, CAUGHT_UP_S)
 
     def versions(self) -> dict[str, str | None]:
         """The version that each node reports."""

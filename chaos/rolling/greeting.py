@@ -17,12 +17,8 @@ ANSWER_MS: Final = 20_000
 
 
 def greeting_of(cluster_id: str, node: int, oldest: int, newest: int, program: str) -> list[Any]:
-    """The greeting of a node that speaks these versions of the protocol; 0.1.0 sends only the first
-    seven fields."""
-    fields = Hello(
-        oldest, "peer", cluster_id, node, "other", "boot", 0, newest, program
-    ).to_fields()
-    return fields[:7] if newest == 1 else fields
+    """The greeting of a node that speaks these versions of the protocol."""
+    return Hello(oldest, "peer", cluster_id, node, "other", "boot", 0, newest, program).to_fields()
 
 
 def answer_to(endpoint: str, fields: list[Any]) -> Hello | AegisError:

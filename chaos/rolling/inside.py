@@ -27,11 +27,9 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 PACKAGE: Final = "aegis_cluster"
-SHARED: Final = {  # The old names of shared modules, and today's.
-    "errors": "errors",
-    "ids": "ids",
-    "broker.transport": "broker.network.transport",
-}
+SHARED: Final = ("errors", "ids", "broker.network.transport")
+MOVED: Final = {("0.1.0", "broker.network.transport"): "broker.transport"}
+"""The names that shared modules have in a release, where they differ from today's."""
 
 
 def load(release: str, module: str) -> Any:
@@ -40,7 +38,8 @@ def load(release: str, module: str) -> Any:
     if name not in sys.modules:
         source = released(release).source / PACKAGE
         sys.meta_path.insert(0, _Renamed(name, source))
-        for before, now in SHARED.items():
+        for now in SHARED:
+            before = MOVED.get((release, now), now)
             shared = importlib.import_module(f"{PACKAGE}.{now}")
             _require_all(source / f"{before.replace('.', '/')}.py", shared)
             sys.modules[f"{name}.{before}"] = shared

@@ -27,8 +27,13 @@ from aegis_cluster import versions
 
 ROOT: Final = Path(__file__).parents[2]
 KEPT: Final = ROOT / ".venv" / "releases"
-COMMITS: Final = {"0.1.0": "21eb5dc231eaf1b60a80ad656d815c49824979af"}
+COMMITS: Final = {
+    "0.1.0": "21eb5dc231eaf1b60a80ad656d815c49824979af",
+    "0.2.0": "834222e5b74c50f02f085851434152fabd4a3a7a",
+}
 """The commit of each release."""
+PREVIOUS: Final = max(one for one in COMMITS if versions.release_of(one) == versions.PREVIOUS)
+"""The release from which a cluster is upgraded one node at a time."""
 
 
 class NotThere(Exception):
@@ -43,7 +48,7 @@ class Program(NamedTuple):
     """The package `aegis_cluster` of one release."""
 
     version: str
-    """The version that its nodes report."""
+    """Its nodes may report it with `.dev0` at the end; see `is_reported_as`."""
     source: Path
     """The directory that contains the package."""
 
@@ -51,6 +56,10 @@ class Program(NamedTuple):
     def environment(self) -> dict[str, str]:
         """The environment of its processes, which can also import `chaos`."""
         return {**os.environ, "PYTHONPATH": os.pathsep.join([str(self.source), str(ROOT)])}
+
+    def is_reported_as(self, reported: str | None) -> bool:
+        """Whether a node that reports this version runs the program."""
+        return reported in (self.version, f"{self.version}.dev0")
 
     def aegis(self, directory: Path, *arguments: str) -> str:
         """Run an `aegis` command in a directory; return its output. Raises `CommandFailed`."""

@@ -11,7 +11,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, TopicConfig
+from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, TopicConfig, versions
 from aegis_cluster.config import peers_endpoint
 from aegis_cluster.errors import AegisError, UnsupportedVersion
 from aegis_cluster.event import EventStore
@@ -148,12 +148,13 @@ class _Stage:
         self._begin(what)
         if turn.killed:
             self._cluster.kill(turn.node)
+        missing = []
         try:
-            missing = self._cluster.restart(turn.node, program)
+            self._cluster.restart(turn.node, program)
         except CommandFailed as error:
             missing = [str(error)]
         runs = self._cluster.versions().get(turn.node)
-        if missing or runs != program.version:
+        if missing or not program.is_reported_as(runs):
             self._not_healed(f"{what}, runs {runs}: {', '.join(missing)}")
 
     def _begin(self, what: str) -> None:
@@ -184,7 +185,8 @@ class _Stage:
         identity = read_identity(ReadOnlyDisk(), str(one.config.data))
         assert identity is not None
         endpoint = peers_endpoint(one.config.host, one.config.base_port)
-        for oldest, newest, program in ((1, 1, self._run.old.version), (3, 4, "0.4.0")):
+        previous = versions.FIRST, versions.PREVIOUS, self._run.old.version
+        for oldest, newest, program in (previous, (98, 99, "9.9.0")):
             fields = greeting_of(identity.cluster_id, other.config.node_id, oldest, newest, program)
             answer = answer_to(endpoint, fields)
             if isinstance(answer, UnsupportedVersion):

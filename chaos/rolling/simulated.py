@@ -1,11 +1,11 @@
 """Simulated clusters whose nodes run two releases, and change between them while faults happen.
 
 The idea: a node's processes consist of the modules of its release (`inside`), on the same simulated
-disk, network and clock. The cluster starts with the older program. Nodes are restarted with either
-program at random moments, and an operator sometimes tries to finalize the cluster, mostly too
-early. It ends in one of three ways: all nodes run today's program and it is finalized, all go back,
-or they stay mixed. It must keep all its promises in each case, and replicas of both releases must
-have built the same state.
+disk, network and clock. The cluster starts with the older program, finalized at its release or at
+an earlier one. Nodes are restarted with either program at random moments, and an operator sometimes
+tries to finalize the cluster, mostly too early. It ends in one of three ways: all nodes run today's
+program and it is finalized, all go back, or they stay mixed. It must keep all its promises in each
+case, and replicas of both releases must have built the same state.
 
 The rule it protects: its random decisions come from generators of their own, so that the plans of
 all other runs do not change.
@@ -22,15 +22,13 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster import versions
 from aegis_cluster.broker.shard import Shard
 from aegis_cluster.cluster.metadata_table import MetadataTable
-from aegis_cluster.testing.load.subscription import Subscription
-from aegis_cluster.testing.plan import CLOCK_FAULTS
-from aegis_cluster.testing.simulation import INTERNAL_PARTITIONS, Simulation, replaced
+from aegis_cluster.testing.simulation import Simulation, knobs, replaced
 from aegis_cluster.testing.simulator import operations
 from aegis_cluster.testing.simulator.node import SimulatedNode
 from aegis_cluster.testing.simulator.process import SimulatedProcess
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from chaos.rolling.inside import load
-from chaos.rolling.programs import NotThere, released
+from chaos.rolling.programs import PREVIOUS, NotThere, released
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
@@ -40,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.plan import Plan
     from aegis_cluster.testing.simulation import Report
 
-OLD: Final = "0.1.0"
+OLD: Final = PREVIOUS
 ENDS: Final = ("finalized", "finalized", "taken back", "mixed")
 ROLL_US: Final = 400 * MS
 """The mean time between two restarts with a chosen program."""
@@ -48,19 +46,8 @@ FINALIZE_US: Final = 100 * MS
 EARLY_SHARE: Final = 0.3
 ROLLED_SHARE: Final = 1 / 8
 """The share of seeds that run two releases."""
-WRONG_CLOCKS_SHARE: Final = 1 / 2
-"""The share of runs that have wrong clocks in place of records that expire by age."""
-SLICES: Final = (
-    ("broker.producer_stm", "SLICE_PRODUCERS"),
-    ("broker.producer_stm", "SLICE_ABORTED"),
-    ("broker.events.event_stm", "SLICE_ROWS"),
-    ("broker.groups.group_table", "SLICE_GROUPS"),
-    ("broker.groups.group_table", "SLICE_POSITIONS"),
-    ("broker.subscriptions.subscription_table", "SLICE_ROWS"),
-    ("broker.transactions.transaction_table", "SLICE_ROWS"),
-    ("cluster.metadata_table", "SLICE_ENTRIES"),
-)
-"""The constants that limit the size of one slice of a state, in the older program."""
+NEVER_FINALIZED_SHARE: Final = 1 / 4
+"""The share of runs whose cluster is still at a release before that of the older program."""
 
 
 @cache
@@ -96,28 +83,20 @@ class RolledProcess(SimulatedProcess):
         self._store = module(release, "storage.store").ShardStore(
             node.disk, node.directory, self.number, clock_ms=lambda: node.now_ms, limits=node.limits
         )
-        context, clock = node.context(self.number, self.boot), node.clock()
-        if release == OLD:
-            kind = module(release, "broker.context").ShardContext
-            context = kind(**{one.name: getattr(context, one.name) for one in fields(kind)})
-            own: dict[str, Any] = {"wall_ms": clock.wall_ms}
-        else:
-            own = {"clock": clock, "note_release": node.note_release}
+        context = node.context(self.number, self.boot)
+        kind = module(release, "broker.context").ShardContext
         self.shard = module(release, "broker.shard").Shard(
-            context=context,
+            context=kind(**{one.name: getattr(context, one.name) for one in fields(kind)}),
             store=self._store,
             transport=self,
             rng=self._rng,
+            clock=node.clock(),
             now_ms=node.now_ms,
-            **own,
+            note_release=node.note_release,
         )
-        if release == OLD:
-            self.shard.client_api = self.shard.requests
 
     def compact_later(self, job: Any, done: Any) -> None:
-        release = self.node.release
-        place = "broker.compaction" if release == OLD else "broker.upkeep.compaction"
-        compact = module(release, place).compact_here
+        compact = module(self.node.release, "broker.upkeep.compaction").compact_here
         store = self._running.store
         self.read_later(lambda: compact(store, job), done)
 
@@ -130,7 +109,7 @@ class RolledNode(SimulatedNode):
 
     def roll(self, release: str) -> None:
         """Restart with another program, unless the directory does not allow it."""
-        if release != self.release and (release != OLD or self.finalized == versions.OLDEST):
+        if release != self.release and (release != OLD or self.finalized < versions.NEWEST):
             self.kill(f"it gets the program of {release}")
             self.release = release
 
@@ -148,9 +127,9 @@ class RolledSimulation(Simulation):
         self._is_rolling = False
 
     def _make_nodes(self) -> list[SimulatedNode]:
-        self.plan.finalized = versions.OLDEST
-        _suit(self.plan, self._rolls)
-        self.history.expires = self.plan.expires
+        self.plan.finalized = versions.PREVIOUS
+        if self._rolls.random() < NEVER_FINALIZED_SHARE:
+            self.plan.finalized = self._rolls.randrange(versions.FIRST, versions.PREVIOUS)
         return super()._make_nodes()
 
     def run(self) -> Report:
@@ -159,12 +138,6 @@ class RolledSimulation(Simulation):
             report = super().run()
         report.acts.insert(0, f"releases: {self.end}")
         return report
-
-    def bootstrap(self) -> None:
-        """Start the cluster without the check that no record expires early. Under release 0.1, a
-        log has no clock of its own, and nodes' clocks differ."""
-        super().bootstrap()
-        self.watch.expire(self.topic.groups, None)
 
     def begin_load(self) -> None:
         super().begin_load()
@@ -188,10 +161,6 @@ class RolledSimulation(Simulation):
         ends = {"finalized": (versions.PROGRAM,), "taken back": (OLD,)}
         for node in self.nodes:
             node.roll(self._rolls.choice(ends.get(self.end, (OLD, versions.PROGRAM))))
-        old = frozenset(f"node-{node.number}" for node in self.nodes if node.release == OLD)
-        for workload in self.workloads.values():
-            if isinstance(workload, Subscription):
-                workload.inexact = old
         if self.end == "finalized":
             self.scheduler.after(FINALIZE_US, self._finalize)
         super().heal()
@@ -205,13 +174,12 @@ class RolledSimulation(Simulation):
     def _is_decided(self) -> bool:
         """Whether any node knows that the cluster is finalized."""
         shards = [shard for node in self.nodes for shard in node.running()]
-        return any(getattr(shard.table, "release", 0) > versions.OLDEST for shard in shards) or any(
-            node.finalized > versions.OLDEST for node in self.nodes
-        )
+        known = [shard.table.release for shard in shards] + [one.finalized for one in self.nodes]
+        return versions.NEWEST in known
 
     def _ask_to_finalize(self) -> None:
         """Ask to finalize, if the controller runs today's program; the older one does not know this
-        request."""
+        release."""
         controller = self.operations.controller()
         if isinstance(controller, Shard):
             controller.finalizing.finalize(_ignore)
@@ -227,22 +195,6 @@ def _ignore(_result: AegisError | object, _index: int) -> None:
     """Ignore the result, since the request is repeated."""
 
 
-def _suit(plan: Plan, rng: random.Random) -> None:
-    """Let clocks be wrong, or let records expire by age, but not both.
-
-    Release 0.1 calculates a record's age from the time of day of the leader. With a wrong clock, it
-    deletes new records at once, or keeps them until the clock has caught up. The topics of
-    workloads always expire, after a week.
-    """
-    if not plan.workloads and (plan.retention_ms is None or rng.random() < WRONG_CLOCKS_SHARE):
-        plan.retention_ms = None
-        return
-    for kind in CLOCK_FAULTS:
-        plan.faults.pop(kind, None)
-    for machine in plan.machines:
-        machine.wall_offset_ms = 0
-
-
 def _place_replicas(table: Any, **wanted: Any) -> Any:
     """Create the command for a move with the program that the controller runs."""
     release = versions.PROGRAM if isinstance(table, MetadataTable) else OLD
@@ -251,14 +203,14 @@ def _place_replicas(table: Any, **wanted: Any) -> Any:
 
 def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
     """Replace the same constants in the older program."""
-    manager = module(OLD, "broker.replica_manager")
-    config = manager.RaftConfig(**asdict(plan.raft))
-    wanted: list[tuple[ModuleType, str, Any]] = [
-        (module(OLD, "broker.partition"), "SNAPSHOT_FRAMES", plan.snapshot_frames),
-        (module(OLD, "cluster.controller"), "INTERNAL_PARTITIONS", INTERNAL_PARTITIONS),
-        (manager, "RaftConfig", lambda **chosen: replace(config, **chosen)),
-        (operations, "place_replicas", _place_replicas),
-    ]
-    if plan.slice_rows:
-        wanted += [(module(OLD, one), name, plan.slice_rows) for one, name in SLICES]
+    wanted: list[tuple[ModuleType, str, Any]] = [(operations, "place_replicas", _place_replicas)]
+    for place, name, value in knobs(plan):
+        old = module(OLD, place.__name__.removeprefix("aegis_cluster."))
+        wanted.append((old, name, _old_config(plan) if name == "new_config" else value))
     return replaced(wanted)
+
+
+def _old_config(plan: Plan) -> Any:
+    """What makes the settings of Raft, in the class that the older program has for them."""
+    config = module(OLD, "raft.config").RaftConfig(**asdict(plan.raft))
+    return lambda **chosen: replace(config, **chosen)

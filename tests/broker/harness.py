@@ -173,10 +173,10 @@ class Host:
     store: ShardStore | None = None
     transport: Transport | None = None
     boots: int = 0
-    finalized: int = versions.OLDEST
+    finalized: int = versions.FIRST
     """The release to which the cluster is finalized, according to the node's directory."""
-    is_old: bool = False
-    """The node greets others as release 0.1 does."""
+    older: int = 0
+    """The node greets others as this release does; 0 for today's."""
     wall_offset_ms: int = 0
     """The error of this node's clock, which may change at any time."""
     under_way: tuple[int, Round | None] | None = None
@@ -220,7 +220,7 @@ class Host:
 
     def context(self) -> ShardContext:
         cluster = self.cluster
-        return (OldContext if self.is_old else ShardContext)(
+        return (context_of(self.older) if self.older else ShardContext)(
             cluster_id=CLUSTER_ID,
             me=cluster.member(self.key.node),
             name=f"node-{self.key.node}",
@@ -290,12 +290,15 @@ class Host:
         self.shard = self.store = self.transport = self.under_way = self.behind = None
 
 
-class OldContext(ShardContext):
-    """The context of a process that looks like release 0.1 to others."""
+def context_of(release: int) -> type[ShardContext]:
+    """The context of a process that looks like this release to others."""
 
-    @property
-    def hello(self) -> Hello:
-        return super().hello._replace(newest=1, program=versions.FIRST_PROGRAM)
+    class OldContext(ShardContext):
+        @property
+        def hello(self) -> Hello:
+            return super().hello._replace(newest=release, program=f"{versions.name_of(release)}.0")
+
+    return OldContext
 
 
 class Cluster:

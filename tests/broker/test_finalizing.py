@@ -79,32 +79,46 @@ def test_a_cluster_can_be_finalized_once_a_lost_node_is_replaced_by_an_empty_one
 
 
 def test_a_node_of_the_old_release_prevents_finalizing_and_is_refused_afterwards(caplog) -> None:
+    runs = f"runs aegis-cluster {versions.name_of(versions.PREVIOUS)}.0"
     cluster = upgraded()
     old = next(host for host in cluster.alive if host is not cluster.elect())
     cluster.kill(old)
-    old.is_old = True
+    old.older = versions.PREVIOUS
     old.start()
     cluster.registered()
     cluster.tick(20)
     error = Client(cluster, cluster.elect()).refusal(Api.FINALIZE, [""])
     assert isinstance(error, UnsupportedVersion)
-    assert f"node-{old.key.node} runs aegis-cluster 0.1.0" in str(error)
+    assert f"node-{old.key.node} {runs}" in str(error)
     assert releases(cluster) == {1}
 
     cluster.kill(old)
-    old.is_old = False
+    old.older = 0
     old.start()
     cluster.registered()
     cluster.tick(20)
     finalize(cluster)
     cluster.kill(old)
-    old.is_old = True
+    old.older = versions.PREVIOUS
     with caplog.at_level(logging.WARNING):
         old.start()
         cluster.tick(50)
     assert not old.alive.links.ups()
-    said = f"Node {old.key.node} runs aegis-cluster 0.1.0, and this cluster is finalized at release"
+    said = f"Node {old.key.node} {runs}, and this cluster is finalized at release"
     assert said in caplog.text
+
+
+def test_a_node_that_is_two_releases_behind_gets_no_link_and_is_told_both_ways(caplog) -> None:
+    cluster = upgraded()
+    old = next(host for host in cluster.alive if host is not cluster.elect())
+    cluster.kill(old)
+    old.older = versions.PREVIOUS - 1
+    with caplog.at_level(logging.WARNING):
+        old.start()
+        cluster.tick(50)
+    assert not old.alive.links.ups()
+    assert "Stop all nodes and start them with" in caplog.text
+    assert "to upgrade one node at a time, go through release" in caplog.text
 
 
 def test_a_new_cluster_is_finalized_from_the_start() -> None:
@@ -150,13 +164,19 @@ def test_a_single_node_finalizes_itself_when_a_topic_needs_it(caplog) -> None:
     with caplog.at_level(logging.WARNING):
         fields = topic_fields(LONG, partitions=200, replicas=1)
         cluster.until(lambda: client.ask(Api.CREATE_TOPIC, fields).code == 0, "it is made")
-    assert releases(cluster) == {versions.NEWEST}
+    assert releases(cluster) == {versions.LONG_TOPICS.since}
     assert "This node finalizes its cluster at release 0.2" in caplog.text
 
 
-@pytest.mark.parametrize(("nodes", "release"), [(1, versions.NEWEST), (3, 1)])
-def test_a_client_request_finalizes_a_single_node_but_not_a_cluster(nodes, release) -> None:
+@pytest.mark.parametrize(
+    ("nodes", "wanted", "release"),
+    [(1, str(versions.USERS), 2), (1, "not in the table", versions.NEWEST), (3, "a zone", 1)],
+)
+def test_a_client_finalizes_a_single_node_as_far_as_it_needs_but_no_cluster(
+    nodes, wanted, release
+) -> None:
     cluster = upgraded(nodes=nodes)
     client = Client(cluster, cluster.elect())
-    cluster.until(lambda: not client.ask(Api.FINALIZE, ["a zone"]).fields[1], "an answer")
+    cluster.until(lambda: not client.ask(Api.FINALIZE, [wanted]).fields[1], "an answer")
     assert releases(cluster) == {release}
+    finalize(cluster)

@@ -8,6 +8,8 @@ from aegis_cluster import versions
 from aegis_cluster.client.connection import status
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.errors import NotReady, UnsupportedVersion
+from aegis_cluster.ids import NodeId
+from aegis_cluster.wire.descriptions import NodeInfo, node_to_fields
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import FakeNode, fake_node, run
 
@@ -26,9 +28,9 @@ def test_finalize_returns_the_new_release_of_the_cluster() -> None:
                 of_release(node, versions.NEWEST)
                 return [1, ""]
 
-            of_release(node, versions.OLDEST)
+            of_release(node, versions.FIRST)
             node.answers[Api.FINALIZE] = decide
-            assert await status.finalize(node.endpoint, 10) == "0.2"
+            assert await status.finalize(node.endpoint, 10) == versions.name_of(versions.NEWEST)
 
     run(test())
 
@@ -41,10 +43,53 @@ def test_finalize_names_a_controller_that_runs_the_old_program() -> None:
                 raise UnsupportedVersion("There is no api 17 here.", api=17)  # as 0.1.0 does
 
             node.answers[Api.FINALIZE] = refuse
-            with pytest.raises(UnsupportedVersion, match=r"node-1 runs aegis-cluster 0\.1\.0, and"):
+            with pytest.raises(
+                UnsupportedVersion, match=r"node-1 runs .* 0\.1\.0, .* Stop all nodes"
+            ):
                 await status.finalize(node.endpoint, 10)
 
     run(test())
+
+
+def test_finalize_is_refused_while_a_controller_of_the_last_release_would_call_it_done() -> None:
+    async def test() -> None:
+        async with fake_node() as old, fake_node() as new:
+            program = f"{versions.name_of(versions.PREVIOUS)}.0"
+            old.answers[Api.HELLO] = lambda asked: [
+                *new.hello(asked)[:7],
+                versions.PREVIOUS,
+                program,
+            ]
+            old.answers[Api.FINALIZE] = lambda _: [1, ""]
+            second = NodeInfo(NodeId(2), "two", "node-2", "127.0.0.1", new.base_port, 1, "boot")
+
+            def with_both(request) -> list:
+                found = old.metadata(request)
+                found[3].append(node_to_fields(second))
+                return [*found, versions.PREVIOUS]
+
+            old.answers[Api.METADATA] = with_both
+            with pytest.raises(UnsupportedVersion, match=f"node-1 runs aegis-cluster {program}"):
+                await status.finalize(old.endpoint, 30)
+            assert old.count(Api.FINALIZE) == 0
+
+    run(test())
+
+
+@pytest.mark.parametrize(
+    ("finalized", "programs", "way_back"),
+    [
+        (1, ["0.1.0"], None),
+        (1, ["0.2.0.dev0", "0.3.0"], "0.1"),
+        (2, ["0.2.0.dev0"], None),
+        (2, ["0.2.0.dev0", "0.3.0"], "0.2"),
+        (3, ["0.3.0"], None),
+        (versions.NEWEST, [versions.PROGRAM, "9.9.0"], versions.name_of(versions.NEWEST)),
+    ],
+)
+def test_there_is_a_way_back_while_a_node_is_ahead_of_its_cluster(finalized, programs, way_back):
+    nodes = {one: [{"identity": {"program": one}}, None] for one in programs}
+    assert status._release(finalized, nodes)["way_back"] == way_back
 
 
 def test_finalize_waits_for_a_silent_node_and_then_names_it() -> None:
@@ -65,10 +110,10 @@ def test_a_client_that_needs_a_new_format_finalizes_a_single_node(finalizes, may
 
             def decide(request) -> list[int]:
                 assert request.fields == [str(versions.LOCAL_TIMES)]
-                of_release(node, versions.NEWEST if finalizes else versions.OLDEST)
+                of_release(node, versions.NEWEST if finalizes else versions.FIRST)
                 return [1, ""]
 
-            of_release(node, versions.OLDEST)
+            of_release(node, versions.FIRST)
             node.answers[Api.FINALIZE] = decide
             cluster = ClusterClient([node.endpoint])
             try:

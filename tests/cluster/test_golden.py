@@ -8,11 +8,13 @@ from aegis_cluster.cluster.metadata import (
     Command,
     CreateTopic,
     DeleteTopic,
+    Finalize,
     GrantProducerIds,
     RegisterNode,
     RemoveUser,
     SetUser,
     decode_command,
+    encode_command,
 )
 from aegis_cluster.ids import GroupId, Member, NodeId, ProducerId
 from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo, TopicInfo, TopicSettings
@@ -58,3 +60,11 @@ GOLDEN_V2: dict[str, Command] = {
 @pytest.mark.parametrize("written", GOLDEN_V2)
 def test_metadata_commands_of_version_2_can_be_read(written: str) -> None:
     assert decode_command(bytes.fromhex(written)) == GOLDEN_V2[written]
+
+
+@pytest.mark.parametrize(
+    ("written", "release"), [("9302a866696e616c697a6502", 2), ("9303a866696e616c697a6503", 3)]
+)
+def test_the_command_that_finalizes_has_the_version_of_its_release(written, release) -> None:
+    assert decode_command(bytes.fromhex(written)) == Finalize(release)
+    assert encode_command(Finalize(release)).hex() == written

@@ -247,28 +247,24 @@ def test_a_new_cluster_starts_at_the_newest_release_and_a_joining_node_at_the_ol
     founded = format_nodes(RealDisk(), configs, plan_in(tmp_path))
     assert {identity.release for identity in founded} == {versions.NEWEST}
     joined = format_joining(RealDisk(), configs_in(tmp_path / "other")[0], "c" * 32)
-    assert joined.release == versions.OLDEST
+    assert joined.release == versions.FIRST
 
 
-def test_data_of_a_release_too_old_is_refused_with_the_release_to_upgrade_through(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Release 0.3 refuses the data of release 0.1 in this way."""
+@pytest.mark.parametrize("release", versions.RELEASES)
+def test_the_directory_of_every_release_is_opened(tmp_path: Path, release: int) -> None:
     disk, directory = RealDisk(), str(tmp_path / "data")
-    write_identity(disk, directory, identity_of(1))
-    monkeypatch.setattr(versions, "OLDEST", 2)
-    with pytest.raises(ConfigError, match=r"Start all nodes with release 0\.2, run"):
-        read_identity(disk, directory)
+    write_identity(disk, directory, identity_of(release))
+    assert read_identity(disk, directory) == identity_of(release)
 
 
 def test_data_of_a_newer_release_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk, directory = RealDisk(), str(tmp_path / "data")
-    monkeypatch.setattr(versions, "RELEASES", versions.RELEASES | {3: "0.3"})
-    write_identity(disk, directory, identity_of(3))
+    monkeypatch.setattr(versions, "RELEASES", versions.RELEASES | {99: "9.9"})
+    write_identity(disk, directory, identity_of(99))
     with pytest.raises(
-        ConfigError, match=r"finalized at release 0\.3.* install aegis-cluster 0\.3"
+        ConfigError, match=r"finalized at release 9\.9.* install aegis-cluster 9\.9"
     ):
         read_identity(disk, directory)
     write_checked(disk, f"{directory}/identity", kind="identity", version=9, body={})

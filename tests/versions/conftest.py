@@ -6,7 +6,7 @@ from aegis_cluster import versions
 from aegis_cluster.node.identity import read_identity, write_identity
 from aegis_cluster.node.in_process import new_identity
 from aegis_cluster.storage.files.disk import RealDisk
-from tests.chaos.rolling.conftest import old as old
+from chaos.rolling.programs import COMMITS, NotThere, released
 
 
 class Upgraded:
@@ -15,7 +15,7 @@ class Upgraded:
     def __init__(self, folder) -> None:
         self.folder = folder
         self.engine = folder / "engine"
-        identity = new_identity()._replace(release=versions.OLDEST)
+        identity = new_identity()._replace(release=versions.FIRST)
         write_identity(RealDisk(), str(self.engine), identity)
 
     @property
@@ -24,6 +24,15 @@ class Upgraded:
         identity = read_identity(RealDisk(), str(self.engine))
         assert identity is not None
         return identity.release
+
+
+@pytest.fixture(scope="module", params=COMMITS)
+def old(request):
+    """The program of each release. The test is skipped if the git history lacks it."""
+    try:
+        return released(request.param)
+    except NotThere as reason:
+        pytest.skip(str(reason))
 
 
 @pytest.fixture

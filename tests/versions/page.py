@@ -22,11 +22,14 @@ END: Final = "<!-- end of what is made -->"
 
 def tables() -> str:
     """Return both tables. The additions come first, because they matter for an upgrade."""
-    before = versions.name_of(versions.OLDEST)
-    new = [one for one in versions.ADDITIONS if one.since == versions.NEWEST]
     additions = [
-        (one.where, one.what, "passes over it" if one.is_passed_over else "after `finalize`")
-        for one in new
+        (
+            one.where,
+            one.what,
+            versions.name_of(one.since),
+            "at once: older releases pass over it" if one.is_passed_over else "after `finalize`",
+        )
+        for one in versions.ADDITIONS
     ]
     formats = [
         (one.name, _span(one.oldest, one.newest), str(one.newest), _since(one))
@@ -34,7 +37,7 @@ def tables() -> str:
     ]
     return "\n".join(
         [
-            *_table(("new in " + versions.name_of(versions.NEWEST), "what", before), additions),
+            *_table(("addition to", "what", "since release", "written"), additions),
             "",
             *_table(("format", "versions read", "written", "since release"), formats),
         ]

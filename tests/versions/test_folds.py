@@ -1,18 +1,18 @@
-"""Both releases fold a log to the same state, so that the replicas of a mixed cluster agree.
+"""Each release and this one fold a log to the same state, so that replicas always agree.
 
-This release writes the logs, with every kind of request that clients of 0.1.0 can send. The effect
-of a command must not change without a new version, and these tests detect such a change.
+This release writes the logs, with every kind of request that clients of the other can send. The
+effect of a command must not change without a new version, and these tests detect such a change.
 """
 
 from __future__ import annotations
 
 import asyncio
 import importlib
+from functools import partial
 
 import pytest
 
 from aegis_cluster import versions
-from aegis_cluster.broker.shard import state_of
 from aegis_cluster.cluster.metadata import Finalize, encode_command
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import TopicPartition
@@ -24,7 +24,7 @@ from aegis_cluster.storage.store import ShardStore
 from chaos.rolling.inside import load
 from tests.released import program
 
-pytestmark = pytest.mark.usefixtures("old")
+pytestmark = pytest.mark.simulation
 READ_BYTES = 1 << 26
 FOLDS = {
     "__cluster": ("broker.metadata_stm", "MetadataFold"),
@@ -38,16 +38,13 @@ def today(module):
     return importlib.import_module(f"aegis_cluster.{module}")
 
 
-def before(module):
-    return load("0.1.0", module)
-
-
 @pytest.fixture(scope="module")
-def logs(tmp_path_factory):
+def logs(old, tmp_path_factory):
     """Return the topic and frames of every log of an engine with data of every kind."""
     folder = tmp_path_factory.mktemp("every-kind")
     directory = str(folder / "engine")
-    write_identity(RealDisk(), directory, new_identity()._replace(release=versions.OLDEST))
+    release = versions.release_of(old.version)
+    write_identity(RealDisk(), directory, new_identity()._replace(release=release))
     asyncio.run(program.store(folder))
     prepare_node_dir(RealDisk(), directory, 1)
     store = ShardStore(RealDisk(), directory, 0, clock_ms=lambda: 0)
@@ -60,23 +57,23 @@ def logs(tmp_path_factory):
     return found
 
 
-def by_the_release_before(topic):
+def by_the_first_release(program, topic):
     """Return an empty partition state of release 0.1, and its function for feed positions."""
     module, name = FOLDS.get(topic, (None, None))
-    fold = module and getattr(before(module), name)()
-    state = before("broker.folds").PartitionState(fold)
+    fold = module and getattr(program(module), name)()
+    state = program("broker.folds").PartitionState(fold)
     return state, lambda header, payload: state.feed.apply(payload, header.index)
 
 
-def by_today(topic):
-    state = state_of(TopicPartition(topic, 0))
+def by_a_later_release(program, topic):
+    state = program("broker.shard").state_of(TopicPartition(topic, 0))
     return state, lambda header, payload: state.apply_annotation(header, None, payload)
 
 
-def folded(program, made, frames):
+def folded(program, make, topic, frames):
     """Fold the frames with the code of one release; return the state as in a snapshot."""
     frame, layout = program("wire.frame"), program("wire.layout")
-    state, move = made
+    state, move = make(program, topic)
     for position, header in frame.iter_frames(frames):
         data = frames[position : position + header.size]
         payload = frame.frame_payload(data, header)
@@ -88,16 +85,17 @@ def folded(program, made, frames):
     return list(state.slices())
 
 
-@pytest.mark.slow
-def test_both_releases_fold_every_log_to_the_same_state(logs) -> None:
+def test_both_releases_fold_every_log_to_the_same_state(old, logs) -> None:
     topics = {topic for topic, _ in logs}
     assert FOLDS.keys() <= topics, "an internal topic has no log"
+    make = by_the_first_release if old.version == versions.FIRST_PROGRAM else by_a_later_release
     for topic, frames in logs:
-        theirs = folded(before, by_the_release_before(topic), frames)
-        assert theirs == folded(today, by_today(topic), frames), topic
+        theirs = folded(partial(load, old.version), make, topic, frames)
+        assert theirs == folded(today, by_a_later_release, topic, frames), topic
 
 
-def test_the_previous_release_refuses_a_finalize_command_with_a_reason() -> None:
+def test_a_release_refuses_the_command_that_finalizes_at_this_one_with_a_reason(old) -> None:
     value = encode_command(Finalize(versions.NEWEST))
-    with pytest.raises(CorruptRecord, match=r"reads up to 1\. Run a newer aegis-cluster"):
-        before("cluster.metadata").decode_command(value)
+    reason = rf"reads up to {versions.release_of(old.version)}\. Run a newer aegis-cluster"
+    with pytest.raises(CorruptRecord, match=reason):
+        load(old.version, "cluster.metadata").decode_command(value)

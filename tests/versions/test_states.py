@@ -1,4 +1,4 @@
-"""States that the previous release cannot read are stored only in a finalized cluster.
+"""States that release 0.1 cannot read are stored only in a finalized cluster.
 
 A single node finalizes itself when it has such a state to store.
 """
@@ -62,11 +62,11 @@ def test_a_single_node_finalizes_itself_to_store_other_states(upgraded, caplog) 
     found, stored = asyncio.run(projected(upgraded, "text", "pair"))
     assert found == {"it": (1, 2)}
     assert type(stored) is bytes
-    assert upgraded.release == versions.NEWEST
+    assert upgraded.release == 2, "a way back to that release is left"
     assert "cannot read: states of a `StateProjection`" in caplog.text
 
 
-def test_a_cluster_stores_states_for_the_previous_release_until_it_is_finalized(
+def test_a_cluster_stores_states_for_the_first_release_until_it_is_finalized(
     upgraded, with_others
 ) -> None:
     found, stored = asyncio.run(projected(upgraded, "pair"))
@@ -109,7 +109,7 @@ async def zones(upgraded) -> list[str]:
 
 def test_a_single_node_finalizes_itself_to_store_time_zones(upgraded, caplog) -> None:
     assert asyncio.run(zones(upgraded)) == ["Europe/Berlin", "Europe/Berlin"]
-    assert upgraded.release == versions.NEWEST
+    assert upgraded.release == 2, "a way back to that release is left"
     assert "cannot read: state of processors: times with a `ZoneInfo`" in caplog.text
 
 

@@ -49,7 +49,7 @@ def test_the_compatibility_page_has_the_current_tables() -> None:
 
 @pytest.mark.parametrize("one", versions.FORMATS, ids=lambda one: one.name)
 def test_each_release_can_read_the_version_that_is_written_for_it(one) -> None:
-    for release in range(versions.OLDEST, versions.NEWEST + 1):
+    for release in range(versions.FIRST, versions.NEWEST + 1):
         written = one.written(release)
         assert one.oldest <= written <= one.newest
         assert one.since[written] <= release
@@ -57,7 +57,8 @@ def test_each_release_can_read_the_version_that_is_written_for_it(one) -> None:
 
 def test_the_program_version_belongs_to_the_newest_release() -> None:
     assert versions.PROGRAM.startswith(f"{versions.name_of(versions.NEWEST)}.")
-    assert max(versions.RELEASES) == versions.NEWEST == versions.OLDEST + 1
+    assert list(versions.RELEASES) == list(range(versions.FIRST, versions.NEWEST + 1))
+    assert versions.release_of(versions.PROGRAM) == versions.NEWEST
 
 
 def test_the_package_has_the_version_of_the_program() -> None:

@@ -1,4 +1,4 @@
-"""The previous release can open data of this one until the cluster is finalized."""
+"""A release can open what this one has added to its data, until the cluster is finalized."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from aegis_cluster.node.identity import read_identity
 from aegis_cluster.storage.files.disk import RealDisk
 from tests.released import program
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def run(release, *arguments) -> str:
@@ -25,15 +25,16 @@ def run(release, *arguments) -> str:
     return done.stderr[-4_000:] if done.returncode else ""
 
 
-def test_the_previous_release_can_continue_with_data_of_this_one(old, tmp_path) -> None:
+def test_a_release_can_continue_with_data_of_this_one(old, tmp_path) -> None:
     assert run(old, tmp_path, "begin") == ""
     asyncio.run(program.store(tmp_path))
     identity = read_identity(RealDisk(), str(tmp_path / "engine"))
     assert identity is not None
-    assert identity.release == versions.OLDEST, "the program finalized the engine without need"
+    assert identity.release == versions.release_of(old.version), "it was finalized without need"
     assert run(old, tmp_path, "go-on") == ""
 
 
-def test_the_previous_release_refuses_a_finalized_directory(old, tmp_path) -> None:
+def test_a_release_refuses_a_finalized_directory(old, tmp_path) -> None:
     asyncio.run(program.begin(tmp_path))
-    assert "install aegis-cluster 0.2 on this node" in run(old, tmp_path, "begin")
+    ours = versions.name_of(versions.NEWEST)
+    assert f"install aegis-cluster {ours} on this node" in run(old, tmp_path, "begin")

@@ -252,11 +252,19 @@ def test_a_short_hello_is_a_violation() -> None:
             Hello.from_fields(HELLO.to_fields()[:count])
 
 
+def hello_of(release: int, node: int = 0) -> Hello:
+    return HELLO._replace(node=node, newest=release, program=f"0.{release}.0")
+
+
+NEWEST, PREVIOUS = versions.NEWEST, versions.PREVIOUS
 GREETED = {
-    "our own": (HELLO, 0, 2),
-    "of release 0.1": (HELLO._replace(newest=1, program="0.1.0"), 0, 1),
-    "of the next release": (HELLO._replace(protocol_version=2, newest=3, program="0.3.0"), 0, 2),
-    "of a node, once finalized": (HELLO._replace(node=3), 2, 2),
+    "our own": (HELLO, 0, NEWEST),
+    "a client of release 0.1": (hello_of(1), 0, 1),
+    "a node of release 0.1, to a client": (hello_of(1, node=3), 0, 1),
+    "of the next release": (hello_of(NEWEST + 1), 0, NEWEST),
+    "a node of the release before": (hello_of(PREVIOUS, node=3), PREVIOUS, PREVIOUS),
+    "that node, in a cluster that was never finalized": (hello_of(PREVIOUS, node=3), 1, PREVIOUS),
+    "a node, once finalized": (HELLO._replace(node=3), NEWEST, NEWEST),
 }
 
 
@@ -268,16 +276,23 @@ def test_both_sides_agree_on_the_newest_protocol_that_they_speak(who: str) -> No
 
 REFUSED = {
     "an old node of a finalized cluster": (
-        HELLO._replace(node=3, newest=1, program="0.1.0"),
-        2,
-        "Node 3 runs aegis-cluster 0.1.0, and this cluster is finalized at release 0.2. Install"
-        " that on node 3",
+        hello_of(PREVIOUS, node=3),
+        NEWEST,
+        f"Node 3 runs aegis-cluster 0.{PREVIOUS}.0, and this cluster is finalized at release"
+        f" 0.{NEWEST}. Install that on node 3",
     ),
-    "one after the next": (
-        HELLO._replace(protocol_version=3, newest=4, program="0.4.0"),
+    "a node that is no neighbour": (
+        hello_of(1, node=3),
+        1,
+        f"Node 3 runs aegis-cluster 0.1.0, which does not run beside {versions.PROGRAM}. Stop all"
+        f" nodes and start them with release 0.{NEWEST}. Or, to upgrade one node at a time, go"
+        " through release 0.2:",
+    ),
+    "one that no longer speaks our protocol": (
+        hello_of(99)._replace(protocol_version=98),
         0,
-        f"The client runs aegis-cluster 0.4.0, which does not work with {versions.PROGRAM}."
-        " Go through the release that follows 0.2: install that first where 0.2 is, then",
+        f"The client runs aegis-cluster 0.99.0, which does not work with {versions.PROGRAM}."
+        f" Go through the release that follows 0.{NEWEST}: install that first where",
     ),
 }
 
@@ -289,19 +304,8 @@ def test_an_incompatible_peer_gets_the_release_to_install(who: str) -> None:
         agree(hello, finalized)
 
 
-def test_a_peer_that_skips_a_release_gets_the_release_in_between(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The test simulates release 0.3 and a peer of release 0.1."""
-    monkeypatch.setattr(versions, "RELEASES", versions.RELEASES | {3: "0.3"})
-    monkeypatch.setattr(versions, "NEWEST", 3)
-    monkeypatch.setattr(versions, "OLDEST", 2)
-    old = HELLO._replace(newest=1, program="0.1.0")
-    with pytest.raises(UnsupportedVersion, match=r"Go through release 0\.2: install that there"):
-        agree(old)
-    with pytest.raises(UnsupportedVersion, match=r"0\.2: .* and run `aegis cluster finalize`"):
-        agree(old._replace(node=3))
-    assert agree(old._replace(newest=2, program="0.2.0")) == 2
+def test_greetings_begin_with_the_only_version_that_clients_of_the_first_release_accept() -> None:
+    assert PROTOCOL_VERSION == 1
 
 
 def test_a_missing_message_part_is_a_violation() -> None:

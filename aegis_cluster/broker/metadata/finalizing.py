@@ -8,7 +8,7 @@ log.
 The rule it protects: no node loses its way back to the older release without its operator's
 consent. Every process of every node has to answer and run the new program. A node that is alone in
 its cluster may finalize by itself, once it is asked for something that the older program can't
-read.
+read, and only as far as that needs.
 """
 
 from __future__ import annotations
@@ -103,43 +103,43 @@ class Finalizing:
 
     # ---- on the controller
 
-    def finalize(self, answer: Answer) -> None:
-        """Finalize the cluster for an operator.
+    def finalize(self, answer: Answer, release: int = versions.NEWEST) -> None:
+        """Finalize the cluster at a release, however many lie between.
 
         `answer` is called once this node has noted the release, or with the reason why that is
         impossible. After `NotReady` the caller may try again.
         """
 
         def decided(result: Command | AegisError | None, index: LogIndex) -> None:
-            if not isinstance(result, AegisError) and self.release < versions.NEWEST:
+            if not isinstance(result, AegisError) and self.release < release:
                 result = NotReady("This node is still recording that the cluster is finalized.")
             answer(result, index)
 
         self._controller.submit(
             lambda table: controller.finalize(
-                table, {node: self._running(info) for node, info in table.nodes.items()}
+                table, {node: self._running(info) for node, info in table.nodes.items()}, release
             ),
             decided,
         )
 
-    def begins_for(self, wanted: str) -> bool:
+    def begins_for(self, wanted: str, release: int) -> bool:
         """Whether this node finalizes its cluster by itself now.
 
         It does so if it is the only node and was asked for something that the older release can't
-        read.
+        read. release: the first one that can.
         """
         table = self._env.table
-        if self.release >= versions.NEWEST or len(table.nodes) != 1:
+        if not self.release < release <= versions.NEWEST or len(table.nodes) != 1:
             return False
-        if table.release < versions.NEWEST:
+        if table.release < release:
             log.warning(
                 "This node finalizes its cluster at release %s, because it was asked for something"
                 " that release %s cannot read: %s. The older release can no longer open its data.",
-                versions.name_of(versions.NEWEST),
+                versions.name_of(release),
                 versions.name_of(self.release),
                 wanted,
             )
-            self.finalize(_ignore)
+            self.finalize(_ignore, release)
         return True
 
     def _running(self, info: NodeInfo) -> list[Running | None]:

@@ -229,7 +229,8 @@ class MetadataRequests:
         Raises `NotReady` until that is done.
         """
         is_cut = controller.has_cut_folders(self._env.table, topic, first, count)
-        if is_cut and self._finalizing.begins_for(str(versions.LONG_TOPICS)):
+        wanted = versions.LONG_TOPICS
+        if is_cut and self._finalizing.begins_for(str(wanted), wanted.since):
             raise NotReady(_FINALIZES)
 
     def _down(self) -> frozenset[NodeId]:
@@ -248,9 +249,11 @@ class MetadataRequests:
             else:
                 exchange.reply([index, str(result) if isinstance(result, NotReady) else ""])
 
+        hello = exchange.client.hello
+        needed = versions.needed_for(request.wanted, hello.newest if hello else versions.NEWEST)
         if not request.wanted:
             self._finalizing.finalize(answer)
-        elif self._finalizing.begins_for(request.wanted):
+        elif self._finalizing.begins_for(request.wanted, needed):
             exchange.reply([0, _FINALIZES])
         else:
             self._controller.submit(lambda _: None, answer)

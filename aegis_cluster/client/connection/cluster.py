@@ -458,9 +458,10 @@ class ClusterClient:
     async def finalize(self, wanted: str, deadline: float) -> int:
         """Finalize the cluster at the newest release. Returns the release at which it is then.
 
-        wanted: the feature that needs this; such a call has no effect in a cluster with several
-        nodes. "": an operator has asked for it. Raises `UnsupportedVersion`; `NotReady` with the
-        reason, if it is not possible in time; `RequestTimeout`, `OutcomeUnknown`.
+        wanted: the feature that needs this; such a call goes no further than to its release, and
+        has no effect in a cluster with several nodes. "": an operator has asked for it. Raises
+        `UnsupportedVersion`; `NotReady` with the reason, if it is not possible in time;
+        `RequestTimeout`, `OutcomeUnknown`.
         """
         pause = Pause(deadline)
         while True:

@@ -83,7 +83,7 @@ class Metadata:
     cluster_id: str = ""
     index: LogIndex = NO_INDEX
     controller: NodeId = NO_NODE
-    release: int = versions.OLDEST
+    release: int = versions.FIRST
     """The release at which the cluster is finalized; see `versions`."""
     nodes: dict[NodeId, NodeInfo] = field(default_factory=dict)
     topics: dict[str, TopicInfo] = field(default_factory=dict)

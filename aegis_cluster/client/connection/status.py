@@ -111,7 +111,27 @@ async def finalize(bootstrap: str, timeout: float, **access: Unpack[Access]) -> 
     """
     async with _client(bootstrap, timeout, **access) as (cluster, deadline):
         await cluster.connect(deadline)
+        await _require_one_release(cluster, deadline)
         return versions.name_of(await cluster.finalize("", deadline))
+
+
+async def _require_one_release(cluster: ClusterClient, deadline: float) -> None:
+    """Raise `UnsupportedVersion` in the middle of an upgrade. A controller that still runs the
+    older program knows no later release, and would answer that all is done."""
+    soon = cluster.now() + min(SHARD_S, (deadline - cluster.now()) / 4)
+    running: list[tuple[int, str, str]] = []
+
+    async def greet(info: NodeInfo) -> None:
+        link = cluster.link(cluster.metadata.routes.control(info, 0))
+        with contextlib.suppress(AegisError):  # the controller names a node that does not answer
+            await link.ready(soon)
+            if link.hello is not None:
+                running.append((link.hello.newest, info.name, link.hello.program))
+
+    await asyncio.gather(*map(greet, cluster.metadata.nodes.values()))
+    if len({release for release, _, _ in running}) > 1:
+        _, name, program = min(running)
+        raise versions.too_old(name, program)
 
 
 async def _hear_of_topics(cluster: ClusterClient, info: NodeInfo, deadline: float) -> None:
@@ -146,7 +166,7 @@ async def _ask_shard(cluster: ClusterClient, endpoint: str, deadline: float) -> 
 def _release(finalized: int, nodes: dict[NodeInfo, list[ShardStatus | None]]) -> dict[str, Any]:
     """The release at which the cluster is finalized, and the one to which its nodes can go back."""
     programs = [_program(shard) for shards in nodes.values() for shard in shards if shard]
-    is_open = finalized < versions.NEWEST and any(one != versions.FIRST_PROGRAM for one in programs)
+    is_open = any(versions.release_of(one) > finalized for one in programs)
     name = versions.name_of(finalized)
     return {"finalized": name, "way_back": name if is_open else None}
 

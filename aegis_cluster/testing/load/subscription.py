@@ -62,10 +62,6 @@ class Job:
 class Subscription(Workload):
     """A sender and the consumers of a persistent subscription."""
 
-    inexact: frozenset[str] = frozenset()
-    """The nodes that count every delivery as a try, even if no program got the message, as release
-    0.1 does."""
-
     async def prepare(self, engine: StreamingEngine) -> None:
         rng = self.rng
         await engine.create_topic(TOPIC, TopicConfig(partitions=rng.choice((1, 2))))
@@ -200,9 +196,7 @@ class Subscription(Workload):
             if job.shown != self._expected(job):
                 self._miscounts.append(f"{job} should have come {self._expected(job)} times")
         if coordinator == (await subscription.describe()).coordinator:
-            self.problems += self._doubts
-            if coordinator not in self.inexact:
-                self.problems += self._miscounts
+            self.problems += self._doubts + self._miscounts
         self.counts["jobs"] = len(self._jobs)
 
     async def _all_settled(

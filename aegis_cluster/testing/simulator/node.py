@@ -118,7 +118,7 @@ class SimulatedNode(Machine):
         self.kill("its disk was wiped")
         lost, self.disk = self.disk, new_disk()
         self.member = self._next_member()
-        self.finalized = versions.OLDEST  # until it has joined, and reads the cluster's release
+        self.finalized = versions.FIRST  # until it has joined, and reads the cluster's release
         self.settled, self.older = {}, {}
         return lost
 

@@ -408,10 +408,7 @@ def folded(partition: Partition) -> tuple[object, ...]:
         (producer, state.epoch, [(one.first, one.last, one.offset) for one in state.batches])
         for producer, state in producers._table.items()
     ]
-    # Nodes of release 0.1 have these as attributes, in every topic.
-    names = [name for name in ("events", "feed") if hasattr(partition.state, name)]
-    folds = [getattr(partition.state, name) for name in names] or partition.state.noted.values()
-    noted = [piece for one in folds for piece in one.slices()]
+    noted = [piece for one in partition.state.noted.values() for piece in one.slices()]
     fold = partition.state.fold
     own = [] if fold is None else list(fold.slices())
     # As snapshots have them: a list in one release may be a tuple in the other.

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from aegis_cluster import versions
 from chaos.rolling.cluster import started
 from chaos.rolling.programs import TODAY, CommandFailed
 
@@ -30,4 +31,4 @@ def test_finalize_names_the_missing_node_and_works_once_it_is_replaced(
             TODAY.aegis(tmp_path, "cluster", "finalize", "--timeout", "3s")
         TODAY.aegis(tmp_path, "cluster", "up")
         said = TODAY.aegis(tmp_path, "cluster", "finalize")
-        assert "the cluster is finalized at release 0.2" in said
+        assert f"the cluster is finalized at release {versions.name_of(versions.NEWEST)}" in said

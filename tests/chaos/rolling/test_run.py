@@ -1,4 +1,4 @@
-"""A cluster is upgraded from 0.1.0 to today's program while clients of both releases use it."""
+"""A cluster is upgraded from the last release while clients of both releases use it."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from aegis_cluster import versions
 from chaos.processes.checks import Verdict
 from chaos.processes.run import describe
 from chaos.rolling.run import Run
@@ -39,6 +40,6 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing_and_then_refuses_old_nodes(
         judgements
     )
     said = "\n".join(told)
-    assert "install aegis-cluster 0.2 on this node" in said
-    assert "0.1.0 is told: Node 2 runs aegis-cluster 0.1.0, and this cluster is finalized" in said
-    assert "0.4.0 is told: Node 2 runs aegis-cluster 0.4.0, which does not work with 0.2" in said
+    assert f"install aegis-cluster {versions.name_of(versions.NEWEST)} on this node" in said
+    assert f"Node 2 runs aegis-cluster {old.version}, and this cluster is finalized" in said
+    assert f"9.9.0, which does not work with {versions.PROGRAM}" in said

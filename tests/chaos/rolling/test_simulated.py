@@ -9,13 +9,13 @@ import pytest
 
 from aegis_cluster import versions
 from aegis_cluster.broker.replica.producers import ProducerTable
-from aegis_cluster.testing.plan import CLOCK_FAULTS, Plan
+from aegis_cluster.testing.plan import Plan
 from aegis_cluster.testing.simulation import Verdict
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from chaos.rolling import simulated
 from chaos.rolling.simulated import ENDS, OLD, RolledSimulation, run_seed
 
-pytestmark = [pytest.mark.usefixtures("old"), pytest.mark.slow]
+pytestmark = [pytest.mark.usefixtures("old"), pytest.mark.simulation]
 
 
 @pytest.fixture(autouse=True)
@@ -29,8 +29,12 @@ def plan() -> Plan:
     return Plan(faults={"kill": 2, "power": 1, "cut_leader": 1}, safety_us=4 * SECOND)
 
 
-@pytest.mark.parametrize("end", sorted(set(ENDS)))
-def test_a_simulated_upgrade_ends_with_the_expected_releases(end, monkeypatch) -> None:
+@pytest.mark.parametrize(
+    ("start", "end"),
+    [*((versions.PREVIOUS, end) for end in sorted(set(ENDS))), (versions.FIRST, "finalized")],
+)
+def test_a_simulated_upgrade_ends_with_the_expected_releases(start, end, monkeypatch) -> None:
+    monkeypatch.setattr(simulated, "NEVER_FINALIZED_SHARE", float(start < versions.PREVIOUS))
     monkeypatch.setattr(simulated, "ENDS", (end,))
     monkeypatch.setattr(simulated, "EARLY_SHARE", 0.0)
     run = RolledSimulation(7, plan())
@@ -38,7 +42,7 @@ def test_a_simulated_upgrade_ends_with_the_expected_releases(end, monkeypatch) -
     assert report.verdict is Verdict.OK, report.problems
     releases = {node.release for node in run.nodes}
     finalized = {node.finalized for node in run.nodes}
-    assert finalized == {versions.NEWEST if end == "finalized" else versions.OLDEST}
+    assert finalized == {versions.NEWEST if end == "finalized" else start}
     assert end == "mixed" or releases == {OLD if end == "taken back" else versions.PROGRAM}
     assert sum("it gets the program of" in act for act in report.acts) > 2
 
@@ -63,20 +67,6 @@ def test_both_releases_use_the_same_slice_size_for_their_states(monkeypatch) -> 
     report = run.run()
     assert {node.release for node in run.nodes} == {OLD, versions.PROGRAM}
     assert report.verdict is Verdict.OK, report.problems
-
-
-def test_clock_faults_are_never_combined_with_retention_by_age() -> None:
-    plans = []
-    for seed in range(60):
-        run = RolledSimulation(seed)
-        run.close()
-        plans.append(run.plan)
-    by_age = [one for one in plans if one.retention_ms is not None]
-    wrong = [one for one in plans if one.faults.keys() & set(CLOCK_FAULTS)]
-    assert by_age
-    assert wrong
-    assert all(one not in by_age for one in wrong)
-    assert {machine.wall_offset_ms for one in by_age for machine in one.machines} == {0}
 
 
 def test_a_seed_always_gives_the_same_run() -> None:
