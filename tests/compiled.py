@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import limits, versions
+from tests.tiers import does_not_apply
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -38,7 +39,7 @@ def is_compiled(target: Any) -> bool:
 
 def _setattr(patch: pytest.MonkeyPatch, target: Any, *arguments: Any, **options: Any) -> None:
     if is_compiled(target) or target in (limits, versions):
-        pytest.skip("it replaces a part of a compiled module, or a constant that is built into one")
+        does_not_apply("it replaces a part of a compiled module, or a constant built into one")
     _PLAIN(patch, target, *arguments, **options)
 
 
@@ -53,5 +54,5 @@ def pytest_runtest_call() -> Generator[None, None, None]:
         return (yield)
     except (TypeError, AttributeError) as error:
         if re.search(_NEEDS_PYTHON, str(error)):
-            pytest.skip(str(error))
+            does_not_apply(str(error))
         raise

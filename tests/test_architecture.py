@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import pytest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
 ROOT = Path(__file__).parents[1]
 PACKAGE = ROOT / "aegis_cluster"
@@ -125,6 +125,12 @@ FORBIDDEN_CALLS = {
 }
 
 
+def dotted_name(path: Path) -> str:
+    """A module's name below `aegis_cluster`; "" for the `__init__` that users import."""
+    parts = path.relative_to(PACKAGE).with_suffix("").parts
+    return ".".join(parts).removesuffix("__init__").removesuffix(".")
+
+
 class Module(NamedTuple):
     """One parsed file of the package."""
 
@@ -133,23 +139,26 @@ class Module(NamedTuple):
 
     @property
     def dotted(self) -> str:
-        """Its name below `aegis_cluster`; "" for the `__init__` that users import."""
-        parts = self.path.relative_to(PACKAGE).with_suffix("").parts
-        return ".".join(parts).removesuffix("__init__").removesuffix(".")
+        return dotted_name(self.path)
 
     @property
     def name(self) -> str:
         return str(self.path.relative_to(ROOT))
 
 
+PATHS = sorted(PACKAGE.rglob("*.py"))
+NAMES = {dotted_name(path) for path in PATHS}
+
+
+@pytest.fixture(scope="module")
 def modules() -> list[Module]:
-    paths = sorted(path for path in PACKAGE.rglob("*.py") if "__pycache__" not in path.parts)
-    return [Module(path, ast.parse(path.read_text(encoding="utf-8"))) for path in paths]
+    """The trees live no longer than these tests: they slow down every garbage collection."""
+    return [Module(path, ast.parse(path.read_text(encoding="utf-8"))) for path in PATHS]
 
 
-MODULES = modules()
-NAMES = {module.dotted for module in MODULES}
-every_module = pytest.mark.parametrize("module", MODULES, ids=lambda module: module.name)
+def offenders(modules: list[Module], offences: Callable[[Module], object]) -> dict[str, object]:
+    """Return what each module does against a rule, if anything."""
+    return {module.name: found for module in modules if (found := offences(module))}
 
 
 def imported_names(tree: ast.AST) -> Iterator[str]:
@@ -225,36 +234,6 @@ def climbs(module: Module) -> set[str]:
     }
 
 
-@every_module
-def test_modules_import_only_their_own_and_lower_layers(module: Module) -> None:
-    assert not climbs(module), f"{module.name} may not import {sorted(climbs(module))}"
-
-
-@every_module
-def test_client_packages_do_not_import_the_layers_of_the_nodes(module: Module) -> None:
-    if (
-        module.dotted not in FACE
-        and floor_of(module.dotted).partition(".")[0] in set(FRONT) - DOORS.keys()
-    ):
-        floors = {floor_of(name) for name in modules_imported(module.tree) if name}
-        assert not floors & set(MACHINE), module.name
-
-
-def test_there_are_no_circular_imports() -> None:
-    found = circles({module.dotted: modules_imported(module.tree) for module in MODULES})
-    assert not found, [sorted(one) for one in found]
-
-
-@pytest.mark.parametrize(
-    "module", [module for module in MODULES if is_core(module)], ids=lambda module: module.name
-)
-def test_cores_use_no_clock_no_files_no_network_and_no_threads(module: Module) -> None:
-    runs = without_type_checking(module.tree)
-    wrong = {name.split(".")[0] for name in imported_names(runs)} & OUTSIDE_WORLD
-    assert not wrong, f"{module.name} is a core; it may not import {sorted(wrong)}"
-    assert "open" not in calls(runs), f"{module.name} is a core; it may not open files"
-
-
 def calls(tree: ast.AST) -> set[str]:
     """Return the plain names that are called."""
     return {
@@ -264,35 +243,64 @@ def calls(tree: ast.AST) -> set[str]:
     }
 
 
-@every_module
-def test_no_module_uses_forbidden_calls_or_modules(module: Module) -> None:
-    called = sorted(calls(module.tree) & FORBIDDEN_CALLS.keys())
-    assert not called, f"{module.name}: {[f'{name}: {FORBIDDEN_CALLS[name]}' for name in called]}"
-    imported = {name.split(".")[0] for name in imported_names(module.tree)}
-    assert not imported & FORBIDDEN_MODULES - ALLOWED_MODULES.get(module.name, set()), module.name
+def packages_imported(tree: ast.AST) -> set[str]:
+    return {name.partition(".")[0] for name in imported_names(tree)}
 
 
-@every_module
-def test_every_module_has_a_docstring(module: Module) -> None:
-    docstring = ast.get_docstring(module.tree)
-    assert docstring, f"{module.name} has no docstring"
-    first = docstring.splitlines()[0]
-    assert first.endswith((".", ":")), f"{module.name}: the first line must be a sentence"
+def test_modules_import_only_their_own_and_lower_layers(modules: list[Module]) -> None:
+    assert offenders(modules, climbs) == {}
 
 
-@every_module
-def test_no_module_has_a_bare_except(module: Module) -> None:
-    bare = [
-        node.lineno
-        for node in ast.walk(module.tree)
-        if isinstance(node, ast.ExceptHandler) and node.type is None
-    ]
-    assert not bare, f"{module.name} has a bare except in lines {bare}"
+def test_client_packages_do_not_import_the_layers_of_the_nodes(modules: list[Module]) -> None:
+    def of_nodes(module: Module) -> set[str]:
+        return {floor_of(name) for name in modules_imported(module.tree) if name} & set(MACHINE)
+
+    packages = set(FRONT) - DOORS.keys()
+    inner = (one for one in modules if one.dotted not in FACE)
+    clients = [one for one in inner if floor_of(one.dotted).partition(".")[0] in packages]
+    assert offenders(clients, of_nodes) == {}
+
+
+def test_there_are_no_circular_imports(modules: list[Module]) -> None:
+    found = circles({module.dotted: modules_imported(module.tree) for module in modules})
+    assert not found, [sorted(one) for one in found]
+
+
+def test_cores_use_no_clock_no_files_no_network_and_no_threads(modules: list[Module]) -> None:
+    def outside(module: Module) -> set[str]:
+        runs = without_type_checking(module.tree)
+        return packages_imported(runs) & OUTSIDE_WORLD | calls(runs) & {"open"}
+
+    assert offenders([module for module in modules if is_core(module)], outside) == {}
+
+
+def test_no_module_uses_forbidden_calls_or_modules(modules: list[Module]) -> None:
+    def forbidden(module: Module) -> set[str]:
+        called = calls(module.tree) & FORBIDDEN_CALLS.keys()
+        imported = packages_imported(module.tree) - ALLOWED_MODULES.get(module.name, set())
+        return {f"{one}: {FORBIDDEN_CALLS[one]}" for one in called} | imported & FORBIDDEN_MODULES
+
+    assert offenders(modules, forbidden) == {}
+
+
+def test_every_module_has_a_docstring_whose_first_line_is_a_sentence(modules: list[Module]) -> None:
+    def lacks_it(module: Module) -> bool:
+        first = (ast.get_docstring(module.tree) or "").partition("\n")[0]
+        return not first.endswith((".", ":"))
+
+    assert offenders(modules, lacks_it) == {}
+
+
+def test_no_module_has_a_bare_except(modules: list[Module]) -> None:
+    def bare_lines(module: Module) -> list[int]:
+        handlers = (node for node in ast.walk(module.tree) if isinstance(node, ast.ExceptHandler))
+        return [handler.lineno for handler in handlers if handler.type is None]
+
+    assert offenders(modules, bare_lines) == {}
 
 
 def test_limits_are_defined_in_one_module() -> None:
-    files = [module.name for module in MODULES if module.path.stem == "limits"]
-    assert files == ["aegis_cluster/limits.py"]
+    assert [path for path in PATHS if path.stem == "limits"] == [PACKAGE / "limits.py"]
 
 
 def test_the_package_is_typed() -> None:

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from aegis_cluster.bench.run import Plan
+from tests.needs import needs
 from tools import wheel
 
 
@@ -35,8 +36,7 @@ def test_the_benchmark_has_every_scenario_that_makes_the_profile() -> None:
     assert len(Plan(only=wheel.TRAINING).scenarios("fsync")) == len(wheel.TRAINING)
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(not wheel.is_gcc(), reason="only GCC gets a profile")
+@needs("system", "GCC as the compiler of this Python", wheel.is_gcc)
 def test_the_second_compilation_finds_the_profile_of_the_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -47,7 +47,7 @@ def test_a_slower_sync_requires_more_quick_ones() -> None:
     quick(pace, 400)
 
 
-@pytest.mark.skipif(COMPILED, reason="it passes a stand-in for the loop")
+@pytest.mark.skipif(COMPILED, reason="does not apply: it passes a stand-in for the loop")
 @pytest.mark.parametrize("in_memory", [False, True])
 def test_large_writes_begin_early_only_while_the_loop_waits_for_each_sync(in_memory: bool) -> None:
     loop = Mock(_pace=SyncPace())

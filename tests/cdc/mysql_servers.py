@@ -11,25 +11,18 @@ import pytest
 from aegis_cluster.testing import mariadb_server, mysql_server
 from aegis_cluster.testing.mariadb_server import MariaDBServer
 from aegis_cluster.testing.mysql_server import DATABASE
+from tests.needs import needs_mariadb, needs_mysql
 
 if TYPE_CHECKING:
     from aegis_cluster.testing.mysql_server import MySQLServer
 
 SERVERS = [
-    pytest.param(
-        mariadb_server.mariadb, id="mariadb",
-        marks=pytest.mark.skipif(not mariadb_server.is_there(), reason=mariadb_server.NEEDED),
-    ),
+    pytest.param(mariadb_server.mariadb, id="mariadb", marks=needs_mariadb),
     *(
-        pytest.param(
-            partial(mysql_server.mysql, version), id=f"mysql-{version}",
-            marks=pytest.mark.skipif(
-                not mysql_server.is_there(version), reason=mysql_server.NEEDED.format(version)
-            ),
-        )
-        for version in ("8", "9")
+        pytest.param(partial(mysql_server.mysql, one), id=f"mysql-{one}", marks=needs_mysql(one))
+        for one in ("8", "9")
     ),
-]  # fmt: skip
+]
 
 
 def captured(server: MySQLServer) -> str:

@@ -25,7 +25,7 @@ from aegis_cluster.errors import ConfigError, OutcomeUnknown, TransactionAborted
 from aegis_cluster.testing import mariadb_server
 from aegis_cluster.testing.postgres_server import postgres
 from tests.cdc.test_debezium_types import fits
-from tests.servers import needs_postgres
+from tests.needs import needs_mariadb, needs_postgres
 
 if TYPE_CHECKING:
     import sqlite3
@@ -304,7 +304,7 @@ def test_postgres_changes_are_published_in_debeziums_format(
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(60)
-@pytest.mark.skipif(not mariadb_server.is_there(), reason=mariadb_server.NEEDED)
+@needs_mariadb
 def test_mysql_changes_are_published_in_debeziums_format(tmp_path: Path) -> None:
     async def work(engine: StreamingEngine, server: mariadb_server.MariaDBServer) -> None:
         async with (

@@ -15,7 +15,7 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.cdc import CDCEngine, DebeziumConfig, MySQLSource, PostgresSource
 from aegis_cluster.testing import mysql_server
 from aegis_cluster.testing.postgres_server import postgres
-from tests.servers import needs_postgres
+from tests.needs import needs_mysql, needs_postgres
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -118,7 +118,7 @@ def test_postgres_records_equal_those_of_debezium(tmp_path: Path) -> None:
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.timeout(60)
-@pytest.mark.skipif(not mysql_server.is_there(), reason=mysql_server.NEEDED.format("8"))
+@needs_mysql()
 def test_mysql_records_equal_those_of_debezium(tmp_path: Path) -> None:
-    with mysql_server.mysql(default_time_zone="+00:00") as server:
+    with mysql_server.mysql("9", default_time_zone="+00:00") as server:
         compare(tmp_path, "mysql", server, MySQLSource(server.url))

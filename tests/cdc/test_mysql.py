@@ -23,6 +23,7 @@ from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
 from aegis_cluster.testing.mariadb_server import MariaDBServer
 from tests.cdc.model import Runner, exactly, folded, sent
 from tests.cdc.mysql_servers import SERVERS, captured, catch_up, forget, replicate, with_gtids
+from tests.tiers import does_not_apply
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -316,7 +317,7 @@ def test_rolled_back_changes_are_left_out_next_to_a_table_without_transactions(
 ) -> None:
     """The log then has the rolled-back changes too, followed by a rollback."""
     if dict(shared.run("SHOW VARIABLES LIKE 'gtid_mode'")).get("gtid_mode") == "ON":
-        pytest.skip("This server refuses such transactions.")
+        does_not_apply("this server refuses such transactions")
 
     async def play() -> None:
         shared.run("CREATE TABLE t (id INT PRIMARY KEY)",
@@ -557,7 +558,7 @@ def test_compressed_transactions_partial_json_and_tagged_gtids_are_read(
     shared: MySQLServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if isinstance(shared, MariaDBServer):
-        pytest.skip("MariaDB has none of these.")
+        does_not_apply("MariaDB has none of these")
     monkeypatch.setattr("aegis_cluster.cdc.mysql.binlog.PACKED_BYTES", 10_000)
     document = '{"a": [1, 2, {"b": 3}], "b c": 1.5, "deep": {"é": "e", "list": [1, [2], 3]}}'
 

@@ -32,7 +32,7 @@ from aegis_cluster.cdc import (
 from aegis_cluster.cdc.postgres.connection import connect
 from aegis_cluster.testing.postgres_server import postgres
 from tests.cdc.model import folded, sent
-from tests.servers import needs_postgres
+from tests.needs import needs_postgres
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from aegis_cluster.cdc.postgres.retention import Kept, concern
 from aegis_cluster.cli.cdc_commands import _described
 from aegis_cluster.errors import ConfigError
 from tests.cdc.test_postgres_slot import SLOT, Shop, again, open_transaction, run, shop
-from tests.servers import needs_postgres
+from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,7 +10,7 @@ import pytest
 from aegis_cluster import StreamingEngine
 from aegis_cluster.cdc import CDCEngine, PostgresSource, PostgresTarget
 from aegis_cluster.testing.postgres_server import postgres
-from tests.servers import needs_postgres
+from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -11,7 +11,7 @@ from aegis_cluster.cdc import Insert, PostgresSource, SourceError, SourceUnavail
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.testing.postgres_server import version
 from tests.cdc.test_postgres_slot import Shop, run, shop
-from tests.servers import needs_postgres
+from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

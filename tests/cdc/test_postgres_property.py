@@ -21,7 +21,7 @@ from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc.fold import Fold, difference, row_text
 from tests.cdc.model import Runner
-from tests.servers import needs_postgres
+from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,7 +11,7 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.cdc import CDCConfig, CDCEngine, PostgresSource
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.testing.postgres_server import postgres
-from tests.servers import needs_postgres
+from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
     from pathlib import Path

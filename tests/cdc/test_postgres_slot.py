@@ -15,7 +15,7 @@ import pytest
 from aegis_cluster.cdc import PostgresSource, SourceError, SourceUnavailable
 from aegis_cluster.testing.postgres_server import PostgresServer, postgres
 from tests.cdc.model import Runner, folded
-from tests.servers import needs_postgres
+from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -24,7 +24,7 @@ from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc import application
 from chaos.cdc.fold import Fold, difference, row_text
 from tests.cdc.model import Runner
-from tests.servers import needs_postgres
+from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator

@@ -18,7 +18,7 @@ from aegis_cluster.cdc import (
 )
 from aegis_cluster.cdc.mirror.mirror import Mirror
 from aegis_cluster.testing.postgres_server import postgres
-from tests.servers import needs_postgres
+from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from aegis_cluster.testing import mariadb_server, mysql_server
 from chaos.cdc import application
 from chaos.cdc.databases import connect, read_tables
 from chaos.cdc.run import Plan, opened
-from tests.servers import needs_postgres
+from tests.needs import needs_mariadb, needs_mysql, needs_postgres
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,17 +20,13 @@ if TYPE_CHECKING:
 
     from chaos.cdc.databases import Database
 
-needs_mariadb = pytest.mark.skipif(not mariadb_server.is_there(), reason=mariadb_server.NEEDED)
-
-needs_mysql = pytest.mark.skipif(not mysql_server.is_there(), reason=mysql_server.NEEDED.format(""))
-
 
 @pytest.fixture(
     params=[
         "sqlite",
         pytest.param("postgres", marks=[needs_postgres(), pytest.mark.processes]),
         pytest.param("mariadb", marks=[needs_mariadb, pytest.mark.processes]),
-        pytest.param("mysql", marks=[needs_mysql, pytest.mark.processes]),
+        pytest.param("mysql", marks=[needs_mysql(), pytest.mark.processes]),
     ]
 )
 def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Database]:

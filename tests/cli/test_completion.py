@@ -54,7 +54,6 @@ def test_the_script_is_valid_in_its_shell(
     ],
 )
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("bash") is None, reason="there is no bash")
 def test_bash_completes_commands_options_and_values(
     typed: str, offered: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -17,6 +17,7 @@ from aegis_cluster.cli.app import run
 from aegis_cluster.node import shard_main
 from aegis_cluster.storage.log.sparse_index import HEADER_BYTES
 from aegis_cluster.storage.types import StoreLimits
+from tests.tiers import does_not_apply
 
 RECORDS = 60
 SEGMENT_BYTES = 4_096
@@ -384,8 +385,9 @@ def test_a_file_that_is_not_a_segment_is_named(tool: Tool) -> None:
     assert "other.log: " in tool.refused("inspect", "data/other.log", code=1)
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
 def test_a_file_without_read_permission_is_refused(tool: Tool) -> None:
+    if os.geteuid() == 0:
+        does_not_apply("root may read everything")
     segments(tool.data)[0].chmod(0)
     assert "Permission denied" in tool.refused("inspect", "orders/0", "--data", "data", code=1)
 

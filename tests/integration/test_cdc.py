@@ -9,10 +9,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.testing.mariadb_server import NEEDED, is_there
 from chaos.cdc.disturbances import DISTURBANCES
 from chaos.cdc.run import LOG, VALID, Plan, play
-from tests.servers import needs_postgres
+from tests.needs import needs_mariadb, needs_postgres
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -25,7 +24,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
     [
         pytest.param("postgres", marks=needs_postgres()),
         "sqlite",
-        pytest.param("mariadb", marks=pytest.mark.skipif(not is_there(), reason=NEEDED)),
+        pytest.param("mariadb", marks=needs_mariadb),
     ],
 )
 def test_the_feed_equals_the_database_after_all_disturbances(tmp_path: Path, source: str) -> None:

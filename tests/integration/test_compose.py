@@ -18,6 +18,7 @@ import yaml
 
 from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.security.keys import load_pair, load_public
+from tests import needs
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -62,11 +63,9 @@ def test_each_of_the_three_nodes_has_its_own_volume_and_health_check() -> None:
     assert "COPY nodes/entrypoint" in dockerfile.read_text(encoding="utf-8")
 
 
+@needs.needs_compose
 def test_docker_compose_accepts_the_file() -> None:
-    docker = shutil.which("docker")
-    if docker is None or subprocess.run([docker, "compose", "version"], check=False).returncode:
-        pytest.skip("docker compose is not at hand")
-    command = [docker, "compose", "--file", str(COMPOSE), "config", "--quiet"]
+    command = [needs.COMPOSE, "--file", str(COMPOSE), "config", "--quiet"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
 

@@ -23,6 +23,7 @@ from aegis_cluster.node.identity import read_identity
 from aegis_cluster.storage.files.disk import RealDisk
 from tests.cluster_directory import ENVIRONMENT
 from tests.integration.cluster import RunningCluster, cluster, read_all, run
+from tests.needs import needs_gcc, needs_root
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -294,6 +295,7 @@ def fill_up(directory: Path) -> Path:
                 return path
 
 
+@needs_root
 def test_a_node_starts_on_a_disk_that_was_filled_while_it_was_stopped(tmp_path: Path) -> None:
     with small_disk(tmp_path / "data", 200 * MIB), cluster(tmp_path, nodes=1) as nodes:
         nodes.run("topic", "create", "kept")
@@ -304,6 +306,7 @@ def test_a_node_starts_on_a_disk_that_was_filled_while_it_was_stopped(tmp_path: 
         assert sorted(read(nodes, "kept")) == sorted(payloads)
 
 
+@needs_root
 def test_a_node_with_a_full_disk_falls_behind_and_recovers_when_there_is_room(
     tmp_path: Path,
 ) -> None:
@@ -349,13 +352,12 @@ int fdatasync(int file) {
 """
 
 
+@needs_gcc
 def test_a_failed_sync_ends_the_shard_and_loses_no_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source, library, order = (tmp_path / name for name in ("sync.c", "sync.so", "order"))
     source.write_text(FAILING_SYNC)
-    if shutil.which("gcc") is None:
-        pytest.skip("there is no compiler for the library that lets a sync fail")
     build = ["gcc", "-shared", "-fPIC", "-o", str(library), str(source), "-ldl"]
     subprocess.run(build, check=True)
     monkeypatch.setitem(ENVIRONMENT, "LD_PRELOAD", str(library))

@@ -12,11 +12,12 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster.security.keys import new_pair, write_new_pair, write_public
+from tests.needs import needs_root
 
 ROOT = Path(__file__).resolve().parents[2]
 ADDRESS = "10.213.7.1"
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300), needs_root]
 
 SETUP = f"""
 set -e

@@ -122,7 +122,7 @@ def test_aiokafka(encrypted, mechanism):
         assert client.submit(write_with_aiokafka, *at, mechanism, PASSWORD).result() == 0
 
 
-@pytest.mark.skipif(not Kcat.is_installed, reason="kcat is not installed; tools/test installs it")
+@Kcat.needs
 def test_kcat_logs_in_although_an_old_librdkafka_repeats_its_nonce(encrypted):
     options = [f"-X{key}={value}" for key, value in settings(encrypted, "SCRAM-SHA-512").items()]
     kcat = Kcat(encrypted.addresses[0])
@@ -130,7 +130,7 @@ def test_kcat_logs_in_although_an_old_librdkafka_repeats_its_nonce(encrypted):
     wait_until(lambda: "3 brokers" in kcat.run("-L", *options), "kcat is told of all brokers")
 
 
-@pytest.mark.skipif(not Java.is_installed, reason="Java is not installed; tools/test installs it")
+@Java.needs
 def test_java_logs_in(encrypted, tmp_path):
     module = "org.apache.kafka.common.security.scram.ScramLoginModule"
     (tmp_path / "settings").write_text(

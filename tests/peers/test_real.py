@@ -12,8 +12,7 @@ from peers.install import PLACE
 from peers.rows import ROWS
 
 
-@pytest.mark.processes
-@pytest.mark.slow
+@pytest.mark.versions
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("name", "durability"),

@@ -20,7 +20,7 @@ from aegis_cluster.cdc import CDCEngine, PostgresSource, PostgresTarget
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.rolling.programs import NotThere, Program, released
 from tests.cdc.model import folded
-from tests.servers import needs_postgres
+from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
     from pathlib import Path

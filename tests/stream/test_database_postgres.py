@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster.stream import DatabaseSink
 from aegis_cluster.testing.postgres_server import postgres
-from tests.servers import needs_postgres
+from tests.needs import needs_postgres
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -1,6 +1,6 @@
 """Clients of Kafka in several languages, each behind the same few calls.
 
-tools/test installs them. Each has:
+`./tools/test clients --install` installs them. Each has:
 
 - `create(topic)`: a topic of 4 partitions. `topics()`: the names of all.
 - `write(topic, records, codec)`, and `write_committed(topic, records)` in a transaction.
@@ -17,6 +17,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import kafka
+import pytest
+
+from tests.needs import needs
 
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 """In the order of their numbers in a batch."""
@@ -44,7 +47,7 @@ def run(*command: str | Path, given: str = "", **options) -> str:
 class Program:
     codecs = CODECS
     sets_times = True
-    is_installed = True
+    needs = pytest.mark.clients
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -108,7 +111,7 @@ class KafkaPython(Program):
 
 class Kcat(Program):
     sets_times = False
-    is_installed = shutil.which("kcat") is not None
+    needs = needs("clients", "kcat", lambda: shutil.which("kcat"))
 
     def run(self, *arguments, given=""):
         return run("kcat", "-b", self.address, *arguments, given=given)
@@ -139,7 +142,7 @@ class Kcat(Program):
 class KafkaJs(Program):
     MODULES = Path(sys.prefix, "kafkajs", "node_modules")
     codecs = ("none", "gzip", "snappy")  # the others need modules that are compiled
-    is_installed = shutil.which("node") is not None and MODULES.is_dir()
+    needs = needs("clients", "KafkaJS", lambda: shutil.which("node") and KafkaJs.MODULES.is_dir())
 
     def call(self, name, *arguments):
         command = ("node", Path(__file__).with_name("kafkajs.js"), self.address, name)
@@ -165,7 +168,7 @@ class KafkaJs(Program):
 
 class FranzGo(Program):
     PROGRAM = Path(sys.prefix, "franz", "franz")
-    is_installed = PROGRAM.exists()
+    needs = needs("clients", "franz-go", PROGRAM.exists)
 
     def call(self, name, records=(), **arguments):
         given = json.dumps({"records": [one._asdict() for one in records], **arguments})
@@ -192,7 +195,7 @@ class Java(Program):
 
     JARS = max(Path(sys.prefix, "peers").glob("kafka-*"), default=None)
     sets_times = False
-    is_installed = shutil.which("java") is not None and JARS is not None
+    needs = needs("clients", "Kafka's tools", lambda: shutil.which("java") and Java.JARS)
 
     def run(self, tool, *arguments, given="", address="--bootstrap-server"):
         quick = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx256m")

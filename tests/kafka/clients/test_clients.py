@@ -47,14 +47,16 @@ def _kafka_python_leaves_no_socket(monkeypatch):
         one.close()
 
 
-@pytest.fixture(params=[KafkaPython, Kcat, KafkaJs, FranzGo, Java])
+def each(*programs):
+    return [pytest.param(one, marks=one.needs) for one in programs]
+
+
+@pytest.fixture(params=each(KafkaPython, Kcat, KafkaJs, FranzGo, Java))
 def client(request, kafka_module):
-    if not request.param.is_installed:
-        pytest.skip(f"{request.param.__name__} is not installed; tools/test installs it")
     return request.param(kafka_module.bootstrap_servers)
 
 
-only_java = pytest.mark.parametrize("client", [Java], indirect=True)
+only_java = pytest.mark.parametrize("client", each(Java), indirect=True)
 
 
 @pytest.fixture
@@ -170,7 +172,7 @@ def test_it_reads_only_what_is_committed(client, topic):
     assert sorted(client.read(topic, topic, 40)) == sorted(flights("FRA") + flights("JFK"))
 
 
-@pytest.mark.parametrize("client", [KafkaPython, Kcat, FranzGo, Java], indirect=True)
+@pytest.mark.parametrize("client", each(KafkaPython, Kcat, FranzGo, Java), indirect=True)
 def test_it_takes_half_of_the_partitions_from_a_member_of_its_group(client, topic):
     records = flights("FRA")
     write(client.address, topic, records)
@@ -189,7 +191,7 @@ def test_it_takes_half_of_the_partitions_from_a_member_of_its_group(client, topi
     assert sorted(reading.result()) == sorted(given_up)
 
 
-@pytest.mark.parametrize("client", [KafkaJs], indirect=True)
+@pytest.mark.parametrize("client", each(KafkaJs), indirect=True)
 def test_two_members_of_kafkajs_share_the_partitions(client, topic):
     """No other client has an assignor of the same name."""
     client.create(topic)

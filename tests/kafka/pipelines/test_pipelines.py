@@ -1,4 +1,4 @@
-"""Frameworks that are built on Kafka count real flights. `./tools/test` installs them."""
+"""Frameworks that are built on Kafka count real flights."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import pytest
 
 from tests.kafka.clients.programs import run
 from tests.kafka.pipelines.flink import JARS
+from tests.needs import needs
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -34,7 +35,7 @@ def late_by_carrier(lines) -> Counter:
     )
 
 
-@pytest.mark.skipif(not FRAMEWORKS.exists(), reason="FastStream and Quix Streams are not installed")
+@needs("clients", "FastStream and Quix Streams", FRAMEWORKS.exists)
 @pytest.mark.parametrize("program", ["with_faststream.py", "with_quix.py"])
 def test_a_framework_of_python_counts_late_flights(kafka, lines, tmp_path, program):
     (tmp_path / "flights.csv").write_text("\n".join(lines))
@@ -42,7 +43,7 @@ def test_a_framework_of_python_counts_late_flights(kafka, lines, tmp_path, progr
     assert json.loads(said) == late_by_carrier(lines)
 
 
-@pytest.mark.skipif(not JARS.exists(), reason="Flink is not installed")
+@needs("clients", "Flink", JARS.exists)
 def test_flink_counts_each_late_flight_once_although_its_job_fails(kafka, lines, tmp_path):
     for topic in ("flights", "totals"):
         kafka.engine.create_topic(topic, partitions=3)

@@ -1,0 +1,38 @@
+"""Marks for tests that need more than Python. Each puts its test into the tier that installs it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from aegis_cluster.testing import mariadb_server, mysql_server, postgres_server
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+COMPOSE = Path(sys.prefix, "compose", "bin", "docker-compose")
+
+
+def needs(tier: str, what: str, is_there: Callable[[], object]) -> pytest.MarkDecorator:
+    return getattr(pytest.mark, tier)(needs=what, is_there=is_there)
+
+
+def needs_postgres(version: int = 14) -> pytest.MarkDecorator:
+    what = f"PostgreSQL {version} or newer"
+    return needs("databases", what, lambda: postgres_server.version() >= version)
+
+
+def needs_mysql(version: str = "9") -> pytest.MarkDecorator:
+    tier = "databases" if version == "9" else "versions"
+    return needs(tier, f"MySQL {version}", lambda: mysql_server.is_there(version))
+
+
+needs_mariadb = needs("databases", "MariaDB", mariadb_server.is_there)
+needs_root = needs("system", "the rights of root", lambda: os.geteuid() == 0)
+needs_gcc = needs("system", "GCC", lambda: shutil.which("gcc"))
+needs_compose = needs("system", "Docker Compose", COMPOSE.exists)
