@@ -7,8 +7,8 @@ sector borders. `restart` ends the process without a power loss (`kill -9`) and 
 
 Tests plant faults: `fail_next` makes the next matching operation raise, `before` is called before
 each operation (and may raise `SimulatedCrash`), `flip_bit` damages a stored byte, `capacity` limits
-the disk. A failed sync behaves as on Linux: its pages count as clean from then on, readable until
-the next crash, and no later sync writes them.
+the disk, and `open_files_max` the descriptors of each process. A failed sync behaves as on Linux:
+its pages count as clean from then on, readable until the next crash, and no later sync writes them.
 
 The rule it protects: the same seed and the same calls give the same disk.
 """
@@ -18,10 +18,13 @@ from __future__ import annotations
 import errno
 import os
 import posixpath
+from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
+from weakref import WeakKeyDictionary
 
 from aegis_cluster.errors import NotReady
+from aegis_cluster.storage.files.disk import LEAST
 
 if TYPE_CHECKING:
     import random
@@ -106,7 +109,8 @@ class _Fault:
 
 
 class SimulatedFile:
-    """An open file. It cannot be used after a crash."""
+    """An open file. It cannot be used after a crash. Like a real one, it has a descriptor until it
+    is closed or nothing refers to it."""
 
     def __init__(self, disk: SimulatedDisk, path: str, inode: _Inode) -> None:
         self._disk = disk
@@ -114,6 +118,8 @@ class SimulatedFile:
         self._inode = inode
         self._boot = disk.boot
         self._closed = False
+        self._descriptors = disk.open_files[disk.user]
+        self._descriptors[self] = path
 
     def _operate(self, operation: str) -> None:
         if self._closed or self._boot != self._disk.boot:
@@ -172,6 +178,7 @@ class SimulatedFile:
 
     def close(self) -> None:
         self._closed = True
+        self._descriptors.pop(self, None)
 
 
 class _SimulatedLock:
@@ -192,6 +199,13 @@ class SimulatedDisk:
     def __init__(self, *, capacity: int | None = None) -> None:
         self.capacity = capacity
         """The limit for the size of all files together, in bytes; None for no limit."""
+        self.open_files_max: int | None = None
+        """The limit for the open files of each process; None for no limit."""
+        self.user: int | None = None
+        """The shard whose process uses the disk now; None for the node's own process."""
+        self.open_files: defaultdict[int | None, WeakKeyDictionary[SimulatedFile, str]]
+        self.open_files = defaultdict(WeakKeyDictionary)
+        """The open files of each process, with the paths under which they were opened."""
         self.before: Callable[[str, str], None] | None = None
         """Called with (operation, path) before each operation."""
         self.before_growth: Callable[[str], None] | None = None
@@ -310,6 +324,7 @@ class SimulatedDisk:
     def _end_process(self) -> None:
         self.boot += 1
         self.locks.clear()
+        self.open_files.clear()
         self.before = None
         self._faults.clear()
 
@@ -366,6 +381,8 @@ class SimulatedDisk:
 
     def open(self, path: str, *, create: bool = False) -> SimulatedFile:
         self.operate("open", path)
+        if not self.inspected and not self._may_open(1):
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), path)
         if create and self._find(path) is None:
             self._change(None, self._place(path), _Inode())
         return SimulatedFile(self, path, self._inode(path))
@@ -415,9 +432,12 @@ class SimulatedDisk:
         self.operate("free_bytes", path)
         return 1 << 40 if self.capacity is None else max(0, self.capacity - self.used())
 
-    def room_for_files(self, _count: int) -> bool:
-        """Always True: simulated files need no file descriptors."""
-        return True
+    def room_for_files(self, count: int) -> bool:
+        return self._may_open(count + LEAST)
+
+    def _may_open(self, count: int) -> bool:
+        limit = self.open_files_max
+        return limit is None or len(self.open_files[self.user]) + count <= limit
 
     def lock(self, path: str) -> _SimulatedLock:
         if path in self.locks:

@@ -146,6 +146,7 @@ class SimulatedNode(Machine):
             return
         self.ends.append(f"{self.scheduler.now_us} shard {number}: {why}")
         process.end(silent=False)
+        self.disk.open_files.pop(number, None)
         pause_us = self.restart_after_us()
         if pause_us is not None:
             self.scheduler.after(pause_us, self._restart_shard, number)
@@ -177,6 +178,7 @@ class SimulatedNode(Machine):
     def guarded(self, shard: int | None, call: Callable[..., None], *arguments: Any) -> None:
         """Run a call, and turn a simulated crash or a failure of storage into the end of its
         process."""
+        self.disk.user = shard
         try:
             call(*arguments)
         except SimulatedCrash:

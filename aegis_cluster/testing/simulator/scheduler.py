@@ -73,6 +73,16 @@ class Scheduler:
         self._planned += 1
         heapq.heappush(self._heap, (self.now_us + delay_us, self._planned, call, arguments))
 
+    def skip(self, span_us: int) -> None:
+        """Move every clock ahead while nothing runs, as if all machines had stood still. What was
+        planned for that time happens right after it, in the same order."""
+        self.now_us += span_us
+        overdue = []
+        while self._heap and self._heap[0][0] <= self.now_us:
+            overdue.append(heapq.heappop(self._heap))
+        for _, _, call, arguments in overdue:
+            self.after(0, call, *arguments)
+
     def note(self, parts: Iterable[bytes | memoryview]) -> None:
         """Add a delivered message to the trace."""
         for part in parts:
