@@ -42,11 +42,6 @@ class GatewayStart:
         return self.arguments.advertised
 
     @property
-    def users(self) -> bool:
-        """Whether clients must log in as a user of the cluster."""
-        return self.arguments.users
-
-    @property
     def tls(self) -> tuple[str, str] | None:
         """The PEM files of the certificate and of its key; None: connections are not encrypted."""
         given = self.arguments
@@ -70,15 +65,15 @@ class GatewayStart:
             ) from error
         return context
 
-    def cluster(self) -> ClusterClient:
-        """A client of the cluster, for the running event loop."""
-        given = self.arguments
-        return ClusterClient(
-            given.nodes,
-            routes=OneNodeRoutes(given.nodes[0], given.data) if given.data else None,
-            keys=_link_keys(given) if given.key else None,
-            insecure=given.insecure,
-        )
+
+def cluster_of(given: GatewayArguments) -> ClusterClient:
+    """A gateway's client of the cluster, for the running event loop."""
+    return ClusterClient(
+        given.nodes,
+        routes=OneNodeRoutes(given.nodes[0], given.data) if given.data else None,
+        keys=_link_keys(given) if given.key else None,
+        insecure=given.insecure,
+    )
 
 
 def gateway_start(argument: str) -> GatewayStart:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.http.app import application
@@ -16,6 +18,8 @@ if TYPE_CHECKING:
     import asyncio
 
     from aegis_cluster.client.gateway_start import GatewayStart
+    from aegis_cluster.ids import NodeId
+    from aegis_cluster.network.gateway_arguments import GatewayArguments
 
 CONNECTIONS_MAX: Final = 512
 """Requests on further connections are answered with 503."""
@@ -50,13 +54,18 @@ class Connection(H11Protocol):
         super().connection_lost(exc)
 
 
-async def serve(start: GatewayStart) -> None:
-    """Serve until SIGTERM. The door answers before the cluster does, so that `/ready` can say why
-    it does not. Raises `ConfigError`."""
+def session_of(given: GatewayArguments) -> Session:
+    """A door's links to the cluster. The door answers before the cluster does, so that `/ready` can
+    say why it does not."""
     session = Session(StreamingConfig(), CLUSTER_S)
-    session.use(start.cluster(), start.cluster)
+    session.use(cluster_of(given), partial(cluster_of, given))
+    return session
+
+
+def configured(session: Session, node: NodeId, host: str) -> uvicorn.Config:
+    """The application and limits of the door of this node, which listens at this host."""
     config = uvicorn.Config(
-        application(session, start.node, host=start.listener.getsockname()[0]),
+        application(session, node, host=host),
         http=Connection,
         ws="none",
         lifespan="off",
@@ -70,6 +79,13 @@ async def serve(start: GatewayStart) -> None:
         timeout_graceful_shutdown=STOP_S,
     )
     config.load()
+    return config
+
+
+async def serve(start: GatewayStart) -> None:
+    """Serve until SIGTERM. Raises `ConfigError`."""
+    session = session_of(start.arguments)
+    config = configured(session, start.node, start.listener.getsockname()[0])
     config.ssl = start.tls_context()
     try:
         await uvicorn.Server(config).serve(sockets=[start.listener])

@@ -11,10 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.gateway_start import gateway_start
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.kafka.brokers import Broker, Brokers
-from aegis_cluster.kafka.gateway import Gateway, Settings
-from aegis_cluster.kafka.handlers import HANDLERS
-from aegis_cluster.kafka.server import GREETING_S, Server
+from aegis_cluster.kafka.assembly import assemble
+from aegis_cluster.kafka.server import GREETING_S
 from aegis_cluster.network.gateway_arguments import EXIT_CONFIG
 
 if TYPE_CHECKING:
@@ -31,12 +29,7 @@ async def serve(start: GatewayStart, tls: ssl.SSLContext | None) -> None:
     """Serve clients until SIGTERM."""
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
-    cluster, endpoint = start.cluster(), start.arguments.nodes[0]
-    brokers = Brokers(Broker(start.node, *start.advertised), cluster, endpoint)
-    security = ("SASL_" if start.users else "") + ("PLAINTEXT" if tls is None else "SSL")
-    settings = Settings(first_join_ms=start.arguments.first_join_ms, security=security)
-    gateway = Gateway(cluster, start.node, brokers, settings)
-    server = Server(gateway, HANDLERS, users=start.users)
+    server = assemble(start.arguments)
     listening = await loop.create_server(
         server.accept,
         sock=start.listener,
@@ -48,8 +41,8 @@ async def serve(start: GatewayStart, tls: ssl.SSLContext | None) -> None:
     await stop.wait()
     listening.close()
     server.close()
-    await gateway.close()
-    await cluster.close()
+    await server.gateway.close()
+    await server.gateway.cluster.close()
 
 
 def main(argument: str) -> int:

@@ -13,7 +13,6 @@ gets its object from `gateway.state(Groups)`.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -28,8 +27,6 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.brokers import Brokers
 
 S = TypeVar("S")
-
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +118,9 @@ class Gateway:
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (failure := task.exception()) is not None:
-            _log.error("The gateway's own work has failed.", exc_info=failure)
+            task.get_loop().call_exception_handler(
+                {"message": "The gateway's own work has failed.", "exception": failure}
+            )
 
     async def close(self) -> None:
         """End what `start` has started."""

@@ -58,6 +58,9 @@ CLOCK_FAULTS: Final = ("wall_jump", "wrong_boot")
 CLIENT_FAULT: Final = "hide"
 """No client reaches the node, but other nodes do."""
 
+GATEWAY_FAULT: Final = "kill_gateway"
+"""The gateways of a node end, and its shards continue."""
+
 GROWTH_FAULT: Final = "growth"
 """The power or the disk's space fails when a journal grows."""
 

@@ -36,6 +36,7 @@ from aegis_cluster.testing.load.transactions import TransactionRun
 from aegis_cluster.testing.load.workloads import WORKLOADS
 from aegis_cluster.testing.plan import Plan, draw_additions, draw_plan
 from aegis_cluster.testing.simulator.faults import Adversary
+from aegis_cluster.testing.simulator.gateways import add_gateways
 from aegis_cluster.testing.simulator.members import members_named
 from aegis_cluster.testing.simulator.network import Network, Repeats
 from aegis_cluster.testing.simulator.node import SimulatedNode, bootstrap_of, new_nodes
@@ -160,6 +161,7 @@ class Simulation:
         self.programs = Programs(
             self.scheduler, self.network, random.Random(f"programs {self.seed}")
         )
+        add_gateways(self.nodes, self.programs)
         self.workloads = {name: self._new_workload(name) for name in plan.workloads}
         self.transactions: TransactionRun | None = None
         if plan.transactions is not None:
@@ -217,6 +219,8 @@ class Simulation:
         except (InvariantBroken, Exception) as error:  # noqa: BLE001 - each is a finding of this run
             what = f"{type(error).__name__}: {error}"
             self.report.fail(Verdict.CRASH, [what, *_places(error)])
+        if failures := self._gateway_failures():
+            self.report.fail(Verdict.CRASH, failures[:VIOLATIONS_SHOWN])
         self.report.check(self.watch.violations)
         found = [
             f"{name}: {what}" for name, load in self.workloads.items() for what in load.problems
@@ -544,8 +548,11 @@ class Simulation:
         return settled([write for write in self.history.writes if write.producer in live])
 
     def _stuck(self, what: str) -> None:
-        if not self._is_broken():
+        if not (self._is_broken() or self._gateway_failures()):
             self.report.fail(Verdict.LIVENESS, [what, *self._describe()])
+
+    def _gateway_failures(self) -> list[str]:
+        return [what for node in self.nodes for one in node.gateways for what in one.failures]
 
     def _describe(self) -> list[str]:
         """A line about each replica, for a run without progress."""

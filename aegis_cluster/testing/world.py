@@ -21,9 +21,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from aegis_cluster import versions
 from aegis_cluster.errors import Misuse
 from aegis_cluster.testing.load.clients import Topic
-from aegis_cluster.testing.plan import CLIENT_FAULT, SMALL_STORE, Plan
+from aegis_cluster.testing.plan import CLIENT_FAULT, GATEWAY_FAULT, SMALL_STORE, Plan
 from aegis_cluster.testing.plan import FAULTS as PLANNED
 from aegis_cluster.testing.simulator.faults import Adversary
+from aegis_cluster.testing.simulator.gateways import add_gateways, kafka_of
 from aegis_cluster.testing.simulator.network import Network
 from aegis_cluster.testing.simulator.node import bootstrap_of, new_nodes
 from aegis_cluster.testing.simulator.operations import Operations
@@ -37,7 +38,11 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-FAULTS: Final = (*(kind for kind in PLANNED if kind not in ("client_crash", "move")), CLIENT_FAULT)
+FAULTS: Final = (
+    *(kind for kind in PLANNED if kind not in ("client_crash", "move")),
+    CLIENT_FAULT,
+    GATEWAY_FAULT,
+)
 """The faults that may happen to the cluster at random; docs/testing.md describes them."""
 
 
@@ -72,6 +77,7 @@ class World:
             finalized=finalized,
         )
         """The nodes, which have `kill`, `start`, `lose_power`, `pause` and `resume`."""
+        add_gateways(self.nodes, self._programs)
         self._adversary = self._new_adversary(faults) if faults else None
         for node in self.nodes:
             node.start()
@@ -103,6 +109,11 @@ class World:
     def bootstrap(self) -> str:
         """The cluster's addresses, for `StreamingEngine.connect`."""
         return bootstrap_of(self.nodes)
+
+    @property
+    def kafka(self) -> str:
+        """The addresses of the nodes' gateways, for aiokafka's `bootstrap_servers`."""
+        return kafka_of(self.nodes)
 
     @property
     def now(self) -> float:

@@ -130,6 +130,9 @@ class Adversary:
         node = self._some_node()
         node.kill_shard(self._rng.randrange(node.shards))
 
+    def _kill_gateway(self) -> None:
+        self._some_node().kill_gateways()
+
     def _reshard(self) -> None:
         """Restart a node with another number of shards."""
         self._some_node().reshard(self._rng.randint(1, SHARDS_MAX))

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Sequence
 
+    from aegis_cluster.broker.network.supervisor_line import SupervisorLine
     from aegis_cluster.ids import Member
     from aegis_cluster.storage.types import StoreLimits
     from aegis_cluster.testing.simulator.network import Network
@@ -42,6 +43,7 @@ class Machine:
         finalized: int = versions.NEWEST,
     ) -> None:
         self.number = number
+        self.name = f"node-{number}"
         self.member = founders[number - 1]
         self.directory = NODE_DIR
         self.disk = new_disk()
@@ -54,6 +56,7 @@ class Machine:
         self.network = network
         self.rng = rng
         self.paused = False
+        self.supervisor: SupervisorLine | None = None
         self.run_job: Callable[[Any, Callable[[], None]], None] = lambda _process, job: job()
         """Runs a job of a process's helper thread; `Interruptions` may pause it."""
         self.keeps_settled = False
@@ -100,7 +103,7 @@ class Machine:
         return ShardContext(
             cluster_id=CLUSTER_ID,
             me=self.member,
-            name=f"node-{self.number}",
+            name=self.name,
             address=self.address_of(self.number),
             shard=ShardId(shard),
             shards=self.shards,

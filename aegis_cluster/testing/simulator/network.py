@@ -156,6 +156,8 @@ class Network:
         """The machines whose data arrives although their program has ended; only for lookups."""
         self.at_next_data: dict[int, Callable[[], None]] = {}
         """By machine, what happens while its next request with data is under way."""
+        self.streams: dict[object, Callable[[], None]] = {}
+        """By connection to a gateway, the function that resets it."""
         self.messages = 0
         self.bytes_under_way = 0
         self._second_ends_us = SECOND
@@ -216,6 +218,11 @@ class Network:
         host = self._hosts.get(connection.target)
         return host is not None and host.accepts and self._open_both_ways(connection)
 
+    def machine_of(self, origin: bytes) -> int | None:
+        """The machine from which a request has come, if its connection still exists."""
+        connection = self._connections.get(origin)
+        return None if connection is None else connection.source.machine
+
     def forget(self, connection: Connection) -> None:
         self._connections.pop(connection.origin, None)
 
@@ -264,6 +271,9 @@ class Network:
         for connection in list(self._connections.values()):
             if self._rng.random() < share:
                 self.break_up(connection)
+        for reset in list(self.streams.values()):
+            if self._rng.random() < share:
+                reset()
 
     # ---- messages
 

@@ -1,4 +1,4 @@
-"""One node of a simulated cluster: a machine, and the shard processes on it.
+"""One node of a simulated cluster: a machine, and the shard processes and gateways on it.
 
 A node starts like a real one: it prepares its directory for the number of shards, then it starts
 each shard's process. A shard that ends alone is restarted alone, as the supervisor does; a power
@@ -7,7 +7,7 @@ loss ends all of them.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from aegis_cluster import versions
 from aegis_cluster.config import control_endpoint
@@ -24,6 +24,18 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.shard import Shard
+
+
+class GatewayOfNode(Protocol):
+    """A gateway, as its node sees it; see `gateways`."""
+
+    failures: list[str]
+
+    def end(self, *, silent: bool = False) -> None: ...
+
+    def pause(self) -> None: ...
+
+    def resume(self) -> None: ...
 
 
 class SimulatedNode(Machine):
@@ -43,6 +55,7 @@ class SimulatedNode(Machine):
         """The reasons why its processes ended, for the report."""
         self.restart_after_us: Callable[[], int | None] = lambda: None
         """Gives the microseconds until a process that ended starts again; None leaves it down."""
+        self.gateways: list[GatewayOfNode] = []
         self._boots = 0
         self._wipes = 0
         self._on_turn = on_turn
@@ -151,6 +164,11 @@ class SimulatedNode(Machine):
         if pause_us is not None:
             self.scheduler.after(pause_us, self._restart_shard, number)
 
+    def kill_gateways(self) -> None:
+        """End the processes of its gateways; they start again at once."""
+        for gateway in self.gateways:
+            gateway.end()
+
     def _restart_shard(self, number: int) -> None:
         process = self._processes[number]
         if self.up and number < self.shards and not process.up:
@@ -161,6 +179,8 @@ class SimulatedNode(Machine):
         self.up = False
         for process in self._processes:
             process.end(silent=silent)
+        for gateway in self.gateways:
+            gateway.end(silent=silent)
         pause_us = self.restart_after_us()
         if pause_us is not None:
             self.scheduler.after(pause_us, self.start)
@@ -168,12 +188,16 @@ class SimulatedNode(Machine):
     def pause(self) -> None:
         """Stop all processes, as SIGSTOP does."""
         self.paused = True
+        for gateway in self.gateways:
+            gateway.pause()
 
     def resume(self) -> None:
         if self.paused:
             self.paused = False
             for process in self._processes:
                 process.wake()
+            for gateway in self.gateways:
+                gateway.resume()
 
     def guarded(self, shard: int | None, call: Callable[..., None], *arguments: Any) -> None:
         """Run a call, and turn a simulated crash or a failure of storage into the end of its

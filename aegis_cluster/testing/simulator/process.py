@@ -119,6 +119,7 @@ class SimulatedProcess:
             rng=self._rng,
             clock=node.clock(),
             now_ms=node.now_ms,
+            supervisor=node.supervisor,
             note_release=node.note_release,
         )
 

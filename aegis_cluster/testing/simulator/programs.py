@@ -13,6 +13,7 @@ from aegis_cluster.client.leases import Leases
 from aegis_cluster.client.publish import producer
 from aegis_cluster.stream import running
 from aegis_cluster.stream.sqlite_store import Place
+from aegis_cluster.testing.simulator import aiokafka_parts
 from aegis_cluster.testing.simulator.event_loop import SimulatedLoop, SimulatedLoopThread
 from aegis_cluster.testing.simulator.links import SimulatedSocket
 from aegis_cluster.testing.simulator.program import Program
@@ -60,7 +61,7 @@ class Programs:
         self._scheduler = scheduler
         self._network = network
         self._rng = rng
-        self._ports = Ports()
+        self.ports = Ports()
         parts: tuple[tuple[Any, str, Any], ...] = (
             (link, "PlainSocket", SimulatedSocket),
             (cluster, "new_context", NoContext),
@@ -69,6 +70,7 @@ class Programs:
             (Leases, "ask", ViewLeases(scheduler).ask),
             (sqlite3, "connect", self._open_file),
             (running, "Place", self._lock_place),
+            *aiokafka_parts.PARTS,
         )
         self.surroundings = Surroundings(scheduler, self._generator(), parts)
         scheduler.surroundings = self.surroundings
@@ -113,7 +115,7 @@ class Programs:
             network=self._network,
             rng=self._generator(),
         )
-        SimulatedLoop.new(program, self._ports)
+        SimulatedLoop.new(program, self.ports)
         self.all.append(program)
         return program
 

@@ -14,7 +14,7 @@ import itertools
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.testing.simulator.network import RESEND_US
+from aegis_cluster.testing.simulator.network import CLIENTS_FROM, RESEND_US
 from aegis_cluster.testing.simulator.scheduler import SECOND
 
 if TYPE_CHECKING:
@@ -38,6 +38,8 @@ class Ports:
         self._servers: dict[tuple[str, int], Server] = {}
         self.free = itertools.count(FIRST_FREE_PORT)
         """The ports for servers and clients that do not choose one."""
+        self.on_demand: dict[tuple[str, int], Callable[[], None]] = {}
+        """By address, what starts a server that is dialled and does not run."""
 
     def listen(self, program: Program, port: int, factory: Factory) -> Server:
         """Create a server. Raises `OSError` if the address is in use."""
@@ -52,8 +54,10 @@ class Ports:
 
     def at(self, host: str, port: int) -> Server:
         """The server at an address. Raises `ConnectionRefusedError` if there is none."""
+        if (host, port) not in self._servers and (host, port) in self.on_demand:
+            self.on_demand[host, port]()
         server = self._servers.get((host, port))
-        if server is None or not server.program.is_alive:
+        if server is None:
             raise ConnectionRefusedError(f"Nobody listens at {host}:{port} in this simulation.")
         return server
 
@@ -69,6 +73,7 @@ class Server(asyncio.AbstractServer):
         self.factory = factory
         self._ports = ports
         self._ended = asyncio.Event()
+        program.at_end[self] = self.close
 
     @property
     def sockets(self) -> tuple[Any, ...]:
@@ -77,8 +82,9 @@ class Server(asyncio.AbstractServer):
         return () if self._ended.is_set() else (_Socket(self.address),)
 
     def close(self) -> None:
-        self._ports.leave(self.address)
-        self._ended.set()
+        if self.program.at_end.pop(self, None) is not None:
+            self._ports.leave(self.address)
+            self._ended.set()
 
     async def wait_closed(self) -> None:
         await self._ended.wait()
@@ -110,10 +116,10 @@ class _Socket:
 class Stream(asyncio.Transport):
     """One end of a connection; its protocol is called in the loop of its program."""
 
-    def __init__(self, program: Program, factory: Factory, names: dict[str, Any]) -> None:
+    def __init__(self, program: Program, names: dict[str, Any]) -> None:
         super().__init__(names)
         self.program = program
-        self.protocol: Any = factory()
+        self.protocol: Any = None
         self.other: Stream
         self._unread = 0
         """The number of bytes that were written here and not read at the other end."""
@@ -124,6 +130,12 @@ class Stream(asyncio.Transport):
         self._closing = False
         self._is_held_up = False
         program.at_end[self] = self.abort
+        if program.port.machine < CLIENTS_FROM:
+            program.network.streams[self] = self.abort
+
+    def open(self, factory: Factory) -> None:
+        self.protocol = factory()
+        self.protocol.connection_made(self)
 
     # ---- writing
 
@@ -226,30 +238,25 @@ class Stream(asyncio.Transport):
     def _leave(self, error: Exception | None) -> None:
         self._closing = True
         self.program.at_end.pop(self, None)
-        self.program.loop.call_soon(self.protocol.connection_lost, error)
+        self.program.network.streams.pop(self, None)
+        if not self.program.loop.is_closed():
+            self.program.loop.call_soon(lambda: self.protocol.connection_lost(error))
 
 
 async def connect(program: Program, ports: Ports, host: str, port: int, factory: Factory) -> Stream:
-    """Dial a server. Raises `ConnectionRefusedError`."""
-    scheduler, latency_us = program.scheduler, program.network.faults.latency_us
-    await asyncio.sleep(latency_us / SECOND)
-    server = ports.at(host, port)
+    """Dial a server, and wait while a cut is between them. Raises `ConnectionRefusedError`."""
+    network, here = program.network, program.port.machine
+    await asyncio.sleep(2 * network.faults.latency_us / SECOND)
+    while True:
+        server = ports.at(host, port)
+        there = server.program.port.machine
+        if not (network.is_cut(here, there) or network.is_cut(there, here)):
+            break
+        await asyncio.sleep(RESEND_US / SECOND)
     mine = (program.name, next(ports.free))
-    near = Stream(program, factory, {"sockname": mine, "peername": server.address})
-    accepted = program.loop.create_future()
-
-    def accept() -> None:
-        names = {"sockname": server.address, "peername": mine}
-        near.other = Stream(server.program, server.factory, names)
-        near.other.other = near
-        near.other.protocol.connection_made(near.other)
-        scheduler.after(latency_us, program.when_running, program.loop.call_soon, begin)
-
-    def begin() -> None:
-        near.protocol.connection_made(near)
-        if not accepted.done():
-            accepted.set_result(None)
-
-    server.program.loop.call_soon(accept)
-    await accepted
+    near = Stream(program, {"sockname": mine, "peername": server.address})
+    far = Stream(server.program, {"sockname": server.address, "peername": mine})
+    near.other, far.other = far, near
+    server.program.loop.call_soon(far.open, server.factory)
+    near.open(factory)
     return near

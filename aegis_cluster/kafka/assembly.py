@@ -1,0 +1,23 @@
+"""Puts a gateway together, for its process and for the simulator."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aegis_cluster.client.gateway_start import cluster_of
+from aegis_cluster.kafka.brokers import Broker, Brokers
+from aegis_cluster.kafka.gateway import Gateway, Settings
+from aegis_cluster.kafka.handlers import HANDLERS
+from aegis_cluster.kafka.server import Server
+
+if TYPE_CHECKING:
+    from aegis_cluster.network.gateway_arguments import GatewayArguments
+
+
+def assemble(given: GatewayArguments) -> Server:
+    """The server of a gateway and its client of the cluster, for the running event loop."""
+    cluster = cluster_of(given)
+    brokers = Brokers(Broker(given.node, *given.advertised), cluster, given.nodes[0])
+    security = ("SASL_" if given.users else "") + ("SSL" if given.certificate else "PLAINTEXT")
+    settings = Settings(first_join_ms=given.first_join_ms, security=security)
+    return Server(Gateway(cluster, given.node, brokers, settings), HANDLERS, users=given.users)

@@ -1,0 +1,127 @@
+"""The gateways of a simulated node: the real ones for Kafka's protocol and for HTTP.
+
+The idea: a gateway is a program on its node's machine, so it meets the same cuts. Its process
+begins with its first connection, and a run without such clients pays nothing for it.
+
+The rule it protects: a gateway ends and pauses with its node, and remembers nothing afterwards.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.config import HostPort, control_endpoint
+from aegis_cluster.ids import NodeId
+from aegis_cluster.kafka.assembly import assemble
+from aegis_cluster.kafka.gateway import Settings
+from aegis_cluster.network.gateway_arguments import GatewayArguments
+from aegis_cluster.testing.simulator.network import Port
+from aegis_cluster.testing.simulator.scheduler import SECOND
+from aegis_cluster.testing.simulator.supervisor import SimulatedSupervisor
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable, Iterable, Sequence
+
+    from aegis_cluster.testing.simulator.node import SimulatedNode
+    from aegis_cluster.testing.simulator.program import Program
+    from aegis_cluster.testing.simulator.programs import Programs
+    from aegis_cluster.testing.simulator.tcp import Factory
+
+KAFKA_PORT: Final = 9092
+HTTP_PORT: Final = 8081
+SILENCE_US: Final = 1 * SECOND
+"""The time until clients notice that a machine has died without a word."""
+
+
+class SimulatedGateway:
+    """One gateway of a node. program: its process, while there is one."""
+
+    def __init__(
+        self,
+        node: SimulatedNode,
+        programs: Programs,
+        arguments: GatewayArguments,
+        serve: Callable[[GatewayArguments], Factory],
+    ) -> None:
+        """serve: puts the gateway together, and returns its factory of protocols."""
+        self.program: Program | None = None
+        self.failures: list[str] = []
+        """The errors in its processes that nothing has handled."""
+        self._node = node
+        self._programs = programs
+        self._arguments = arguments
+        self._serve = serve
+        programs.ports.on_demand[arguments.advertised] = self._start
+
+    def _start(self) -> None:
+        node, (host, port) = self._node, self._arguments.advertised
+        if not node.up:
+            return
+        program = self.program = self._programs.new(host)
+        program.port = Port(node.number, port)
+        program.loop.set_exception_handler(self._failed)
+        factory = cache(lambda: self._serve(self._arguments))  # in the program's loop
+        self._server = self._programs.ports.listen(program, port, lambda: factory()())
+        if node.paused:
+            program.pause()
+
+    def _failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        what = f"{context['message']} {context.get('exception')!r}"
+        self.failures.append(f"the gateway at {self._arguments.advertised}: {what}")
+        loop.default_exception_handler(context)
+
+    def end(self, *, silent: bool = False) -> None:
+        """End the process. silent: clients notice after a second, not at once."""
+        program, self.program = self.program, None
+        if program is None:
+            return
+        self._server.close()
+        if silent:
+            program.pause()
+            self._node.scheduler.after(SILENCE_US, program.kill)
+        else:
+            program.kill()
+
+    def pause(self) -> None:
+        if self.program is not None:
+            self.program.pause()
+
+    def resume(self) -> None:
+        if self.program is not None:
+            self.program.resume()
+
+
+def add_gateways(nodes: Sequence[SimulatedNode], programs: Programs) -> None:
+    """Give each node its gateways, and a supervisor that tells them of the others."""
+    endpoints = {node: control_endpoint(*node.address_of(node.number)) for node in nodes}
+    brokers = {node: HostPort(node.name, KAFKA_PORT) for node in nodes}
+    for node in nodes:
+        node.supervisor = SimulatedSupervisor(node, brokers)
+        for port, serve in ((KAFKA_PORT, _kafka), (HTTP_PORT, _http)):
+            arguments = GatewayArguments(
+                node=NodeId(node.number),
+                nodes=(endpoints[node], *(endpoints[one] for one in nodes if one is not node)),
+                advertised=HostPort(node.name, port),
+                first_join_ms=Settings().first_join_ms,
+            )
+            node.gateways.append(SimulatedGateway(node, programs, arguments, serve))
+
+
+def kafka_of(nodes: Iterable[SimulatedNode]) -> str:
+    """The `bootstrap_servers` for Kafka's clients."""
+    return ",".join(f"{node.name}:{KAFKA_PORT}" for node in nodes)
+
+
+def _kafka(given: GatewayArguments) -> Factory:
+    return assemble(given).accept
+
+
+def _http(given: GatewayArguments) -> Factory:
+    from uvicorn.server import ServerState  # of the extra `http`, as is the next one
+
+    from aegis_cluster.http.server import Connection, configured, session_of
+
+    config, state = configured(session_of(given), given.node, given.advertised.host), ServerState()
+    return lambda: Connection(config, state, {})
