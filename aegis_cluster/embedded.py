@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import shutil
 import tempfile
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.loop_thread import in_thread
 from aegis_cluster.client.connection.cluster import ClusterClient
@@ -34,6 +35,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster.config import HostPort
+
+_TEMPORARY_PATH_MAX: Final = 103 - len("/aegis-12345678/control")
+"""The path of a socket has at most 103 bytes on some systems."""
 
 log = logging.getLogger(__name__)
 
@@ -122,7 +126,7 @@ class _Gateway:
     """The gateway for clients of Kafka, and the directory with the node's sockets for it."""
 
     def __init__(self, kafka: HostPort) -> None:
-        self._directory = tempfile.mkdtemp(prefix="aegis-")  # only this user may enter it
+        self._directory = _directory_for_sockets()
         self.endpoints = OneNodeEndpoints.in_directory(self._directory)
         self._gateway = Gateway("kafka", KAFKA_MODULE, kafka)
         self._process: GatewayProcess | None = None
@@ -143,6 +147,12 @@ class _Gateway:
         if self._process is not None:
             self._process.end()
         shutil.rmtree(self._directory, ignore_errors=True)
+
+
+def _directory_for_sockets() -> str:
+    """Create a directory that only this user may enter, with a path short enough for a socket."""
+    is_short = len(os.fsencode(tempfile.gettempdir())) <= _TEMPORARY_PATH_MAX
+    return tempfile.mkdtemp(prefix="aegis-", dir=None if is_short else "/tmp")
 
 
 def _log_line(line: str) -> None:

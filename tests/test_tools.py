@@ -6,9 +6,13 @@ import os
 import shutil
 import subprocess
 import sys
+import tomllib
+from functools import partial
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 TOOLS = Path(__file__).parents[1] / "tools"
 
@@ -30,18 +34,21 @@ def project(tmp_path: Path) -> Path:
     python.chmod(0o755)
     found = tmp_path / "a project"
     (found / "tools").mkdir(parents=True)
-    shutil.copy(TOOLS / "lib.sh", found / "tools")
+    for name in ("lib.sh", "constraints.txt"):
+        shutil.copy(TOOLS / name, found / "tools")
     shutil.copy(TOOLS.parent / "pyproject.toml", found)
     return found
 
 
-def ensured(project: Path) -> str:
+def ensured(project: Path, setting: str = "") -> str:
     """Let the tools ensure an environment, and return their messages."""
     script = f"""
         set -euo pipefail
         . "{project}/tools/lib.sh"
         find_python() {{ printf '%s' "{project.parent}/python"; }}
         install_project() {{ say installed; }}
+        unset AEGIS_PYTHON
+        {setting}
         ensure_environment
     """
     return bash(script)
@@ -80,21 +87,46 @@ def test_python_is_searched_for_without_a_home_variable() -> None:
     assert "No Python 3.11" in bash(script, PATH=os.environ["PATH"])
 
 
-def test_postgresql_for_the_tests_is_installed_once(tmp_path: Path) -> None:
-    installer = tmp_path / "micromamba"
-    installer.write_text('#!/bin/sh\nmkdir -p "$4/bin"; cp "$0" "$4/bin/postgres"\n')
-    installer.chmod(0o755)
-    script = f"""
-        set -euo pipefail
-        . "{TOOLS}/lib.sh"
-        VENV="{tmp_path}"
-        ensure_postgres
-        say again
-        ensure_postgres
-    """
-    said = bash(script, PATH=f"{tmp_path}:{os.environ['PATH']}")
-    assert said.startswith("Installing postgresql")
-    assert said.endswith("again\n")
+def test_an_environment_is_updated_when_other_libraries_are_pinned(project: Path) -> None:
+    ensured(project)
+    (project / "tools" / "constraints.txt").write_text("click==8.4.0\n")
+    assert ensured(project) == "installed\n"
+
+
+def test_an_environment_has_the_python_that_is_named(project: Path) -> None:
+    ensured(project)
+    other = project.parent / "other"
+    other.write_text(PYTHON.replace("pip) ;;", 'pip) ;;\n*sys.version\\)) echo "another build" ;;'))
+    other.chmod(0o755)
+    assert "Making an environment" in ensured(project, f'AEGIS_PYTHON="{other}"')
+    assert ensured(project, f'AEGIS_PYTHON="{other}"') == ""
+    with pytest.raises(AssertionError, match="AEGIS_PYTHON names /nowhere, which is not a Python"):
+        ensured(project, "AEGIS_PYTHON=/nowhere")
+
+
+def test_every_library_of_the_tests_is_pinned() -> None:
+    project = tomllib.loads((TOOLS.parent / "pyproject.toml").read_text())["project"]
+    lines = (TOOLS / "constraints.txt").read_text().splitlines()[1:]
+    pinned = {canonicalize_name(name): at for name, at in (one.split("==") for one in lines)}
+    for line in (*project["dependencies"], *project["optional-dependencies"]["test"]):
+        wanted = Requirement(line)
+        assert pinned[canonicalize_name(wanted.name)] in wanted.specifier, "run ./tools/pin"
+
+
+def test_a_server_is_installed_once_and_a_failed_installation_is_a_failure(project: Path) -> None:
+    ensured(project)
+    shutil.copy(TOOLS / "install", project / "tools")
+    for name, script in (("micromamba", "echo no such package; exit 1"), ("id", "echo 1000")):
+        (project / name).write_text(f"#!/bin/sh\n{script}\n")
+        (project / name).chmod(0o755)
+    install = partial(
+        bash, f'"{project}/tools/install" postgres', PATH=f"{project}:{os.environ['PATH']}"
+    )
+    with pytest.raises(AssertionError, match=r"no such package\s+postgresql.* could not be"):
+        install()
+    (project / "micromamba").write_text('#!/bin/sh\nmkdir -p "$4/bin"; cp "$0" "$4/bin/postgres"\n')
+    assert install().startswith("Installing postgresql")
+    assert install() == ""
 
 
 @pytest.mark.slow

@@ -81,7 +81,7 @@ print(os.path.realpath(sys.executable))' 2>/dev/null); then
 
 # Prints a checksum of what the environment is made from. If it has changed, the environment is updated.
 environment_stamp() {
-    cksum <"$ROOT/pyproject.toml"
+    cat "$ROOT/pyproject.toml" "$ROOT/tools/constraints.txt" | cksum
 }
 
 # Tells whether the environment is where it was made. Its files contain its path, so after a move or a copy
@@ -90,45 +90,70 @@ is_at_home() {
     [ "$(cat "$VENV/.aegis-place" 2>/dev/null || printf '%s' "$ROOT")" = "$ROOT" ]
 }
 
-# Creates or updates $VENV, with the project and its test tools, unless it is up to date.
+build_of() { "$1" -c 'import sys; print(sys.version)'; }
+
+# Tells whether the environment works, and has the Python that AEGIS_PYTHON names, if that is set.
+is_usable() {
+    is_at_home && is_new_enough "$VENV/bin/python" &&
+        [ "$(build_of "$VENV/bin/python")" = "$(build_of "${AEGIS_PYTHON:-$VENV/bin/python}")" ]
+}
+
+# ensure_environment [EXTRA]: creates or updates $VENV, with the project and an extra of it. That is `test`
+# unless another one is named; "" is none.
 ensure_environment() {
-    local stamp=$VENV/.aegis-stamp python
-    if [ -f "$stamp" ] && [ "$(cat "$stamp")" = "$(environment_stamp)" ] &&
-        is_new_enough "$VENV/bin/python" && is_at_home; then
+    local extra=${1-test} python
+    local stamp=$VENV/.aegis-stamp-$extra
+    if [ -n "${AEGIS_PYTHON:-}" ] && ! is_new_enough "$AEGIS_PYTHON"; then
+        say "AEGIS_PYTHON names $AEGIS_PYTHON, which is not a Python 3.11 or newer. Install it, or name another."
+        return 1
+    fi
+    if [ "$(cat "$stamp" 2>/dev/null)" = "$(environment_stamp)" ] && is_usable; then
         return 0
     fi
     # An incomplete environment is created again; any other is only updated.
-    if ! is_at_home || ! is_new_enough "$VENV/bin/python" ||
-        ! "$VENV/bin/python" -m pip --version >/dev/null 2>&1; then
-        python=$(find_python) || return 1
-        say "Making an environment in .venv with $("$python" --version), which takes a minute."
+    if ! is_usable || ! "$VENV/bin/python" -m pip --version >/dev/null 2>&1; then
+        python=${AEGIS_PYTHON:-$(find_python)} || return 1
+        say "Making an environment in .venv with $("$python" --version)."
         rm -rf "$VENV"
-        "$python" -m venv "$VENV"
+        in_checkout "$python" -m venv "$VENV"
         printf '%s' "$ROOT" >"$VENV/.aegis-place"
     fi
-    if install_project; then
+    if install_project "$extra"; then
         environment_stamp >"$stamp"
-    elif has_everything; then
-        say "The installation failed, but the libraries that are already installed are sufficient."
     else
         say "The installation failed. The last lines of $VENV/install.log:"
         tail -n 15 "$VENV/install.log" >&2
         say "It needs the Python package index, or another source in PIP_INDEX_URL or PIP_FIND_LINKS."
-        return 1
+        has_libraries "$extra" || return 1
+        say "Going on with the libraries that are already installed."
     fi
 }
 
+# Runs a command whose temporary files and caches stay in the checkout.
+in_checkout() {
+    mkdir -p "$ROOT/.tmp"
+    TMPDIR=$ROOT/.tmp PIP_CACHE_DIR=$VENV/cache/pip "$@"
+}
+
+# pip_install ENVIRONMENT CONSTRAINTS ARGUMENT...: the constraints, a path from the project's root, also hold
+# for the libraries that build a package. Python compiles what it imports, which is a small part of all.
+pip_install() (
+    cd "$ROOT"
+    PIP_CONSTRAINT=$2 PIP_BUILD_CONSTRAINT=$2 in_checkout "$1/bin/python" -m pip install --quiet \
+        --disable-pip-version-check --no-compile "${@:3}"
+)
+
 install_project() {
-    say "Installing the project and its tools into .venv."
-    "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check \
-        -e "$ROOT[test]" >"$VENV/install.log" 2>&1
+    say "Installing the project${1:+ and its extra \"$1\"} into .venv."
+    pip_install "$VENV" tools/constraints.txt -e ".${1:+[$1]}" >"$VENV/install.log" 2>&1
 }
 
 # Tells whether an environment that could not be updated, for example without a network, is sufficient.
-has_everything() {
-    (cd "$ROOT" && "$VENV/bin/python" -m pip check && "$VENV/bin/python" -c \
-        'import aegis_cluster, hypothesis, mypy, psutil, pytest, pytest_timeout, rich, xdist, zmq'
-    ) >/dev/null 2>&1
+has_libraries() {
+    local modules=aegis_cluster,psutil,rich,zmq
+    [ "$1" != test ] || modules+=,hypothesis,mypy,pytest,pytest_timeout,xdist
+    (cd "$ROOT" && "$VENV/bin/python" -m pip check && "$VENV/bin/python" -c "import $modules") \
+        >/dev/null 2>&1
 }
 
 # Tells whether there is what `use_compiled` needs: a C compiler and Python's headers.
@@ -147,126 +172,4 @@ use_compiled() {
     run_wheel --compile-only --no-profile
     cd "$ROOT/build/compiled"
     export PYTHONPATH=$PWD AEGIS_COMPILED=1
-}
-
-# The tests of change data capture need database servers. They start these themselves, and are skipped if a
-# server is not installed.
-
-# install_server PROGRAM DIRECTORY PACKAGE: installs a package of conda-forge, unless it is installed.
-install_server() {
-    if [ -x "$2/bin/$1" ]; then
-        return 0
-    fi
-    command -v micromamba >/dev/null || return 1
-    say "Installing $3 into .venv, for the tests of change data capture."
-    if ! micromamba create -y -p "$2" -c conda-forge "$3" >"$2.log" 2>&1; then
-        say "The installation failed; $2.log has the reason."
-        rm -rf "$2"
-        return 1
-    fi
-}
-
-# install_package NAME...: installs packages of Debian, if the user is root.
-install_package() {
-    if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
-        return 1
-    fi
-    say "Installing $*, for the tests."
-    if ! { apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install -y \
-        --no-install-recommends "$@"; } >"$VENV/$1.log" 2>&1; then
-        say "The installation failed; $VENV/$1.log has the reason."
-        return 1
-    fi
-}
-
-# conda-forge has a newer PostgreSQL than most systems. Debian's package would also start a server, which
-# the setting prevents.
-ensure_postgres() {
-    local settings=/etc/postgresql-common/createcluster.d
-    if [ -n "${AEGIS_POSTGRES_BIN:-}" ] ||
-        install_server postgres "$VENV/postgres" "postgresql>=18,<19" ||
-        command -v postgres >/dev/null ||
-        compgen -G "/usr/lib/postgresql/*/bin/postgres" >/dev/null; then
-        return 0
-    fi
-    if [ "$(id -u)" = 0 ] && mkdir -p $settings; then
-        echo "create_main_cluster = false" >$settings/none.conf
-    fi
-    install_package postgresql || say "There is no PostgreSQL, so its tests are skipped."
-}
-
-# These packages of Debian contain the programs, but start no server.
-ensure_mariadb() {
-    if (PATH=$PATH:/usr/sbin command -v mariadbd && command -v my_print_defaults) >/dev/null; then
-        return 0
-    fi
-    install_package mariadb-server-core mariadb-client-core ||
-        say "There is no MariaDB, so its tests are skipped."
-}
-
-# The tests run with the oldest supported version and with the newest.
-ensure_mysql() {
-    local version
-    for version in 8.0.33 9.6.0; do
-        install_server mysqld "$VENV/mysql-${version%%.*}" "mysql-server=$version" ||
-            say "There is no MySQL $version, so its tests are skipped."
-    done
-}
-
-# The comparison with Kafka and NATS starts their servers. It says which programs are missing, and its tests
-# are then skipped.
-ensure_peers() {
-    PYTHONPATH=$ROOT "$VENV/bin/python" -m peers --install ||
-        say "The servers of Kafka and NATS could not be installed, so their tests are skipped."
-}
-
-# Tests run clients of Kafka in other languages against the gateway. Java's come with `ensure_peers`.
-ensure_kafka_clients() {
-    command -v kcat >/dev/null || install_package kcat || say "There is no kcat, so its tests are skipped."
-    ensure_kafkajs
-    ensure_franz_go
-}
-
-# Go builds the program again only if its source has changed.
-ensure_franz_go() {
-    local place=$VENV/franz limit=()
-    command -v timeout >/dev/null && limit=(timeout 240)
-    if ! command -v go >/dev/null; then
-        say "There is no Go, so the tests of franz-go are skipped."
-    elif ! (cd "$ROOT/tests/kafka/clients/franz" && CGO_ENABLED=0 GOTOOLCHAIN=local \
-        "${limit[@]}" go build -buildvcs=false -o "$place/franz" .) >"$place.log" 2>&1; then
-        say "franz-go could not be built, so its tests are skipped; $place.log has the reason."
-        rm -rf "$place"
-    fi
-}
-
-ensure_kafkajs() {
-    local place=$VENV/kafkajs
-    if [ -d "$place/node_modules" ]; then
-        return 0
-    fi
-    if ! command -v npm >/dev/null; then
-        say "There is no npm, so the tests of KafkaJS are skipped."
-    elif ! npm install --prefix "$place" --ignore-scripts --no-audit --no-fund \
-        kafkajs@2.2.4 kafkajs-snappy@1.1.0 >"$place.log" 2>&1; then
-        say "KafkaJS could not be installed, so its tests are skipped; $place.log has the reason."
-        rm -rf "$place"
-    fi
-}
-
-# Tests run pipelines on the gateway. Quix Streams allows only some versions of confluent-kafka, so Python's
-# frameworks have their own environment.
-ensure_frameworks() {
-    local place=$VENV/frameworks
-    PYTHONPATH=$ROOT "$VENV/bin/python" -m tests.kafka.pipelines.flink ||
-        say "Flink could not be installed, so its test is skipped."
-    [ -f "$place/.aegis-stamp" ] && return 0
-    say "Installing FastStream and Quix Streams into .venv/frameworks."
-    if "$VENV/bin/python" -m venv --clear "$place" && "$place/bin/python" -m pip install --quiet \
-        --disable-pip-version-check "faststream[kafka]>=0.7,<0.8" "quixstreams>=3.28,<4"; then
-        touch "$place/.aegis-stamp"
-    else
-        rm -rf "$place"
-        say "They could not be installed, so their tests are skipped."
-    fi
 }

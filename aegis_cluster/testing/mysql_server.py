@@ -48,7 +48,7 @@ def is_there(version: str = "") -> bool:
 def _program(version: str) -> str | None:
     """The path of `mysqld`, from PATH or a `mysql-…` directory of Python's own environment."""
     places = [*os.environ.get("PATH", "").split(":"), "/usr/sbin", "/usr/local/sbin"]
-    places += [str(place / "bin") for place in sorted(Path(sys.prefix).glob("mysql-*"))]
+    places += [str(place.resolve() / "bin") for place in sorted(Path(sys.prefix).glob("mysql-*"))]
     for place in places:
         found = shutil.which("mysqld", path=place)
         if found is not None:

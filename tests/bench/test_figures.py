@@ -152,7 +152,6 @@ def test_the_report_can_be_written_as_json() -> None:
     ]
 
 
-def test_a_plot_is_written_if_matplotlib_is_installed(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib")
+def test_a_plot_is_written(tmp_path: Path) -> None:
     plot(report(), tmp_path / "bench.png")
     assert (tmp_path / "bench.png").read_bytes().startswith(b"\x89PNG")

@@ -25,9 +25,12 @@ def test_mine(kafka, turn):
 """
 
 
+@pytest.mark.base
 @pytest.mark.processes
-@pytest.mark.slow
-def test_each_test_gets_an_empty_broker(tmp_path):
+def test_each_test_gets_an_empty_broker(tmp_path, monkeypatch):
+    """Also if temporary files have a path that is too long for a socket."""
+    (long := tmp_path / ("long" * 30)).mkdir()
+    monkeypatch.setenv("TMPDIR", str(long))
     (tmp_path / "test_mine.py").write_text(TESTS)
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "test_mine.py"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)

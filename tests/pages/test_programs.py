@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.node.free_ports import free_base_port
+from tests.needs import needs_postgres
 from tests.pages.blocks import AEGIS, ROOT, blocks, moved, run, run_page
 
 if TYPE_CHECKING:
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 WITH_PROGRAMS = [
-    page
+    pytest.param(page, id=page.stem, marks=[pytest.mark.base] if page.parent == ROOT else [])
     for page in PAGES
     if any(one.language in {"python", "console"} for one in blocks(page.read_text("utf-8")))
 ]
@@ -32,7 +33,9 @@ RUN_ELSEWHERE = {
 """`test_flights`, which has a cluster, and `test_recipes`, which checks results, run these
 examples."""
 EXAMPLES = [
-    one for one in sorted((ROOT / "examples").glob("*.py")) if one.stem not in RUN_ELSEWHERE
+    pytest.param(one, id=one.stem, marks=[needs_postgres()] if "postgres" in one.stem else [])
+    for one in sorted((ROOT / "examples").glob("*.py"))
+    if one.stem not in RUN_ELSEWHERE
 ]
 
 INSTEAD = {
@@ -58,7 +61,7 @@ def directory(tmp_path: Path) -> Iterator[Path]:
         run([str(AEGIS), "cluster", "down"], directory)
 
 
-@pytest.mark.parametrize("page", WITH_PROGRAMS, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", WITH_PROGRAMS)
 def test_the_programs_and_commands_of_a_page_work(page: Path, directory: Path) -> None:
     run_page(moved(page.read_text("utf-8"), free_base_port()), directory, INSTEAD)
     for program in sorted(directory.glob("*.py")):
@@ -70,7 +73,7 @@ def test_at_least_three_examples_are_found() -> None:
     assert len(EXAMPLES) >= 3
 
 
-@pytest.mark.parametrize("example", EXAMPLES, ids=lambda path: path.stem)
+@pytest.mark.parametrize("example", EXAMPLES)
 def test_an_example_runs_twice_in_an_empty_directory(example: Path, tmp_path: Path) -> None:
     """Each example checks its own results."""
     for _ in range(2):

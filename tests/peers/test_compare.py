@@ -118,6 +118,5 @@ def test_the_report_has_figures_ratios_and_goals(tmp_path):
     assert "| pause, s | 0.15 | 10.0 | **0.01** | ≤ 0.1 s | no |" in text
     assert "| median, p50 ms | 1.00 | – |  | ≤ 0.9 |  |" in text
     assert json.loads(json.dumps([to_json(one) for one in lines]))[0]["better_peer"] == "kafka"
-    pytest.importorskip("matplotlib")
     plot(lines, "a title", tmp_path / "peers.png")
     assert (tmp_path / "peers.png").read_bytes().startswith(b"\x89PNG")
