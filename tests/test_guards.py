@@ -57,6 +57,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, Any]:
         return (yield)
 
 
+@pytest.mark.mistakes
 def test_each_listed_test_fails_without_its_guard() -> None:
     for guard in GUARDS.values():
         resolve_name(guard)  # otherwise a renamed guard would also make its test fail

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from chaos.decoders import DECODERS, try_one
 
 
-@pytest.mark.slow
+@pytest.mark.simulation
 @pytest.mark.timeout(300)  # the test only computes, so it takes longer on a busy machine
 @pytest.mark.parametrize("name", DECODERS)
 @settings(max_examples=40, deadline=None)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("quiet")
 SEEDS = 8
 
 
-@pytest.mark.slow
+@pytest.mark.simulation
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "faults",

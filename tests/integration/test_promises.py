@@ -39,6 +39,7 @@ def whole(nodes: RunningCluster) -> RunningCluster:
     return nodes
 
 
+@pytest.mark.base
 def test_messages_are_read_exactly_as_they_were_written(whole: RunningCluster) -> None:
     time = datetime(2013, 1, 31, 23, 59, 59, 551_000, UTC)
     payloads: list[Any] = [
@@ -129,6 +130,7 @@ class Writer:
             )
 
 
+@pytest.mark.base
 @pytest.mark.parametrize("times", [2])
 def test_no_acknowledged_message_is_lost_when_leaders_are_killed(
     whole: RunningCluster, times: int
@@ -152,6 +154,7 @@ def test_no_acknowledged_message_is_lost_when_leaders_are_killed(
     run(test(), 100)
 
 
+@pytest.mark.base
 def test_no_acknowledged_message_is_lost_when_all_nodes_are_killed_at_once(
     whole: RunningCluster,
 ) -> None:

@@ -19,6 +19,7 @@ from aegis_cluster.raft.messages import (
     VoteRequest,
 )
 from aegis_cluster.raft.replica import Replica
+from tests.planted import find
 from tests.raft.script import Script
 from tests.raft.simulation import Violation, World
 from tests.raft.test_scripts import SCRIPTS
@@ -161,22 +162,21 @@ MISTAKES = [
 ]
 
 
-FOUND_BY = {VotesTwice: 42, ReadsWithoutARound: 133}
-"""The seeds to try first for mistakes that few seeds reveal."""
-
-
+@pytest.mark.mistakes
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_some_seed_of_the_simulation_finds_the_mistake(
     mistake: type[Mistake], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kind = planted(mistake, monkeypatch)
-    for seed in (FOUND_BY.get(mistake, 0), *range(SEEDS_MAX)):
+
+    def is_found(seed: int) -> bool:
         try:
             World(seed, kind).run(STEPS)
-        except (Violation, InvariantBroken, AssertionError) as found:
-            print(f"SEED {seed}: {found}")  # noqa: T201
-            return
-    pytest.fail(f"{mistake.__name__} survived {SEEDS_MAX} seeds")
+        except (Violation, InvariantBroken, AssertionError):
+            return True
+        return False
+
+    find(mistake, is_found, SEEDS_MAX)
 
 
 # These mistakes need a rare order of events, so a script reveals each of them.

@@ -10,6 +10,7 @@ SEEDS_PER_TEST = 20
 STEPS = 4_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 300, SEEDS_PER_TEST))
 def test_safety_under_faults_then_progress(first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):

@@ -17,6 +17,7 @@ from aegis_cluster.storage.log.partition_log import FramesOp, PartitionLog
 from aegis_cluster.storage.recovery import shard as recovery
 from aegis_cluster.storage.recovery.log import LogRecovery
 from aegis_cluster.storage.store import ShardStore
+from tests.planted import find
 from tests.storage.test_store_property import run
 
 if TYPE_CHECKING:
@@ -26,10 +27,8 @@ if TYPE_CHECKING:
     from aegis_cluster.storage import store
     from aegis_cluster.storage.log.partition_log import LogOp
 
-SEEDS = 400
+SEEDS = 1_000
 STEPS = 120
-FIRST_SEEDS = {"writes_checkpoints_into_one_slot": 600}
-"""The first seed for mistakes that few seeds reveal."""
 
 
 def says_synced_without_syncing(patch: pytest.MonkeyPatch) -> None:
@@ -145,17 +144,18 @@ MISTAKES: list[Callable[[pytest.MonkeyPatch], None]] = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.mistakes
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_planted_mistake_is_found(
     mistake: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mistake(monkeypatch)
-    first = FIRST_SEEDS.get(mistake.__name__, 0)
-    for seed in range(first, first + SEEDS):
+
+    def is_found(seed: int) -> bool:
         try:
             run(seed, STEPS)
-        except (Exception, InvariantBroken) as error:  # noqa: BLE001 - any error reveals the mistake
-            print(f"found by seed {seed}: {error}")  # noqa: T201 - shown when a test fails
-            return
-    pytest.fail(f"{SEEDS} seeds from {first} on did not find it")
+        except (Exception, InvariantBroken):  # noqa: BLE001 - any error reveals the mistake
+            return True
+        return False
+
+    find(mistake, is_found, SEEDS)

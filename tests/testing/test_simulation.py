@@ -21,14 +21,17 @@ pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(300)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("start", range(0, SEEDS, CHUNK))
+@pytest.mark.parametrize(
+    "start",
+    [0, *(pytest.param(at, marks=pytest.mark.simulation) for at in range(CHUNK, SEEDS, CHUNK))],
+)
 def test_promises_are_kept(start: int) -> None:
     for seed in range(start, start + CHUNK):
         report = run_seed(seed)
         assert report.verdict is Verdict.OK, describe(report)
 
 
-@pytest.mark.slow
+@pytest.mark.simulation
 def test_a_replica_has_time_for_a_long_backlog_in_small_appends() -> None:
     report = run_seed(449)
     assert report.verdict is Verdict.OK, describe(report)
@@ -55,7 +58,7 @@ EVERYTHING = Plan(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.simulation
 def test_string_hashing_does_not_change_a_run() -> None:
     code = (
         "import logging; logging.disable(50)\n"
@@ -121,6 +124,7 @@ def test_a_cluster_with_two_of_three_disks_wiped_stops_and_keeps_the_remaining_d
 # A run that grows without bound
 
 
+@pytest.mark.slow
 def test_a_message_storm_fails_as_a_runaway(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "MESSAGES_PER_SECOND_MAX", 20)
     report = run_seed(1)
@@ -129,6 +133,7 @@ def test_a_message_storm_fails_as_a_runaway(monkeypatch: pytest.MonkeyPatch) -> 
     assert "SEED 1: RUNAWAY" in describe(report)
 
 
+@pytest.mark.slow
 def test_executed_and_waiting_events_are_bounded() -> None:
     scheduler = Scheduler()
 

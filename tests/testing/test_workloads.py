@@ -26,7 +26,7 @@ ROOT = Path(__file__).parents[2]
 SEEDS_MAX = 50
 """The number of seeds to try, from 0, if the known seed does not find the mistake."""
 
-pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(300)]
 
 
 def run(seed: int, name: str) -> Report:
@@ -36,12 +36,20 @@ def run(seed: int, name: str) -> Report:
 
 
 @pytest.mark.parametrize("name", sorted(WORKLOADS))
-def test_promises_are_kept(name: str) -> None:
-    for seed in range(10):
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param([0], id="one", marks=pytest.mark.slow),
+        pytest.param(range(1, 10), id="more", marks=pytest.mark.simulation),
+    ],
+)
+def test_promises_are_kept(name: str, seeds) -> None:
+    for seed in seeds:
         report = run(seed, name)
         assert report.verdict is Verdict.OK, describe(report)
 
 
+@pytest.mark.simulation
 @pytest.mark.parametrize("name", sorted(WORKLOADS))
 def test_a_seed_gives_the_same_run_in_every_process(name: str) -> None:
     code = (

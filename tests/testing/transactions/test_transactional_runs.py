@@ -9,7 +9,7 @@ from aegis_cluster.testing.verdicts.history import Outcome
 from chaos.scenarios import transactional
 from chaos.soak import describe
 
-pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("seed", [77, 79, 108])
