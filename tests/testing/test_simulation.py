@@ -16,6 +16,7 @@ from chaos.soak import ROOT, describe
 
 SEEDS = 200
 CHUNK = 20
+LATER = [pytest.param(at, marks=pytest.mark.simulation) for at in range(CHUNK, SEEDS, CHUNK)]
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(300)]
 
