@@ -1,4 +1,5 @@
-"""A fake node that answers clients over real sockets, in the test's own event loop.
+"""A fake node that answers clients in the test's own event loop: in simulated time under `run`,
+and over real sockets under `run_on_sockets`.
 
 Tests can replace its answers api by api. Such a function gets the request and returns the fields of
 the reply, or fields and raw parts. It may raise an `AegisError` to refuse, or return None to send
@@ -11,11 +12,10 @@ import asyncio
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
-import zmq
-import zmq.asyncio
-
 from aegis_cluster.errors import AegisError, NotLeader
 from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, Term
+from aegis_cluster.testing import simulated
+from aegis_cluster.testing.simulator.event_loop import SimulatedLoop
 from aegis_cluster.wire.batch import decode_batch
 from aegis_cluster.wire.codes import error_to_reply
 from aegis_cluster.wire.descriptions import (
@@ -37,10 +37,13 @@ from aegis_cluster.wire.protocol import (
     decode_request,
     encode_reply,
 )
-from tests.ports import free_ports
+from tests.client.listeners import RealListeners, SimulatedListeners
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine
+    from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+
+    from tests.client.listeners import Send
 
     Answer = Callable[[Request], Any]
 
@@ -63,8 +66,13 @@ class FakeNode:
     """Has a control and a data listener, leads every partition and keeps what is produced."""
 
     def __init__(self, *topics: TopicInfo, base_port: int | None = None) -> None:
-        self._context: zmq.asyncio.Context = zmq.asyncio.Context()
-        self.base_port = self._bind(base_port)
+        loop = asyncio.get_running_loop()
+        self._listeners = (
+            SimulatedListeners(self._take, loop)
+            if isinstance(loop, SimulatedLoop)
+            else RealListeners(self._take, base_port)
+        )
+        self.base_port = self._listeners.base_port
         self.topics = {topic.name: topic for topic in topics}
         self.frames: dict[int, list[bytes]] = {}
         self.produced: list[list[tuple[int, list[bytes | None]]]] = []
@@ -80,18 +88,7 @@ class FakeNode:
             Api.CREATE_TOPIC: lambda _: [1],
             Api.DELETE_TOPIC: lambda _: [1],
         }
-        loop = asyncio.get_running_loop()
-        self._tasks = {loop.create_task(self._serve(socket)) for socket in self._sockets}
         self._waiting: set[asyncio.Task[None]] = set()
-
-    def _bind(self, base_port: int | None) -> int:
-        """Bind the control port to base + 1 and the data port to base + 2, as real nodes do."""
-        base = free_ports(2)[0] - 1 if base_port is None else base_port
-        self._sockets = [self._context.socket(zmq.ROUTER) for _ in range(2)]
-        for port, socket in enumerate(self._sockets, base + 1):
-            socket.setsockopt(zmq.LINGER, 0)
-            socket.bind(f"tcp://127.0.0.1:{port}")
-        return base
 
     @property
     def endpoint(self) -> str:
@@ -99,21 +96,19 @@ class FakeNode:
 
     async def close(self) -> None:
         """Close the sockets and stop answering, as if the process had ended."""
-        for task in (*self._tasks, *self._waiting):
+        for task in self._waiting:
             task.cancel()
-        await asyncio.gather(*self._tasks, *self._waiting, return_exceptions=True)
-        self._context.destroy(linger=0)
+        await self._listeners.close()
+        await asyncio.gather(*self._waiting, return_exceptions=True)
 
-    async def _serve(self, socket: zmq.asyncio.Socket) -> None:
-        while True:
-            origin, *message = await socket.recv_multipart()
-            request = decode_request(message)
-            self.requests.append(request)
-            task = asyncio.get_running_loop().create_task(self._answer(socket, origin, request))
-            self._waiting.add(task)
-            task.add_done_callback(self._waiting.discard)
+    def _take(self, message: Sequence[Part], send: Send) -> None:
+        request = decode_request(message)
+        self.requests.append(request)
+        task = asyncio.create_task(self._answer(request, send))
+        self._waiting.add(task)
+        task.add_done_callback(self._waiting.discard)
 
-    async def _answer(self, socket: zmq.asyncio.Socket, origin: bytes, request: Request) -> None:
+    async def _answer(self, request: Request, send: Send) -> None:
         code, parts = 0, []
         try:
             result = self.answers[Api(request.api)](request)
@@ -122,13 +117,13 @@ class FakeNode:
             if result is None:
                 return
             if isinstance(result, bytes):
-                await socket.send_multipart([origin, result])
+                await send([result])
                 return
             fields, parts = result if isinstance(result, tuple) else (result, [])
         except AegisError as error:
             code, fields = error_to_reply(error)
         reply = encode_reply(request.api, fields, parts, correlation=request.correlation, code=code)
-        await socket.send_multipart([origin, *reply])
+        await send(reply)
 
     def count(self, api: Api) -> int:
         return sum(request.api == api for request in self.requests)
@@ -210,7 +205,7 @@ def no_leader(_: Request) -> None:
     raise NotLeader("nobody leads")
 
 
-async def until(condition: Callable[[], bool], seconds: float = 20.0) -> None:
+async def until(condition: Callable[[], bool], seconds: float = PATIENCE_S) -> None:
     """Wait in the event loop for a condition that has no event of its own."""
     async with asyncio.timeout(seconds):
         while not condition():  # noqa: ASYNC110
@@ -227,14 +222,24 @@ async def fake_node(*topics: TopicInfo) -> AsyncIterator[FakeNode]:
 
 
 def run(test: Coroutine[Any, Any, None]) -> None:
-    """Run a test in an event loop of its own. It fails if the loop reports an unhandled error."""
+    """Run a test in simulated time. It fails if the loop reports an unhandled error."""
+    with simulated(nodes=0) as world:
+        _watch(test, world.run)
+
+
+def run_on_sockets(test: Coroutine[Any, Any, None]) -> None:
+    """Like `run`, for a test of real sockets, threads or event loops."""
+    _watch(test, asyncio.run)
+
+
+def _watch(test: Coroutine[Any, Any, None], runner: Callable[[Any], None]) -> None:
     complaints: list[str] = []
 
     async def watched() -> None:
         asyncio.get_running_loop().set_exception_handler(
             lambda _, context: complaints.append(str(context))
         )
-        await asyncio.wait_for(test, 60)
+        await asyncio.wait_for(test, 2 * PATIENCE_S)
 
-    asyncio.run(watched())
+    runner(watched())
     assert not complaints, "\n".join(complaints)

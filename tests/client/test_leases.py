@@ -20,14 +20,12 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.limits import LEASE_HOLDER_SHARE, LEASE_NAME_CHARS_MAX
 from aegis_cluster.wire.protocol import Api
-from tests.client.fake_node import FakeNode, fake_node
+from tests.client.fake_node import FakeNode, fake_node, run
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Request
 
 TTL = 5.0
-
-pytestmark = pytest.mark.slow
 
 
 class Asked:
@@ -45,17 +43,23 @@ class Asked:
         return answer
 
 
-def run(test: Any) -> None:
+class AskingLeases(Leases):
+    """Asks the fake node also in a simulation, which replaces `Leases.ask`."""
+
+    ask = Leases.ask
+
+
+def with_leases(test: Any) -> None:
     async def whole() -> None:
         async with fake_node() as node:
             cluster = ClusterClient([node.endpoint])
             try:
                 await cluster.connect(cluster.deadline(5))
-                await test(node, Leases(cluster))
+                await test(node, AskingLeases(cluster))
             finally:
                 await cluster.close()
 
-    asyncio.run(asyncio.wait_for(whole(), 15))
+    run(whole())
 
 
 GRANTED = ["granted", 7, "me", 6_000]
@@ -81,7 +85,7 @@ def test_a_lease_runs_on_the_clients_clock_from_before_the_request() -> None:
             lease.check()
         await lease.lost()
 
-    run(test)
+    with_leases(test)
 
 
 def test_the_refusal_of_a_held_lease_names_its_holder() -> None:
@@ -91,7 +95,7 @@ def test_the_refusal_of_a_held_lease_names_its_holder() -> None:
             await leases.acquire("job", ttl=TTL, timeout=5)
         assert caught.value.details["left_s"] == 1.5
 
-    run(test)
+    with_leases(test)
 
 
 def test_acquire_can_wait_until_the_lease_is_free() -> None:
@@ -101,7 +105,7 @@ def test_acquire_can_wait_until_the_lease_is_free() -> None:
         assert lease.is_valid
         assert len({request[2] for request in asked.requests}) == 1, "all tries have one holder"
 
-    run(test)
+    with_leases(test)
 
 
 def test_acquire_retries_until_its_deadline_while_the_cluster_view_is_down() -> None:
@@ -116,7 +120,7 @@ def test_acquire_retries_until_its_deadline_while_the_cluster_view_is_down() -> 
         with pytest.raises(OutcomeUnknown):
             await leases.acquire("job", ttl=TTL, timeout=0.5)
 
-    run(test)
+    with_leases(test)
 
 
 def test_a_lease_is_renewed_in_time_and_released_at_the_end() -> None:
@@ -134,7 +138,7 @@ def test_a_lease_is_renewed_in_time_and_released_at_the_end() -> None:
         assert [request[0] for request in asked.requests] == ["acquire", "renew", "release"]
         assert {request[3] for request in asked.requests[1:]} == {7}
 
-    run(test)
+    with_leases(test)
 
 
 def test_a_lease_ends_at_once_when_another_client_has_it() -> None:
@@ -146,7 +150,7 @@ def test_a_lease_ends_at_once_when_another_client_has_it() -> None:
             assert not lease.is_valid
         assert "release" not in [request[0] for request in asked.requests]
 
-    run(test)
+    with_leases(test)
 
 
 def test_a_lease_that_cannot_be_renewed_ends_by_itself() -> None:
@@ -157,7 +161,7 @@ def test_a_lease_that_cannot_be_renewed_ends_by_itself() -> None:
             await lease.lost()
             assert steady_s() - started >= LEASE_HOLDER_SHARE * TTL - 0.1
 
-    run(test)
+    with_leases(test)
 
 
 def test_a_lease_ends_while_its_holders_machine_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -174,7 +178,7 @@ def test_a_lease_ends_while_its_holders_machine_sleeps(monkeypatch: pytest.Monke
             await losing
         assert [request[0] for request in asked.requests] == ["acquire"]
 
-    run(test)
+    with_leases(test)
 
 
 @pytest.mark.parametrize("ttl", [4.9, 301.0])
@@ -183,7 +187,7 @@ def test_a_lease_duration_outside_the_limits_is_refused(ttl: float) -> None:
         with pytest.raises(Misuse, match="5 to 300 seconds"):
             await leases.acquire("job", ttl=ttl, timeout=1)
 
-    run(test)
+    with_leases(test)
 
 
 def test_long_lease_names_are_shortened_and_still_differ() -> None:
@@ -197,4 +201,4 @@ def test_long_lease_names_are_shortened_and_still_differ() -> None:
         assert all(len(text) <= LEASE_NAME_CHARS_MAX for row in named for text in row)
         assert named[0][0] != named[1][0]
 
-    run(test)
+    with_leases(test)

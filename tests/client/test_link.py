@@ -27,9 +27,10 @@ from aegis_cluster.errors import (
 from aegis_cluster.network.zeromq import new_context
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.protocol import Api, Request, encode_reply
-from tests.client.fake_node import FakeNode, fake_node, mute, run, until
+from tests.client.fake_node import FakeNode, fake_node, mute, run_on_sockets, until
 from tests.client.slow_wire import slow_wire, stopped_later
 from tests.ports import free_endpoints
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -43,8 +44,13 @@ def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str
     return str(request.param)
 
 
-def soon(seconds: float = 2.0) -> float:
+def after(seconds: float) -> float:
     return asyncio.get_running_loop().time() + seconds
+
+
+def far() -> float:
+    """A deadline that no test reaches, so a call that waits for it fails the test."""
+    return after(3_600)
 
 
 @asynccontextmanager
@@ -61,13 +67,13 @@ async def link_to(endpoint: str, *, insecure: bool = False) -> AsyncIterator[Lin
 def test_a_link_greets_the_node_and_sends_requests() -> None:
     async def test() -> None:
         async with fake_node() as node, link_to(node.endpoint) as link:
-            await link.ready(soon())
+            await link.ready(far())
             assert link.hello is not None
             assert link.hello.node == 1
-            reply = await link.request(Api.METADATA, [0, None], deadline=soon())
+            reply = await link.request(Api.METADATA, [0, None], deadline=far())
             assert reply.fields[0] == "fake"
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_a_link_where_nothing_listens_is_unavailable() -> None:
@@ -76,11 +82,11 @@ def test_a_link_where_nothing_listens_is_unavailable() -> None:
             endpoint = node.endpoint
         async with link_to(endpoint) as link:
             with pytest.raises(Unavailable):
-                await link.ready(soon(0.05))
+                await link.ready(after(0.05))
             with pytest.raises(Unavailable):
-                await link.request(Api.STATUS, [], deadline=soon())
+                await link.request(Api.STATUS, [], deadline=far())
 
-    run(test())
+    run_on_sockets(test())
 
 
 @pytest.mark.parametrize("kind", [WrongCluster, UnsupportedVersion])
@@ -92,12 +98,12 @@ def test_a_refused_greeting_is_reported_at_once(kind: type[WrongCluster]) -> Non
         async with fake_node() as node, link_to(node.endpoint) as link:
             node.answers[Api.HELLO] = refuse
             with pytest.raises(kind):
-                await link.ready(soon())
+                await link.ready(far())
             assert not link.is_ready
             with pytest.raises(Unavailable):
-                await link.request(Api.STATUS, [], deadline=soon())
+                await link.request(Api.STATUS, [], deadline=far())
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_a_node_with_another_protocol_version_is_refused() -> None:
@@ -105,9 +111,9 @@ def test_a_node_with_another_protocol_version_is_refused() -> None:
         async with fake_node() as node, link_to(node.endpoint) as link:
             node.answers[Api.HELLO] = lambda _: Hello(9, "peer", "fake", 1, "", "", 0).to_fields()
             with pytest.raises(UnsupportedVersion):
-                await link.ready(soon())
+                await link.ready(far())
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_a_link_greets_a_new_process_after_a_refusal() -> None:
@@ -118,7 +124,7 @@ def test_a_link_greets_a_new_process_after_a_refusal() -> None:
         async with fake_node() as node, link_to(node.endpoint) as link:
             node.answers[Api.HELLO] = refuse
             with pytest.raises(WrongCluster):
-                await link.ready(soon())
+                await link.ready(far())
             await node.close()
             other = FakeNode(base_port=node.base_port)
             try:
@@ -126,28 +132,28 @@ def test_a_link_greets_a_new_process_after_a_refusal() -> None:
             finally:
                 await other.close()
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_a_link_reconnects_and_reports_requests_under_way_as_unknown() -> None:
     async def test() -> None:
         async with fake_node() as node, link_to(node.endpoint) as link:
             node.answers[Api.METADATA] = mute
-            await link.ready(soon())
-            request = asyncio.create_task(link.request(Api.METADATA, [0, None], deadline=soon()))
+            await link.ready(far())
+            request = asyncio.create_task(link.request(Api.METADATA, [0, None], deadline=far()))
             await until(lambda: bool(node.count(Api.METADATA)))
             await node.close()
             with pytest.raises(OutcomeUnknown):
-                await asyncio.wait_for(request, 2)
+                await request
             other = FakeNode(base_port=node.base_port)
             try:
                 await until(lambda: link.is_ready)
-                await link.request(Api.METADATA, [0, None], deadline=soon())
+                await link.request(Api.METADATA, [0, None], deadline=far())
                 assert other.count(Api.METADATA) == 1, "no earlier request is sent again"
             finally:
                 await other.close()
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_a_link_reconnects_once_the_process_has_free_descriptors(kind: str, monkeypatch) -> None:
@@ -158,7 +164,7 @@ def test_a_link_reconnects_once_the_process_has_free_descriptors(kind: str, monk
 
     async def test() -> None:
         async with fake_node() as node, link_to(node.endpoint) as link:
-            await link.ready(soon())
+            await link.ready(far())
             tries = []
 
             def refuse(*_: Any) -> None:
@@ -175,20 +181,19 @@ def test_a_link_reconnects_once_the_process_has_free_descriptors(kind: str, monk
             finally:
                 await other.close()
 
-    run(test())
+    run_on_sockets(test())
 
 
-def test_waiting_for_a_broken_connection_ends_soon() -> None:
+def test_waiting_for_a_broken_connection_ends_far() -> None:
     async def test() -> None:
         async with fake_node() as node, link_to(node.endpoint) as link:
             assert link.patience_s(9.0) == 9.0
-            await link.ready(soon())
+            await link.ready(far())
             await node.close()
             await until(lambda: not link.is_ready)
             assert link.patience_s(9.0) < 9.0
-            async with asyncio.timeout(100):
-                with pytest.raises(Unavailable):
-                    await link.ready(soon(600))
+            with pytest.raises(Unavailable):
+                await link.ready(far())
             other = FakeNode(base_port=node.base_port)
             try:
                 await until(lambda: link.is_ready)
@@ -196,7 +201,7 @@ def test_waiting_for_a_broken_connection_ends_soon() -> None:
             finally:
                 await other.close()
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_a_late_reply_does_not_answer_another_request() -> None:
@@ -208,29 +213,29 @@ def test_a_late_reply_does_not_answer_another_request() -> None:
             return node.metadata(request)
 
         async with fake_node() as node, link_to(node.endpoint) as link:
-            await link.ready(soon())
+            await link.ready(far())
             node.answers[Api.METADATA] = slow
             with pytest.raises(OutcomeUnknown):
-                await link.request(Api.METADATA, [0, None], deadline=soon(0.03))
+                await link.request(Api.METADATA, [0, None], deadline=after(0.03))
             release.set()
-            reply = await link.request(Api.INIT_PRODUCER, [], deadline=soon())
+            reply = await link.request(Api.INIT_PRODUCER, [], deadline=far())
             assert (reply.api, reply.fields) == (Api.INIT_PRODUCER, [7, 0])
             assert not link._pending
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_requests_without_a_reply_end_at_their_own_deadlines() -> None:
     async def test() -> None:
         ended = []
         async with fake_node() as node, link_to(node.endpoint) as link:
-            await link.ready(soon(30))
+            await link.ready(far())
             node.answers[Api.METADATA] = mute
-            now = soon(0)
+            now = after(0)
             for wait_s in (3_600, 0.04, 0.02, 0.06):
 
                 def done(outcome, wait_s=wait_s):
-                    ended.append((wait_s, type(outcome), soon(0.001) >= now + wait_s))
+                    ended.append((wait_s, type(outcome), after(0.001) >= now + wait_s))
 
                 link.begin(Api.METADATA, [0, None], deadline=now + wait_s, done=done)
             await until(lambda: len(ended) >= 3)
@@ -238,20 +243,20 @@ def test_requests_without_a_reply_end_at_their_own_deadlines() -> None:
         assert set(ended[:3]) == late
         assert ended[3:] == [(3_600, OutcomeUnknown, False)]
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_an_invalid_reply_makes_the_link_reconnect() -> None:
     async def test() -> None:
         async with fake_node() as node, link_to(node.endpoint) as link:
-            await link.ready(soon())
+            await link.ready(far())
             node.answers[Api.METADATA] = lambda _: b"junk"
             with pytest.raises(OutcomeUnknown):
-                await link.request(Api.METADATA, [0, None], deadline=soon())
+                await link.request(Api.METADATA, [0, None], deadline=far())
             await until(lambda: link.is_ready)
             assert node.count(Api.HELLO) == 2
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_an_invalid_refusal_ends_its_request_at_once() -> None:
@@ -261,13 +266,12 @@ def test_an_invalid_refusal_ends_its_request_at_once() -> None:
             return bytes(part)
 
         async with fake_node() as node, link_to(node.endpoint) as link:
-            await link.ready(soon())
+            await link.ready(far())
             node.answers[Api.METADATA] = broken
             with pytest.raises((PeerViolation, OutcomeUnknown)):
-                async with asyncio.timeout(1):
-                    await link.request(Api.METADATA, [0, None], deadline=soon(5))
+                await link.request(Api.METADATA, [0, None], deadline=far())
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_a_node_that_does_not_know_the_client_is_greeted_again() -> None:
@@ -276,13 +280,13 @@ def test_a_node_that_does_not_know_the_client_is_greeted_again() -> None:
             raise NotReady("hello first", hello=1)
 
         async with fake_node() as node, link_to(node.endpoint) as link:
-            await link.ready(soon())
+            await link.ready(far())
             node.answers[Api.STATUS] = unknown
             with pytest.raises(NotReady):
-                await link.request(Api.STATUS, [], deadline=soon())
+                await link.request(Api.STATUS, [], deadline=far())
             await until(lambda: node.count(Api.HELLO) >= 2)
 
-    run(test())
+    run_on_sockets(test())
 
 
 @pytest.mark.parametrize("is_patient", [False, True])
@@ -294,11 +298,11 @@ def test_a_request_cancelled_while_the_link_closes_leaves_no_unretrieved_error(
         asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
         async with fake_node() as node, link_to(node.endpoint) as link:
             node.answers[Api.FETCH] = mute
-            await link.ready(soon())
+            await link.ready(far())
             if is_patient:
-                asking = link.request_patiently(Api.FETCH, [], wait_s=5, answer_s=5)
+                asking = link.request_patiently(Api.FETCH, [], wait_s=5, answer_s=PATIENCE_S)
             else:
-                asking = link.request(Api.FETCH, [], deadline=soon(5))
+                asking = link.request(Api.FETCH, [], deadline=far())
             task = asyncio.create_task(asking)
             await until(lambda: node.count(Api.FETCH))
             link.close()
@@ -309,7 +313,7 @@ def test_a_request_cancelled_while_the_link_closes_leaves_no_unretrieved_error(
             gc.collect()
         assert told == []
 
-    run(test())
+    run_on_sockets(test())
 
 
 @pytest.mark.parametrize("is_patient", [False, True])
@@ -319,20 +323,22 @@ def test_an_answer_is_released_without_a_garbage_collection(is_patient: bool) ->
     async def test() -> None:
         async with fake_node() as node, link_to(node.endpoint) as link:
             node.answers[Api.FETCH] = lambda _: ([], [bytes(3_000_000)])
-            await link.ready(soon())
+            await link.ready(far())
             gc.disable()
             try:
                 if is_patient:
-                    reply = await link.request_patiently(Api.FETCH, [], wait_s=5, answer_s=5)
+                    reply = await link.request_patiently(
+                        Api.FETCH, [], wait_s=5, answer_s=PATIENCE_S
+                    )
                 else:
-                    reply = await link.request(Api.FETCH, [], deadline=soon(5))
+                    reply = await link.request(Api.FETCH, [], deadline=far())
                 part, alone = reply.parts[0], object()
                 del reply
                 await until(lambda: sys.getrefcount(part) == sys.getrefcount(alone))
             finally:
                 gc.enable()
 
-    run(test())
+    run_on_sockets(test())
 
 
 # ---- slow, silent and changing networks
@@ -350,12 +356,12 @@ def test_a_large_answer_over_a_slow_link_arrives(monkeypatch) -> None:
             link_to(endpoint) as link,
         ):
             node.answers[Api.FETCH] = lambda _: ([], [piece])
-            await link.ready(soon())
+            await link.ready(far())
             reply = await link.request_patiently(Api.FETCH, [], wait_s=0.1, answer_s=1.0)
             assert len(reply.parts[0]) == len(piece)
             assert node.count(Api.HELLO) == 1, "the link keeps its connection"
 
-    run(test())
+    run_on_sockets(test())
 
 
 @pytest.mark.slow
@@ -368,11 +374,11 @@ def test_a_link_to_a_stopped_node_is_soon_lost() -> None:
             stopped_later(node.endpoint) as (endpoint, stop),
             link_to(endpoint) as link,
         ):
-            await link.ready(soon())
+            await link.ready(far())
             stop()
-            await until(lambda: not link.is_ready, seconds=9)
+            await until(lambda: not link.is_ready)
 
-    run(test())
+    run_on_sockets(test())
 
 
 @pytest.mark.slow
@@ -391,11 +397,11 @@ def test_a_link_follows_a_host_name_to_its_new_address(monkeypatch) -> None:
             monkeypatch.setattr("aegis_cluster.network.dialer.LOOK_UP_S", 0.05)
             async with link_to(f"tcp://node-1:{port}", insecure=True) as link:
                 with pytest.raises(Unavailable):
-                    await link.ready(soon(0.2))
+                    await link.ready(after(0.2))
                 addresses[:] = ["127.0.0.1"]
-                await until(lambda: link.is_ready, seconds=9)
+                await until(lambda: link.is_ready)
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_a_link_leaves_an_address_where_every_handshake_fails(monkeypatch) -> None:
@@ -421,9 +427,9 @@ def test_a_link_leaves_an_address_where_every_handshake_fails(monkeypatch) -> No
                 await asyncio.start_server(hang_up, sock=proxy),
                 link_to(f"tcp://node-1:{port}", insecure=True) as link,
             ):
-                await until(lambda: link.is_ready, seconds=5)
+                await until(lambda: link.is_ready)
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_a_client_may_have_more_links_than_the_default_of_zeromq() -> None:
@@ -441,4 +447,4 @@ def test_a_client_may_have_more_links_than_the_default_of_zeromq() -> None:
             context.destroy(linger=0)
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
-    run(test())
+    run_on_sockets(test())

@@ -17,7 +17,7 @@ from aegis_cluster.client.connection.socket import MESSAGES_PER_TURN, ClientSock
 from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.security.handshakes import Handshakes
 from aegis_cluster.security.keys import new_pair
-from tests.client.fake_node import run, until
+from tests.client.fake_node import run_on_sockets, until
 from tests.ports import free_endpoints
 
 if TYPE_CHECKING:
@@ -124,7 +124,7 @@ def test_messages_of_every_size_go_both_ways_in_order(kind: str) -> None:
                 assert found.messages == sent
                 assert found.socket.received > sum(sizes)
 
-    run(test())
+    run_on_sockets(test())
 
 
 @both_kinds
@@ -143,7 +143,7 @@ def test_a_busy_socket_leaves_turns_to_others(kind: str) -> None:
                 numbers = [int(message[0]) for message in found.messages]
                 assert numbers == list(range(10 * MESSAGES_PER_TURN))
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_the_messages_of_a_lost_connection_are_delivered_before_its_end() -> None:
@@ -157,7 +157,7 @@ def test_the_messages_of_a_lost_connection_are_delivered_before_its_end() -> Non
                 assert found.told[1:] == [*([b"%d" % n] for n in range(40)), LOST]
                 assert not found.socket.send([b"too late"])
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_a_node_that_wants_keys_is_recognised() -> None:
@@ -171,7 +171,7 @@ def test_a_node_that_wants_keys_is_recognised() -> None:
             assert found.told == [zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL]
             found.socket.close()
 
-    run(test())
+    run_on_sockets(test())
 
 
 @pytest.mark.slow
@@ -187,7 +187,7 @@ def test_a_program_that_blocks_its_loop_keeps_its_connection(kind: str) -> None:
                 await until(lambda: len(found.told) > 1)
                 assert found.told == [CONNECTED, [b"still there"]]
 
-    run(test())
+    run_on_sockets(test())
 
 
 def test_a_connection_that_nobody_reads_refuses_messages_and_loses_none() -> None:
@@ -205,4 +205,4 @@ def test_a_connection_that_nobody_reads_refuses_messages_and_loses_none() -> Non
                 await until(lambda: got.extend(router.received()) or len(got) == count)
                 assert [int(message[0]) for message in got] == list(range(count))
 
-    run(test())
+    run_on_sockets(test())
