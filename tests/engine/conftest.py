@@ -1,42 +1,30 @@
-"""The same tests run with an engine embedded in this process, and with a cluster of three node
-processes (marked `processes`).
+"""The same tests run in three places: on three simulated nodes, with an engine embedded in this
+process, and on three real nodes (marked `processes`). Those about time run only in the first.
 
-`engine_run` opens an engine, passes it to an async function and closes it. `topic` is a name that
-no other test uses.
+`engine_run` opens an engine, passes it to an async function and closes it. Tests that open engines
+themselves take `place`. `topic` and `group` are names that no other test uses.
 """
 
 from __future__ import annotations
 
-import asyncio
-import itertools
-from typing import TYPE_CHECKING, Any
+from hashlib import blake2b
+from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster import StreamingEngine
 from aegis_cluster.node.free_ports import free_base_port
 from tests.cluster_directory import Directory
+from tests.places import ON_REAL_NODES, place_for
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-    from pathlib import Path
+    from collections.abc import Iterator
 
-    from _pytest.fixtures import FixtureRequest
-
-    Run = Callable[[Callable[[StreamingEngine], Awaitable[Any]]], Any]
-
-_NUMBERS = itertools.count()
-REQUEST_TIMEOUT_S = 10.0
-
-
-@pytest.fixture(scope="session")
-def embedded_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The tests use this directory one after the other, with the topics of earlier tests."""
-    return tmp_path_factory.mktemp("embedded") / "data"
+    from tests.places import Place, Run
 
 
 @pytest.fixture(scope="session")
 def cluster_address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """All tests share one real cluster, since a start takes seconds."""
     base_port = free_base_port()
     directory = Directory(tmp_path_factory.mktemp("cluster"), base_port)
     directory.up()
@@ -44,38 +32,28 @@ def cluster_address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     directory.run("cluster", "down")
 
 
-@pytest.fixture(
-    params=[
-        "embedded",
-        pytest.param(
-            "cluster",
-            marks=[pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)],
-        ),
-    ]
-)
-def new_engine(request: FixtureRequest) -> Callable[[], StreamingEngine]:
-    """Creates engines that are not open yet. All of them use the same directory or cluster."""
-    if request.param == "embedded":
-        directory: Path = request.getfixturevalue("embedded_directory")
-        return lambda: StreamingEngine.open(directory, request_timeout=REQUEST_TIMEOUT_S)
-    address: str = request.getfixturevalue("cluster_address")
-    return lambda: StreamingEngine.connect(address, request_timeout=REQUEST_TIMEOUT_S)
+@pytest.fixture(params=["simulated", "embedded", ON_REAL_NODES])
+def place(request: pytest.FixtureRequest) -> Iterator[Place]:
+    yield from place_for(request)
 
 
 @pytest.fixture
-def engine_run(new_engine: Callable[[], StreamingEngine]) -> Run:
-    """Runs an async function with an open engine."""
-
-    def run(work: Callable[[StreamingEngine], Awaitable[Any]]) -> Any:
-        async def opened() -> Any:
-            async with asyncio.timeout(100), new_engine() as engine:
-                return await work(engine)
-
-        return asyncio.run(opened())
-
-    return run
+def engine_run(place: Place) -> Run:
+    return place.run_with_engine
 
 
 @pytest.fixture
-def topic() -> str:
-    return f"topic-{next(_NUMBERS)}"
+def suffix(request: pytest.FixtureRequest) -> str:
+    """Names decide about coordinators, so they must not depend on the tests that ran before. All
+    have one length, so that none is the beginning of another."""
+    return blake2b(f"{request.path.name} {request.node.name}".encode(), digest_size=5).hexdigest()
+
+
+@pytest.fixture
+def topic(suffix: str) -> str:
+    return f"topic-{suffix}"
+
+
+@pytest.fixture
+def group(suffix: str) -> str:
+    return f"group-{suffix}"

@@ -20,15 +20,15 @@ from aegis_cluster import (
     TopicPartition,
 )
 from aegis_cluster.errors import RequestTimeout
-from tests.engine.test_groups import PATIENCE_S, fill, group, member, read, until
+from tests.engine.members import fill, member, read, until
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    Run = Callable[[Callable[[StreamingEngine], Awaitable[Any]]], Any]
-    Take = Callable[[Subscriber], Awaitable[list[Any]]]
+    from tests.places import Place, Run
 
-__all__ = ["group"]
+    Take = Callable[[Subscriber], Awaitable[list[Any]]]
 
 
 async def polled(subscriber: Subscriber) -> list[Any]:
@@ -119,13 +119,13 @@ def test_unhandled_messages_are_delivered_again_after_an_exception(
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize("end", ["subscriber", "engine"])
 def test_closing_without_a_block_commits_only_without_an_exception(
-    new_engine: Callable[[], StreamingEngine], topic: str, group: str, end: str, fails: bool
+    place: Place, topic: str, group: str, end: str, fails: bool
 ) -> None:
     """The program or the engine calls `close()`, with or without an exception under way."""
 
     async def work() -> None:
         with suppress(ZeroDivisionError):
-            async with new_engine() as engine:
+            async with place.new_engine() as engine:
                 await fill(engine, topic, 3)
                 one = engine.subscribe(topic, member(group, ack_mode=AckMode.AUTO))
                 try:
@@ -135,10 +135,10 @@ def test_closing_without_a_block_commits_only_without_an_exception(
                 finally:
                     if end == "subscriber":
                         await one.close()
-        async with new_engine() as engine:
+        async with place.new_engine() as engine:
             assert await rest(engine, topic, group) == ([0, 1, 2] if fails else [])
 
-    asyncio.run(work())
+    place.run(work())
 
 
 @by_asking

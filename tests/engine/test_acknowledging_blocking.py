@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import AckMode, Offset, SubscribeConfig, TopicPartition, sync
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-PATIENCE_S = 100.0
 AUTO = SubscribeConfig(group_id="g", start=Offset.EARLIEST, ack_mode=AckMode.AUTO)
 FIRST = TopicPartition("t", 0)
 
 
 @pytest.fixture
 def engine(tmp_path: Any) -> Iterator[sync.StreamingEngine]:
-    with sync.StreamingEngine.open(tmp_path, request_timeout=10) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
         engine.create_topic("t")
         engine.publish_many("t", range(3))
         yield engine

@@ -18,9 +18,7 @@ from aegis_cluster.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.engine.conftest import Run
+    from tests.places import Run
 
 EARLIEST = SubscribeConfig(start=Offset.EARLIEST)
 
@@ -41,7 +39,7 @@ def test_altering_a_topic_changes_only_the_given_settings(engine_run: Run, topic
 
 
 def test_a_new_message_limit_applies_to_the_next_message_of_every_producer(
-    engine_run: Run, new_engine: Callable[[], StreamingEngine], topic: str
+    engine_run: Run, topic: str
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic, TopicConfig(max_message_size="10KB"))

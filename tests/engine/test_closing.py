@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import sys
 import time
@@ -28,15 +27,26 @@ from aegis_cluster.errors import (
     TransactionAborted,
 )
 from aegis_cluster.wire.protocol import Api
-from tests.client.fake_node import FakeNode, fake_node, mute, no_leader, run, topic_info, until
+from tests.client.fake_node import (
+    FakeNode,
+    fake_node,
+    mute,
+    no_leader,
+    run,
+    run_on_sockets,
+    topic_info,
+    until,
+)
+from tests.engine.endings import forked, no_tasks_left
+from tests.places import Embedded, in_simulated_time, with_real_threads
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from pathlib import Path
 
     from aegis_cluster import Pending, Producer
+    from tests.places import Place
 
-    NewEngine = Callable[[], StreamingEngine]
 
 COUNT = 300
 
@@ -45,8 +55,8 @@ async def send(producer: Producer, topic: str) -> list[Pending]:
     return [await producer.send(topic, Message(payload=n)) for n in range(COUNT)]
 
 
-async def stored(new_engine: NewEngine, topic: str) -> int:
-    async with new_engine() as engine:
+async def stored(place: Place, topic: str) -> int:
+    async with place.new_engine() as engine:
         return len(await engine.history(topic, 2 * COUNT))
 
 
@@ -88,13 +98,13 @@ ENDS = (by_closing, by_the_engine, by_an_exception, by_leaving_all, by_cancellin
 
 @pytest.mark.parametrize("end", ENDS)
 def test_sent_messages_are_stored_however_the_program_leaves_the_engine(
-    new_engine: NewEngine,
+    place: Place,
     topic: str,
     end: Callable[[StreamingEngine, str], Awaitable[None]],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def work() -> None:
-        async with new_engine() as engine:
+        async with place.new_engine() as engine:
             await engine.create_topic(topic)
             await end(engine, topic)
 
@@ -103,24 +113,25 @@ def test_sent_messages_are_stored_however_the_program_leaves_the_engine(
         await asyncio.wait([task])
         if not task.cancelled():
             assert task.exception() is None or isinstance(task.exception(), ValueError | Left)
-        assert await stored(new_engine, topic) == COUNT
+        assert await stored(place, topic) == COUNT
 
-    asyncio.run(main())
+    place.run(main())
     assert not caplog.messages
 
 
-def test_asyncio_run_closes_an_engine_that_was_left_open(new_engine: NewEngine, topic: str) -> None:
-    engine = new_engine()
+@with_real_threads
+def test_asyncio_run_closes_an_engine_that_was_left_open(place: Place, topic: str) -> None:
+    engine = place.new_engine()
 
     async def work() -> None:
         await engine.__aenter__()
         await engine.create_topic(topic)
         await send(engine.producer(), topic)
 
-    asyncio.run(work())
-    assert asyncio.run(stored(new_engine, topic)) == COUNT
+    place.run(work())
+    assert place.run(stored(place, topic)) == COUNT
     with pytest.raises(Misuse, match="closed with its event loop"):
-        asyncio.run(engine.publish(topic, Message(payload=1)))
+        place.run(engine.publish(topic, Message(payload=1)))
 
 
 # ---- where nothing can be stored
@@ -153,7 +164,7 @@ def test_closing_ends_in_time_and_logs_how_many_messages_may_be_lost(
                 await asyncio.sleep(0)
                 start = time.monotonic()
                 await (producer if closed == "producer" else engine).close(timeout=0.1)
-                assert time.monotonic() - start < 5, "closing does not wait for the default of 30 s"
+                assert time.monotonic() - start < 0.3
             for one in (waiting, pending[1]):
                 with pytest.raises(reason, match=said):
                     await one
@@ -212,7 +223,7 @@ def test_a_cancelled_close_ends_soon(
             start = time.monotonic()
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(close(engine), 0.1)
-            assert time.monotonic() - start < 5, "closing does not wait for the default of 30 s"
+            assert time.monotonic() - start < 0.3
             await engine.close()
 
     run(test())
@@ -238,11 +249,12 @@ def test_closing_counts_lost_messages_that_were_sent_without_acks(
     assert caplog.messages[0].startswith("1 messages")
 
 
-def test_closing_a_producer_aborts_its_open_transaction(new_engine: NewEngine, topic: str) -> None:
+@in_simulated_time
+def test_closing_a_producer_aborts_its_open_transaction(place: Place, topic: str) -> None:
     """Otherwise readers of committed messages would wait for its timeout, a minute."""
 
     async def main() -> None:
-        async with new_engine() as engine:
+        async with place.new_engine() as engine:
             await engine.create_topic(topic)
             producer = engine.producer(ProducerConfig(transactional_id=topic))
             block = producer.transaction()
@@ -259,17 +271,10 @@ def test_closing_a_producer_aborts_its_open_transaction(new_engine: NewEngine, t
             async with engine.subscribe(topic, SubscribeConfig(start=Offset.EARLIEST)) as reader:
                 assert (await asyncio.wait_for(anext(reader), 10)).payload == "next"
 
-    asyncio.run(main())
+    place.run(main())
 
 
 # ---- event loops, processes and interpreters that end
-
-
-async def no_tasks_left() -> None:
-    tasks = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def test_a_directory_is_released_although_its_event_loop_was_closed(tmp_path: Path) -> None:
@@ -310,22 +315,9 @@ def test_messages_that_a_closed_event_loop_has_not_sent_are_counted(
             loop.close()
             await engine.close()
 
-    run(test())
+    run_on_sockets(test())
     (told,) = caplog.messages
     assert told.startswith(f"{COUNT} messages")
-
-
-def forked(work: Callable[[], None]) -> int:
-    """Run `work` in a forked child, and return its exit code."""
-    child = os.fork()
-    if child == 0:
-        code = 1
-        try:
-            work()
-            code = 0
-        finally:
-            os._exit(code)
-    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
 def test_a_forked_child_does_not_close_the_engine_of_its_parent(tmp_path: Path) -> None:
@@ -388,4 +380,4 @@ def test_messages_of_a_program_that_closes_nothing_are_stored_or_counted(
         [sys.executable, "-c", program, str(data)], capture_output=True, text=True, check=True
     )
     assert said in ended.stderr if said else not ended.stderr
-    assert asyncio.run(stored(lambda: StreamingEngine.open(data), "t")) == kept
+    assert asyncio.run(stored(Embedded(data), "t")) == kept

@@ -1,6 +1,8 @@
 """Every public call has one deadline and ends by it, in whatever way the node fails.
 
-A cluster that dies while it is used is in `test_dead_cluster.py`.
+The exact times are those of a simulation. Real sockets show that the same calls end with an error
+where the other side is no node at all. A cluster that dies while it is used is in
+`test_dead_cluster.py`.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ import inspect
 import io
 import sqlite3
 import time
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -17,24 +20,39 @@ import pytest
 
 from aegis_cluster import Message, StreamingEngine, sync
 from aegis_cluster.cli import app
+from aegis_cluster.client.connection import link
 from aegis_cluster.errors import OutcomeUnknown, Refused
+from aegis_cluster.testing import simulated
 from aegis_cluster.wire.protocol import Api
-from tests.client.fake_node import fake_node, run, topic_info
-from tests.engine.dead_places import CALLS, CLASSES, DEATHS, LOCAL, greets_and_babbles, surface
+from tests.client.fake_node import FakeNode, fake_node, mute, run, topic_info
+from tests.engine.dead_places import (
+    CALLS,
+    CLASSES,
+    DEATHS,
+    LOCAL,
+    greets_and_babbles,
+    nobody,
+    silent,
+    surface,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from contextlib import AbstractContextManager
+    from pathlib import Path
 
     from tests.engine.dead_places import Call
 
     Death = Callable[[], AbstractContextManager[str]]
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-
 TIMEOUT_S = 0.5
-SLACK_S = 3.0
-"""A call may take this much longer than its deadline, because all calls run at once."""
+SLACK_S = 0.1
+"""A call may take this much longer than its deadline, in simulated time."""
+DEFAULT_S = 30.0
+"""The deadline of a call that ignores its own; however busy the machine is, none takes so long."""
+
+NONSENSE: tuple[list[Any], ...] = ([], ["x"], [[["x"]]], [None, None, None, None, None], [[[999]]])
+BROKEN = ("gone", "mute", "babbling", "mute after its greeting", "babbling after its greeting")
 
 deaths = pytest.mark.parametrize("death", DEATHS, ids=lambda death: death.__name__)
 
@@ -82,22 +100,6 @@ async def _ends_in_time(engine: StreamingEngine, name: str, call: Call) -> None:
     assert took < 2 * TIMEOUT_S + SLACK_S, f"{name} took {took:.1f} s"
 
 
-@deaths
-def test_entering_an_engine_ends_in_time(death: Death) -> None:
-    async def work(address: str) -> None:
-        began = time.monotonic()
-        with pytest.raises((Refused, OutcomeUnknown)):
-            async with StreamingEngine.connect(address, request_timeout=TIMEOUT_S):
-                pass
-        assert time.monotonic() - began < TIMEOUT_S + SLACK_S
-
-    with death() as address:
-        asyncio.run(work(address))
-
-
-NONSENSE: tuple[list[Any], ...] = ([], ["x"], [[["x"]]], [None, None, None, None, None], [[[999]]])
-
-
 @pytest.mark.parametrize("kind", ["mute", "gone", *range(len(NONSENSE))])
 def test_every_call_ends_in_time_once_the_only_node_is_dead(kind: str | int) -> None:
     """The engine knows topics and leaders. Then the node is mute, gone, or answers nonsense."""
@@ -122,8 +124,43 @@ def test_every_call_ends_in_time_once_the_only_node_is_dead(kind: str | int) -> 
     run(test())
 
 
+async def broken_node(kind: str) -> str:
+    """Start a fake node that is broken in this way, and return its address."""
+    node = FakeNode()
+    for api in Api:
+        if api is not Api.HELLO or not kind.endswith("greeting"):
+            node.answers[api] = mute if kind.startswith("mute") else lambda _: b"\x93\x01\x02\x03"
+    if kind == "gone":
+        await node.close()
+    return node.endpoint
+
+
+async def _entering_takes(address: str) -> float:
+    began = time.monotonic()
+    with pytest.raises((Refused, OutcomeUnknown)):
+        async with StreamingEngine.connect(address, request_timeout=TIMEOUT_S):
+            pass
+    return time.monotonic() - began
+
+
+@pytest.mark.parametrize("kind", BROKEN)
+def test_entering_an_engine_ends_in_time(kind: str) -> None:
+    async def test() -> None:
+        assert await _entering_takes(await broken_node(kind)) < TIMEOUT_S + SLACK_S
+
+    run(test())
+
+
+@pytest.mark.slow
 @deaths
-def test_blocking_calls_end_in_time(death: Death) -> None:
+def test_entering_an_engine_ends_with_real_sockets(death: Death) -> None:
+    with death() as address:
+        assert asyncio.run(_entering_takes(address)) < DEFAULT_S
+
+
+@pytest.mark.slow
+@deaths
+def test_blocking_calls_end_with_real_sockets(death: Death) -> None:
     with death() as address:
         began = time.monotonic()
         with (
@@ -131,7 +168,7 @@ def test_blocking_calls_end_in_time(death: Death) -> None:
             sync.StreamingEngine.connect(address, request_timeout=TIMEOUT_S) as engine,
         ):
             engine.list_topics()
-        assert time.monotonic() - began < TIMEOUT_S + SLACK_S
+        assert time.monotonic() - began < DEFAULT_S
 
 
 # ---- the command line
@@ -194,7 +231,7 @@ from aegis_cluster.stream import StreamProcessor
 processor = StreamProcessor(None, "app").source("t").sink("u")
 """
 VIEW = """
-from aegis_cluster import Projection
+from aegis_cluster.event import Projection
 
 class View(Projection):
     name, streams = "view", "*"
@@ -207,28 +244,64 @@ view = View()
 """
 
 
-@pytest.mark.parametrize("name", sorted(_asking_commands()))
-def test_commands_end_in_time_with_a_sentence(
-    name: str, tmp_path: Any, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
-    command = _asking_commands()[name]
-    assert any("--timeout" in option.opts for option in command.params), f"{name} has no --timeout"
+COMMANDS = _asking_commands()
+WITH_THREADS_OR_SIGNALS: tuple[str, ...] = ()
+"""The commands that cannot run in a simulation."""
+
+
+@pytest.fixture
+def fails_with_a_sentence(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> Callable[[str, str], None]:
+    """Runs a command against an address, in a directory with all files that commands need."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "input.txt").write_text("a line\n")
     (tmp_path / "feed.toml").write_text('[cdc]\nsource = "sqlite:shop.db"\n')
     (tmp_path / "processor.py").write_text(PROCESSOR)
     (tmp_path / "views.py").write_text(VIEW)
-    sqlite3.connect(tmp_path / "shop.db").executescript("CREATE TABLE t (id INTEGER PRIMARY KEY)")
-    for death in (DEATHS[0], DEATHS[1], greets_and_babbles):
-        with death() as address:
-            monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"a password\n")))
-            began = time.monotonic()
-            arguments = [*name.split(), *ARGUMENTS.get(name, [])]
-            code = app.run([*arguments, "--bootstrap", address, "--timeout", "500ms"])
-            took = time.monotonic() - began
-        captured = capfd.readouterr()
-        said = captured.out + captured.err
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
+        database.executescript("CREATE TABLE t (id INTEGER PRIMARY KEY)")
+
+    def run_command(name: str, address: str) -> None:
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"a password\n")))
+        arguments = [*name.split(), *ARGUMENTS.get(name, [])]
+        code = app.run([*arguments, "--bootstrap", address, "--timeout", "500ms"])
+        said = "".join(capfd.readouterr())
         assert code == 1, (code, said)
         assert "Traceback" not in said
-        assert took < TIMEOUT_S + SLACK_S, f"{name} took {took:.1f} s"
+        assert "simulation" not in said, f"add {name} to WITH_THREADS_OR_SIGNALS"
         assert said.strip(), f"{name} says nothing"
+
+    return run_command
+
+
+@pytest.mark.parametrize("name", sorted(COMMANDS.keys() - WITH_THREADS_OR_SIGNALS))
+def test_commands_end_in_time_with_a_sentence(
+    name: str, fails_with_a_sentence: Callable[[str, str], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Outside the simulation, a command would dial the same address on this machine.
+    monkeypatch.setattr(link, "PlainSocket", lambda *_, **__: pytest.fail("a real socket"))
+    with simulated(nodes=0) as world:
+        monkeypatch.setattr(asyncio, "run", world.run)
+        for kind in BROKEN:
+            address = world.run(broken_node(kind))
+            began = world.now
+            fails_with_a_sentence(name, address)
+            assert 0 < world.now - began < TIMEOUT_S + SLACK_S, kind
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["topic list", *WITH_THREADS_OR_SIGNALS])
+def test_commands_end_with_a_sentence_with_real_sockets(
+    name: str, fails_with_a_sentence: Callable[[str, str], None]
+) -> None:
+    for death in (nobody, silent, greets_and_babbles):
+        with death() as address:
+            began = time.monotonic()
+            fails_with_a_sentence(name, address)
+            assert time.monotonic() - began < DEFAULT_S
+
+
+def test_every_command_takes_a_timeout() -> None:
+    for name, command in COMMANDS.items():
+        assert any("--timeout" in option.opts for option in command.params), name

@@ -35,6 +35,7 @@ from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.node.identity import format_nodes
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.store import ShardStore
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -46,7 +47,7 @@ ENVIRONMENT = {**os.environ, "PYTHONPATH": str(ROOT)}
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def run(work: Callable[[], Coroutine[Any, Any, Any]], seconds: float = 100) -> Any:
+def run(work: Callable[[], Coroutine[Any, Any, Any]], seconds: float = PATIENCE_S) -> Any:
     async def timed() -> Any:
         async with asyncio.timeout(seconds):
             return await work()
@@ -55,7 +56,7 @@ def run(work: Callable[[], Coroutine[Any, Any, Any]], seconds: float = 100) -> A
 
 
 def opened(path: Path) -> StreamingEngine:
-    return StreamingEngine.open(path, request_timeout=5)
+    return StreamingEngine.open(path, request_timeout=PATIENCE_S)
 
 
 def test_stored_messages_are_there_after_the_next_start(tmp_path: Path) -> None:
@@ -252,7 +253,7 @@ def test_closing_the_engine_ends_its_subscribers_and_producers(tmp_path: Path) -
             history = aiter(engine.history_after("t", EPOCH))
             assert (await anext(history)).payload == 1
             waiting = await engine.subscribe("t").__aenter__()
-            polling = asyncio.create_task(waiting.poll(timeout=20))
+            polling = asyncio.create_task(waiting.poll(timeout=PATIENCE_S))
             await asyncio.sleep(0)  # lets the tasks start
         for task in reading:
             with pytest.raises(StopAsyncIteration):
@@ -261,7 +262,7 @@ def test_closing_the_engine_ends_its_subscribers_and_producers(tmp_path: Path) -
         with pytest.raises(Misuse):
             await producer.send("t", Message(payload=3))
         with pytest.raises(Misuse):
-            await waiting.poll(timeout=5)
+            await waiting.poll(timeout=PATIENCE_S)
         with contextlib.suppress(Misuse):
             async for _ in history:
                 pass
@@ -292,7 +293,7 @@ def test_closing_the_engine_ends_a_subscriber_that_is_starting(
             stepping = asyncio.create_task(anext(engine.subscribe("t")))
             await asking.wait()
             asking.clear()
-            polling = asyncio.create_task(engine.subscribe("t").poll(timeout=20))
+            polling = asyncio.create_task(engine.subscribe("t").poll(timeout=PATIENCE_S))
             await asking.wait()
         closed.set()
         with pytest.raises(StopAsyncIteration):
@@ -330,7 +331,7 @@ def test_an_engine_refuses_calls_from_another_event_loop(tmp_path: Path) -> None
 
                 await asyncio.to_thread(elsewhere)
                 await engine.publish("t", message)  # it still works in its own loop
-                assert len(await subscriber.poll(timeout=5)) == 1
+                assert len(await subscriber.poll(timeout=PATIENCE_S)) == 1
 
     run(work)
 
@@ -455,10 +456,10 @@ def test_a_node_process_can_serve_the_directory_in_between(tmp_path: Path) -> No
     command = [sys.executable, "-m", "aegis_cluster.cli", "node", "run", "--config", str(file)]
     with subprocess.Popen(command, env=ENVIRONMENT, stderr=subprocess.PIPE) as node:
         try:
-            run(meanwhile, 30)
+            run(meanwhile)
         finally:
             node.send_signal(signal.SIGTERM)
-            _, said = node.communicate(timeout=20)
+            _, said = node.communicate(timeout=PATIENCE_S)
     assert node.returncode == 0, said
     run(after)
 

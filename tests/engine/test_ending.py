@@ -3,25 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, Subscriber, TopicConfig
-from tests.engine.conftest import REQUEST_TIMEOUT_S
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    Run = Callable[[Callable[[StreamingEngine], Awaitable[Any]]], Any]
-
-_GROUPS = itertools.count()
-
-
-@pytest.fixture
-def group() -> str:
-    return f"ending-{next(_GROUPS)}"
+    from tests.places import Place, Run
 
 
 async def fill(engine: StreamingEngine, topic: str) -> None:
@@ -30,7 +20,7 @@ async def fill(engine: StreamingEngine, topic: str) -> None:
 
 
 def test_an_engine_is_closed_although_a_callback_raises(
-    new_engine: Callable[[], StreamingEngine], topic: str, group: str
+    place: Place, topic: str, group: str
 ) -> None:
     config = SubscribeConfig(group_id=group, start=Offset.EARLIEST)
 
@@ -38,7 +28,7 @@ def test_an_engine_is_closed_although_a_callback_raises(
         raise ValueError("mine")
 
     async def work() -> None:
-        engine = await new_engine().__aenter__()
+        engine = await place.new_engine().__aenter__()
         await fill(engine, topic)
         subscriber = await engine.subscribe(topic, config).__aenter__()
         await anext(subscriber)  # a coordinator that does not know the topic yet assigns nothing
@@ -46,10 +36,10 @@ def test_an_engine_is_closed_although_a_callback_raises(
         with pytest.raises(ValueError, match="mine"):
             await engine.close()
         # Otherwise its directory would still be in use.
-        async with new_engine() as again, again.subscribe(topic, config) as subscriber:
+        async with place.new_engine() as again, again.subscribe(topic, config) as subscriber:
             assert (await anext(subscriber)).payload == 0
 
-    asyncio.run(work())
+    place.run(work())
 
 
 async def _joining(
@@ -96,7 +86,7 @@ def test_closing_ends_a_subscriber_that_joins_a_group(
         await fill(engine, topic)
         subscriber, entering = await _joining(engine, topic, config)
         await subscriber.close()
-        async with asyncio.timeout(REQUEST_TIMEOUT_S / 2):
+        async with asyncio.timeout(PATIENCE_S / 2):
             await entering
             assert [message async for message in subscriber] == []
 
@@ -119,7 +109,7 @@ def test_a_callback_may_close_its_subscriber(
             await subscriber.close()
 
         setattr(subscriber, when, close)
-        async with asyncio.timeout(REQUEST_TIMEOUT_S), subscriber:
+        async with asyncio.timeout(PATIENCE_S), subscriber:
             # The coordinator may not know the new topic yet when the member joins.
             while not told and len(subscriber.assignment) < 2:  # noqa: ASYNC110 - there is no event
                 await asyncio.sleep(0.01)
@@ -146,24 +136,24 @@ def test_a_callback_may_call_its_subscriber_while_it_joins(
             told.append(await subscriber.lag())
 
         subscriber.on_assigned = ask
-        async with asyncio.timeout(REQUEST_TIMEOUT_S / 2), subscriber:
+        async with asyncio.timeout(PATIENCE_S / 2), subscriber:
             assert told == [{}], "nothing is read yet"
 
     engine_run(work)
 
 
 def test_a_named_member_can_join_again_after_a_restart(
-    new_engine: Callable[[], StreamingEngine], topic: str, group: str
+    place: Place, topic: str, group: str
 ) -> None:
     """An embedded coordinator restarts too, and cannot know whether the old member is alive."""
     config = SubscribeConfig(group_id=group, member_id="me", start=Offset.EARLIEST)
 
     async def work() -> None:
-        async with new_engine() as engine:
+        async with place.new_engine() as engine:
             await fill(engine, topic)
             async with engine.subscribe(topic, config) as subscriber:
                 await (await anext(subscriber)).ack()
-        async with new_engine() as engine, engine.subscribe(topic, config) as subscriber:
+        async with place.new_engine() as engine, engine.subscribe(topic, config) as subscriber:
             assert (await anext(subscriber)).payload == 1
 
-    asyncio.run(work())
+    place.run(work())

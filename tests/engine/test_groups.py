@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import threading
 import time
 from collections import defaultdict
 from contextlib import AsyncExitStack, suppress
@@ -41,47 +40,13 @@ from aegis_cluster.errors import (
     TopicNotFound,
 )
 from aegis_cluster.ids import INTERNAL_TOPICS
+from tests.engine.members import fill, member, read, until
+from tests.places import in_simulated_time
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
     from aegis_cluster.wire.protocol import Api, Reply
-
-    Run = Callable[[Callable[[StreamingEngine], Awaitable[Any]]], Any]
-
-_GROUPS = itertools.count()
-PATIENCE_S = 100.0
-
-
-@pytest.fixture
-def group() -> str:
-    return f"group-{next(_GROUPS)}"
-
-
-def member(group: str, **more: Any) -> SubscribeConfig:
-    return SubscribeConfig(group_id=group, **{"start": Offset.EARLIEST, **more})
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - these conditions have no event
-            await asyncio.sleep(0.01)
-
-
-async def read(subscriber: Subscriber, count: int, *, ack: bool = True) -> list[Any]:
-    found: list[Any] = []
-    async with asyncio.timeout(PATIENCE_S):
-        while len(found) < count:
-            for message in await subscriber.poll(count - len(found)):
-                found.append(message.payload)
-                if ack:
-                    await message.ack()
-    return found
-
-
-async def fill(engine: StreamingEngine, topic: str, count: int, partitions: int = 1) -> None:
-    await engine.create_topic(topic, TopicConfig(partitions=partitions))
-    await engine.publish_many(topic, range(count), keys=map(str, range(count)))
+    from tests.places import Run
 
 
 def test_a_restarted_consumer_continues_at_its_position(
@@ -133,6 +98,7 @@ def test_messages_after_an_unacknowledged_one_are_delivered_again(
     engine_run(work)
 
 
+@in_simulated_time
 def test_two_members_share_the_partitions_and_the_last_one_gets_all(
     engine_run: Run, topic: str, group: str
 ) -> None:
@@ -192,6 +158,7 @@ async def _drain(subscriber: Subscriber) -> list[Any]:
     return found
 
 
+@in_simulated_time
 def test_a_member_with_a_blocked_event_loop_stays_in_its_group(
     engine_run: Run, topic: str, group: str
 ) -> None:
@@ -209,6 +176,7 @@ def test_a_member_with_a_blocked_event_loop_stays_in_its_group(
     engine_run(work)
 
 
+@in_simulated_time
 def test_a_member_that_was_silent_for_too_long_is_fenced_and_joins_again(
     engine_run: Run, topic: str, group: str
 ) -> None:
@@ -216,15 +184,13 @@ def test_a_member_that_was_silent_for_too_long_is_fenced_and_joins_again(
         await fill(engine, topic, 3)
         async with engine.subscribe(topic, member(group, session_timeout="1s")) as one:
             message = await anext(one)
-            going_on = threading.Event()
-            engine.session.background.call(going_on.wait)  # stops its heartbeats
-            try:
-                await _until_it_is(engine, group, "empty")
-                await message.ack()
-                with pytest.raises(MemberFenced):
-                    await one.commit()
-            finally:
-                going_on.set()
+            engine.session.background.call(lambda: time.sleep(5))  # stops its heartbeats
+            began = time.monotonic()
+            await _until_it_is(engine, group, "empty")
+            assert 0.5 < time.monotonic() - began < 2
+            await message.ack()
+            with pytest.raises(MemberFenced):
+                await one.commit()
             # It joins again by itself, and gets the uncommitted messages again.
             assert await read(one, 3) == [0, 1, 2]
 
@@ -237,6 +203,7 @@ async def _until_it_is(engine: StreamingEngine, group: str, state: str) -> None:
             await asyncio.sleep(0.05)
 
 
+@in_simulated_time
 def test_a_static_member_keeps_its_partitions_over_a_restart(
     engine_run: Run, topic: str, group: str
 ) -> None:
@@ -287,6 +254,7 @@ def test_at_most_once_commits_before_the_handler_has_the_message(
     engine_run(work)
 
 
+@in_simulated_time
 def test_at_most_once_loses_nothing_when_a_partition_moves(
     engine_run: Run, topic: str, group: str
 ) -> None:

@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from aegis_cluster import Message, StreamingEngine
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -48,10 +49,10 @@ def same(one: Any, other: Any) -> bool:
 )
 @given(sent=st.lists(messages, min_size=1, max_size=30))
 def test_messages_are_read_exactly_as_they_were_written(
-    embedded_directory: Path, sent: list[Message]
+    tmp_path: Path, sent: list[Message]
 ) -> None:
     async def work() -> None:
-        async with StreamingEngine.open(embedded_directory, request_timeout=10) as engine:
+        async with StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
             await engine.create_topic("payloads", exist_ok=True)
             first = (await engine.offsets("payloads"))[0].high_watermark
             await engine.publish_many("payloads", sent)

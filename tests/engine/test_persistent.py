@@ -35,16 +35,16 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.wire.partitioner import partition_for
+from tests.places import in_simulated_time
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
     from pathlib import Path
 
     from aegis_cluster.broker.replica.partition import Partition
+    from tests.places import Place, Run
 
-    Run = Callable[[Callable[[StreamingEngine], Awaitable[Any]]], Any]
 
-PATIENCE_S = 100.0
 SHORT = "1s"
 
 
@@ -138,6 +138,7 @@ def test_a_cancelled_close_still_ends_the_consumer(engine_run: Run, topic: str) 
     engine_run(work)
 
 
+@in_simulated_time
 def test_messages_that_the_only_consumer_never_settles_are_delivered_again(
     engine_run: Run, topic: str
 ) -> None:
@@ -193,6 +194,7 @@ def test_acknowledging_many_messages_settles_all_that_have_a_lock(
     engine_run(work)
 
 
+@in_simulated_time
 def test_settling_a_message_after_its_lock_has_ended_raises(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 2)
@@ -214,6 +216,7 @@ def test_settling_a_message_after_its_lock_has_ended_raises(engine_run: Run, top
     engine_run(work)
 
 
+@in_simulated_time
 def test_unsettled_messages_make_room_for_others_when_their_locks_end(
     engine_run: Run, topic: str
 ) -> None:
@@ -256,6 +259,7 @@ def test_a_consumer_takes_no_messages_after_its_close_was_cancelled(
     engine_run(work)
 
 
+@in_simulated_time
 def test_messages_can_be_dead_lettered_parked_and_replayed(engine_run: Run, topic: str) -> None:
     dead = f"{topic}.dead"
     config = PersistentConfig(ack_timeout="5s", max_deliveries=2, dead_letter=dead)
@@ -323,12 +327,18 @@ def test_a_change_of_the_rules_loses_no_messages(engine_run: Run, topic: str) ->
             first = await some(one, 2)
             await one.update(PersistentConfig(max_deliveries=7))
             await one.ack(first)
-            await one.ack(await some(one, 2))
+            second = await some(one, 2)
+            await one.ack(second)
+            assert sorted(message.payload for message in first + second) == [0, 1, 2, 3]
+            assert {message.delivery_count for message in first + second} == {1}
+            await none_is_left(one)
+            assert (await one.describe()).config.max_deliveries == 7
 
     engine_run(work)
 
 
 @pytest.mark.usefixtures("much_ahead")
+@in_simulated_time
 def test_the_locks_of_waiting_messages_follow_the_current_rules(
     engine_run: Run, topic: str
 ) -> None:
@@ -350,6 +360,7 @@ def test_the_locks_of_waiting_messages_follow_the_current_rules(
 
 
 @pytest.mark.parametrize("step", ["_settle_within", "_write", "end"])
+@in_simulated_time
 def test_a_consumer_lost_while_it_writes_dead_letters_leaves_all_or_none(
     engine_run: Run, topic: str, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
@@ -422,6 +433,7 @@ def test_a_reset_delivers_all_messages_from_the_new_position(engine_run: Run, to
     engine_run(work)
 
 
+@in_simulated_time
 def test_more_ordered_consumers_than_partitions_keep_the_order_of_keys(
     engine_run: Run, topic: str
 ) -> None:
@@ -494,19 +506,16 @@ def test_a_new_partition_is_read_although_its_metadata_come_late(
     engine_run(work)
 
 
+@in_simulated_time
 def test_messages_removed_by_retention_are_skipped_in_their_partition_only(
-    embedded_directory: Path, topic: str, monkeypatch: pytest.MonkeyPatch
+    engine_run: Run, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Partition 0 is empty, and the subscription has the same position in it."""
 
     def wanted_start(_: Retention, partition: Partition, __: object) -> RecordOffset:
         return RecordOffset(3 if partition.name == TopicPartition(topic, 1) else 0)
 
-    async def work() -> None:
-        async with StreamingEngine.open(embedded_directory) as engine:
-            await consume(engine)
-
-    async def consume(engine: StreamingEngine) -> None:
+    async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic, TopicConfig(partitions=2))
         key = {partition_for(str(n).encode(), 2): str(n) for n in range(10)}
         async with engine.persistent_subscription(topic, "work"):
@@ -524,7 +533,7 @@ def test_messages_removed_by_retention_are_skipped_in_their_partition_only(
         async with engine.persistent_subscription(topic, "new", config) as one:
             assert len(await some(one, 3)) == 3
 
-    asyncio.run(work())
+    engine_run(work)
 
 
 def test_tasks_that_poll_without_a_block_share_one_consumer(engine_run: Run, topic: str) -> None:
@@ -541,7 +550,7 @@ def test_tasks_that_poll_without_a_block_share_one_consumer(engine_run: Run, top
 
 
 def test_closing_the_engine_ends_a_subscription_that_is_starting(
-    new_engine: Callable[[], StreamingEngine], topic: str, monkeypatch: pytest.MonkeyPatch
+    place: Place, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The subscription may still be asking for its first offset."""
 
@@ -554,7 +563,7 @@ def test_closing_the_engine_ends_a_subscription_that_is_starting(
             return await moments.offsets_at(*given, **named)
 
         monkeypatch.setattr("aegis_cluster.client.subscriptions.persistent.offsets_at", slowly)
-        async with new_engine() as engine:
+        async with place.new_engine() as engine:
             await engine.create_topic(topic)
             one, two = (engine.persistent_subscription(topic, name) for name in ("one", "two"))
             stepping = asyncio.create_task(anext(one))
@@ -569,9 +578,10 @@ def test_closing_the_engine_ends_a_subscription_that_is_starting(
         with pytest.raises(Misuse, match="is closed"):
             await two.poll()
 
-    asyncio.run(asyncio.wait_for(work(), PATIENCE_S))
+    place.run(asyncio.wait_for(work(), 2 * PATIENCE_S))
 
 
+@in_simulated_time
 def test_invalid_calls_of_a_persistent_subscription_are_refused(
     engine_run: Run, topic: str
 ) -> None:
@@ -632,8 +642,8 @@ def test_an_invalid_persistent_config_is_refused_when_it_is_created(
         PersistentConfig(**wrong)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("at_once", [1, 30])
+@in_simulated_time
 def test_a_long_job_costs_the_messages_behind_it_no_delivery(
     engine_run: Run, topic: str, at_once: int
 ) -> None:
@@ -658,13 +668,13 @@ def test_a_long_job_costs_the_messages_behind_it_no_delivery(
 
 
 def test_an_embedded_engine_delivers_unsettled_messages_at_once_after_a_restart(
-    embedded_directory: Path, topic: str
+    tmp_path: Path, topic: str
 ) -> None:
     """No earlier consumer can be alive, so the locks of ten minutes do not count any more."""
     config = PersistentConfig(ack_timeout="10m")
 
     async def run(*, close: bool) -> list[LeasedMessage]:
-        async with StreamingEngine.open(embedded_directory) as engine:
+        async with StreamingEngine.open(tmp_path) as engine:
             if topic not in await engine.list_topics():
                 await fill(engine, topic, 5)
             one = engine.persistent_subscription(topic, "work", config)

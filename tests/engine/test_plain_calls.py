@@ -30,9 +30,9 @@ from aegis_cluster.wire.protocol import Acks
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from tests.engine.conftest import Run
+    from tests.places import Run
 
-THEN = datetime(2024, 5, 17, tzinfo=UTC)
+THEN = datetime(2021, 5, 17, tzinfo=UTC)
 
 
 def test_a_plain_value_is_the_payload(engine_run: Run, topic: str) -> None:

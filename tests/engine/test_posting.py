@@ -25,8 +25,9 @@ from aegis_cluster.errors import (
     UnsupportedPayload,
 )
 from aegis_cluster.wire.protocol import Api
-from tests.client.fake_node import fake_node, mute, run, topic_info, until
-from tests.engine.test_closing import forked, no_tasks_left
+from tests.client.fake_node import fake_node, mute, run, run_on_sockets, topic_info, until
+from tests.engine.endings import forked, no_tasks_left
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster import Producer, ReceivedMessage
     from tests.client.fake_node import Request
-    from tests.engine.conftest import Run
+    from tests.places import Run
 
 TIME = datetime(2024, 5, 6, 7, 8, 9, tzinfo=UTC)
 
@@ -455,7 +456,7 @@ def test_another_thread_is_told_to_use_the_blocking_classes() -> None:
             with pytest.raises(Misuse, match="Other threads use"):
                 await asyncio.to_thread(producer.post, "t", 1)
 
-    run(test())
+    run_on_sockets(test())
 
 
 @pytest.mark.parametrize(
@@ -468,7 +469,7 @@ def test_many_threads_post_without_asyncio(
 ) -> None:
     """The event loop takes the queues again and again while the threads add to them."""
     monkeypatch.setattr(posting, "SHARE_S", share_s)
-    with sync.StreamingEngine.open(tmp_path, request_timeout=10) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
         engine.create_topic("t")
         with engine.producer(buffer_size="8MB") as producer:
 
@@ -518,7 +519,7 @@ def test_a_forked_child_cannot_post(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_the_blocking_post_waits_while_the_buffer_is_full(tmp_path: Path) -> None:
-    with sync.StreamingEngine.open(tmp_path, request_timeout=10) as engine:
+    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
         engine.create_topic("t")
         with engine.producer(buffer_size="8MB") as producer:
             for _ in range(300):

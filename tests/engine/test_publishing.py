@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -33,9 +33,10 @@ from aegis_cluster.errors import (
     TopicNotFound,
     UnsupportedPayload,
 )
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from tests.engine.conftest import Run
+    from tests.places import Run
 
 EARLIEST = SubscribeConfig(start=Offset.EARLIEST)
 
@@ -45,7 +46,7 @@ async def read(engine: StreamingEngine, topic: str, count: int) -> list[Any]:
     found: list[Any] = []
     async with engine.subscribe(topic, EARLIEST) as subscriber:
         while len(found) < count:
-            polled = await subscriber.poll(count - len(found), timeout=10)
+            polled = await subscriber.poll(count - len(found), timeout=PATIENCE_S)
             assert polled, f"only {len(found)} of {count} came"
             found.extend(message.payload for message in polled)
     return found
@@ -72,12 +73,12 @@ def test_topics_can_be_created_listed_described_and_deleted(engine_run: Run, top
 def test_a_receipt_has_the_place_and_time_of_its_message(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
-        before = datetime.now(UTC)
+        before = time.time()
         first = await engine.publish(topic, Message(payload="a"))
         second = await engine.publish(topic, Message(payload="b"))
         assert (first.topic, first.partition, first.offset) == (topic, 0, 0)
         assert second.offset == 1
-        assert abs((first.timestamp - before).total_seconds()) < 30
+        assert before - 1 < first.timestamp.timestamp() < time.time() + 1
         offsets = await engine.offsets(topic)
         assert offsets[0].high_watermark == 2
 
@@ -298,7 +299,7 @@ def test_a_channel_is_the_engine_bound_to_a_topic(engine_run: Run, topic: str) -
         assert (await channel.describe()).name == topic
         assert [message.payload for message in await channel.history(2)] == [2, 3]
         async with channel.subscribe(EARLIEST) as subscriber:
-            assert (await subscriber.poll(1, timeout=10))[0].payload == 1
+            assert (await subscriber.poll(1, timeout=PATIENCE_S))[0].payload == 1
         async with channel.persistent_subscription("work") as work_to_do:
             assert (await anext(work_to_do)).payload == 1
         await channel.delete()

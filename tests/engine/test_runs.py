@@ -12,10 +12,11 @@ from aegis_cluster.client.publish.batches import ProducerOptions
 from aegis_cluster.errors import CorruptRecord, MemberInUse
 from aegis_cluster.wire.records import RecordColumns
 from tests.client.fake_node import until
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine, Subscriber
-    from tests.engine.conftest import Run
+    from tests.places import Run
 
 
 @pytest.mark.parametrize("group", [None, "g"], ids=["no group", "group"])
@@ -131,7 +132,7 @@ def test_a_loop_stops_at_a_record_that_cannot_be_decoded(
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
         lanes = Lanes(engine.cluster, ProducerOptions())
-        deadline = engine.cluster.deadline(10)
+        deadline = engine.cluster.deadline(PATIENCE_S)
         await lanes.start(deadline)
         info = await engine.cluster.topic(topic, deadline)
         for number in range(5):

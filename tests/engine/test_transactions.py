@@ -33,21 +33,17 @@ from aegis_cluster.errors import (
     RequestTimeout,
     TransactionAborted,
 )
+from tests.places import in_simulated_time
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
     from aegis_cluster import Subscriber
-
-    Run = Callable[[Callable[[StreamingEngine], Awaitable[Any]]], Any]
-
-_NAMES = itertools.count()
-PATIENCE_S = 100.0
+    from tests.places import Run
 
 
 @pytest.fixture
-def name() -> str:
-    return f"producer-{next(_NAMES)}"
+def name(suffix: str) -> str:
+    return f"producer-{suffix}"
 
 
 async def payloads(engine: StreamingEngine, topic: str) -> list[Any]:
@@ -153,6 +149,7 @@ def test_a_newer_producer_with_the_same_transactional_id_fences_the_old_one(
     engine_run(work)
 
 
+@in_simulated_time
 def test_a_transaction_is_aborted_after_its_timeout(engine_run: Run, topic: str, name: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
