@@ -1,44 +1,37 @@
-"""The `store_run` fixture runs an async function with the event store of an embedded engine."""
+"""The `store_run` fixture runs an async function with the event store of an embedded engine, or
+of a simulated cluster for a test that is marked `in_simulated_time`."""
 
 from __future__ import annotations
 
-import asyncio
-import itertools
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from aegis_cluster import StreamingEngine
 from aegis_cluster.event import EventStore
+from tests.places import place_for
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterator
     from pathlib import Path
+
+    from tests.places import Embedded, Place
 
     Run = Callable[[Callable[[EventStore], Awaitable[Any]]], Any]
 
 
-_NUMBERS = itertools.count()
-
-
-@pytest.fixture(scope="session")
-def engine_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Tests share this directory one after the other, so each opens the data of earlier tests."""
-    return tmp_path_factory.mktemp("events") / "data"
+@pytest.fixture
+def place(request: pytest.FixtureRequest) -> Iterator[Place]:
+    yield from place_for(request, "embedded")
 
 
 @pytest.fixture
-def store_run(engine_directory: Path) -> Run:
-    """A test may call it several times: each call reopens the same data, on a topic of this test
-    only."""
-    topic = f"events-{next(_NUMBERS)}"
+def engine_directory(place: Embedded) -> Path:
+    return place.directory
 
-    def run(work: Callable[[EventStore], Awaitable[Any]]) -> Any:
-        async def opened() -> Any:
-            engine = StreamingEngine.open(engine_directory, request_timeout=10)
-            async with asyncio.timeout(100), engine:
-                return await work(EventStore(engine, topic, partitions=2))
 
-        return asyncio.run(opened())
-
-    return run
+@pytest.fixture
+def store_run(place: Place) -> Run:
+    """A test may call it several times: each call reopens the same data."""
+    return lambda work: place.run_with_engine(
+        lambda engine: work(EventStore(engine, "events-0", partitions=2))
+    )

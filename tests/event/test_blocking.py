@@ -10,11 +10,10 @@ from aegis_cluster import sync
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig
 from aegis_cluster.errors import LockLost
 from aegis_cluster.event import Event, StateProjection
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-WAIT_S = 20.0
 
 
 class Totals(StateProjection):
@@ -31,20 +30,20 @@ def test_a_blocking_consumer_can_extend_nack_ack_and_park_events(tmp_path: Path)
         store = sync.EventStore(engine, partitions=1)
         store.append("account-1", [Event("Deposited", {"amount": n}) for n in range(4)])
         store.append("order-1", Event("Placed", {}))
-        config = PersistentConfig(ordered=True, ack_timeout="30s")
+        config = PersistentConfig(ordered=True, ack_timeout="10m")
         with store.persistent_subscription("billing", "account-*", config=config) as consumer:
             first = next(consumer)
             assert (first.data, first.version, first.delivery_count) == ({"amount": 0}, 0, 1)
             first.extend()
             first.nack()
-            (again,) = consumer.poll(1, WAIT_S)
+            (again,) = consumer.poll(1, PATIENCE_S)
             assert (again.version, again.delivery_count) == (0, 2)
             again.ack()
             with pytest.raises(LockLost):
                 again.ack()
             next(consumer).park("not now")
             for version in (2, 3):  # events of one stream are delivered one at a time
-                (event,) = consumer.poll(timeout=WAIT_S)
+                (event,) = consumer.poll(timeout=PATIENCE_S)
                 assert event.version == version
                 consumer.ack([event])
             assert [parked.reason for parked in consumer.subscription.parked()] == ["not now"]
@@ -83,6 +82,11 @@ def test_an_interrupted_poll_loses_no_event(
             with monkeypatch.context() as patch:
                 patch.setattr(events._portal, "run", interrupted)
                 with pytest.raises(KeyboardInterrupt):
-                    events.poll(2, WAIT_S)
-            found = [next(events), events.next(WAIT_S), *events.poll(1, WAIT_S), next(events)]
+                    events.poll(2, PATIENCE_S)
+            found = [
+                next(events),
+                events.next(PATIENCE_S),
+                *events.poll(1, PATIENCE_S),
+                next(events),
+            ]
             assert [event.version for event in found if event is not None] == [0, 1, 2, 3]

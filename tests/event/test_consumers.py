@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig
 from aegis_cluster.errors import LockLost
 from aegis_cluster.event import Event, EventStore, LeasedEvent
+from tests.places import in_simulated_time
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -16,7 +18,6 @@ if TYPE_CHECKING:
 
     from tests.event.conftest import Run
 
-PATIENCE_S = 100.0
 STREAMS = ("account-1", "account-2", "account-3", "order-1")
 
 
@@ -31,8 +32,7 @@ def test_acknowledged_events_are_not_delivered_again_after_a_restart(store_run: 
     seen: dict[str, list[int]] = {}
 
     async def take(store: EventStore, count: int) -> None:
-        # Events that a consumer held when its node stopped stay locked for one `ack_timeout`.
-        config = PersistentConfig(ordered=True, ack_timeout="1s")
+        config = PersistentConfig(ordered=True, ack_timeout="10m")
         chosen = store.persistent_subscription(
             "billing", "account-*", event_types=["Odd", "Even"], config=config
         )
@@ -101,6 +101,7 @@ def test_many_events_are_settled_in_one_call(store_run: Run) -> None:
     store_run(work)
 
 
+@in_simulated_time
 def test_consumers_share_a_subscription_and_rejected_events_are_delivered_again(
     store_run: Run,
 ) -> None:

@@ -23,6 +23,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.event import AggregateRoot, Event, EventStore, ExpectedVersion
 from aegis_cluster.event import link as client_events
+from tests.places import in_simulated_time
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -393,6 +394,7 @@ def test_caused_by_sets_the_causation_and_correlation_ids() -> None:
     assert isinstance(Event("E").event_id, uuid.UUID)
 
 
+@in_simulated_time
 def test_deletion_max_count_and_max_age_hide_events(store_run: Run) -> None:
     async def work(store: EventStore) -> None:
         await store.append("a", deposits(1, 2, 3))
@@ -451,6 +453,7 @@ def test_a_limit_counts_only_visible_events(
     store_run(work)
 
 
+@in_simulated_time
 def test_the_timeout_of_a_read_leaves_out_the_time_between_events(
     store_run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -462,7 +465,7 @@ def test_the_timeout_of_a_read_leaves_out_the_time_between_events(
         found = []
         async for event in store.read("a", timeout=0.5):
             found.append(event.version)
-            await asyncio.sleep(0.5)
+            await asyncio.sleep(5)
         assert found == [0, 1]
 
     store_run(work)

@@ -13,6 +13,8 @@ from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event import Event, EventStore, EventSubscription, Position
 from aegis_cluster.event import link as client_events
 from aegis_cluster.ids import RecordOffset
+from tests.places import in_simulated_time
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -44,6 +46,7 @@ def assert_ordered(events: list[Event], first: int = 0) -> None:
         seen[event.aggregate_id] = event.version
 
 
+@in_simulated_time
 def test_subscriptions_catch_up_and_then_follow_live(store_run: Run) -> None:
     async def work(store: EventStore) -> None:
         await write(store, 0, 40)
@@ -68,7 +71,7 @@ def test_subscriptions_catch_up_and_then_follow_live(store_run: Run) -> None:
         assert numbers(await take(odd, 10)) == list(range(41, 60, 2))
         assert await everything.next(timeout=0.1) is None
         await write(store, 60, 61)
-        event = await everything.next(timeout=10)
+        event = await everything.next(timeout=PATIENCE_S)
         assert event is not None
         assert event.data == {"n": 60}
         for subscription in (everything, accounts, one, odd, late):
@@ -95,7 +98,7 @@ def test_closing_the_engine_ends_a_subscription_that_is_starting(
 
         monkeypatch.setattr(store, "info", slowly)
         stepping = asyncio.create_task(anext(store.subscribe()))
-        waiting = asyncio.create_task(store.subscribe("account-*").next(timeout=20))
+        waiting = asyncio.create_task(store.subscribe("account-*").next(timeout=PATIENCE_S))
         await asking.wait()
         await store.engine.close()
         closed.set()
@@ -189,6 +192,7 @@ def test_a_subscription_starts_when_its_context_is_entered(store_run: Run) -> No
     store_run(work)
 
 
+@in_simulated_time
 def test_a_subscription_without_events_ends_or_waits(store_run: Run) -> None:
     async def work(store: EventStore) -> None:
         assert [event async for event in store.subscribe(live=False)] == []
@@ -217,6 +221,7 @@ def test_invalid_positions_are_refused(store_run: Run) -> None:
     assert str(Position.of({1: 4, 0: 17})) == "0:17,1:4"
 
 
+@in_simulated_time
 def test_a_subscription_loses_no_event_after_a_timeout(store_run: Run) -> None:
     async def work(store: EventStore) -> None:
         async with store.subscribe("a-*") as follow:
@@ -265,10 +270,10 @@ def test_events_before_an_unreadable_event_are_delivered(store_run: Run) -> None
             await store.append("a", Event(kind))
         careful = EventStore(store.engine, store.topic, upcasters={"Bad": refuse})
         async with careful.subscribe("a*") as follow:
-            found = await follow.poll(timeout=10)
+            found = await follow.poll(timeout=PATIENCE_S)
             assert [event.version for event in found] == [0, 1]
             assert follow.position.as_dict() == {await store.partition_of("a"): 2}
             with pytest.raises(ValueError, match="nobody knows"):
-                await follow.poll(timeout=10)
+                await follow.poll(timeout=PATIENCE_S)
 
     store_run(work)

@@ -11,6 +11,7 @@ from aegis_cluster import Message, Offset, StreamingEngine, SubscribeConfig, Top
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
 from aegis_cluster.stream import Count, StreamProcessor
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -42,7 +43,9 @@ def test_the_longest_names_leave_room_for_derived_topics_and_files(tmp_path: Pat
                     while not found or found[-1][1] < 2:
                         found += [(m.key, m.payload) for m in await results.poll(10)]
                 async with engine.subscribe(app.dead_letter_topic, ALL) as dead:
-                    letters = [message.payload for message in await dead.poll(10, timeout=20)]
+                    letters = [
+                        message.payload for message in await dead.poll(10, timeout=PATIENCE_S)
+                    ]
             return found, letters
 
     found, letters = asyncio.run(counted())

@@ -1,9 +1,8 @@
-"""Processors run in an embedded engine: they start, share tasks, restart and stop at errors."""
+"""Processors on a simulated cluster: they start, share tasks, restart and stop at errors."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import shutil
 import threading
 from datetime import timedelta
@@ -38,43 +37,33 @@ from aegis_cluster.stream.state import key_bytes, prefix_of
 from aegis_cluster.stream.worker import Worker
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.values import pack
+from tests.places import place_for
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 
     from aegis_cluster.stream.running import Running
+    from tests.places import Place, Run
 
-    Run = Callable[[Callable[[StreamingEngine], Awaitable[Any]]], Any]
-
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-PATIENCE_S = 60.0
+pytestmark = pytest.mark.slow
 MINUTE = timedelta(minutes=1)
 SOON = timedelta(seconds=1)
-_NUMBERS = itertools.count()
 
 
-@pytest.fixture(scope="module")
-def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("streams")
-
-
-@pytest.fixture
-def run(directory: Path) -> Run:
-    def runs(work: Callable[[StreamingEngine], Awaitable[Any]]) -> Any:
-        async def opened() -> Any:
-            async with asyncio.timeout(80), StreamingEngine.open(directory / "data") as engine:
-                return await work(engine)
-
-        return asyncio.run(opened())
-
-    return runs
+also_embedded = pytest.mark.parametrize("place", ["simulated", "embedded"], indirect=True)
+"""For a sample, in which real threads use the files of state."""
 
 
 @pytest.fixture
-def name() -> str:
-    """Return a prefix for topics and applications that no other test uses."""
-    return f"s{next(_NUMBERS)}"
+def place(request: pytest.FixtureRequest) -> Iterator[Place]:
+    yield from place_for(request, "simulated")
+
+
+@pytest.fixture
+def run(place: Place) -> Run:
+    return place.run_with_engine
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -124,12 +113,13 @@ def plain_counts(count: int) -> dict[tuple[Any, str], int]:
     return found
 
 
-def test_the_example_in_the_guide_works(run: Run, directory: Path) -> None:
+@also_embedded
+def test_the_example_in_the_guide_works(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic("raw-events")
         await engine.create_topic("purchase-metrics")
         processor = StreamProcessor(
-            engine, application_id="purchase-metrics", state_dir=directory / "state"
+            engine, application_id="purchase-metrics", state_dir=tmp_path / "state"
         )
         running = await (
             processor.source("raw-events")
@@ -165,50 +155,49 @@ def test_the_example_in_the_guide_works(run: Run, directory: Path) -> None:
     run(work)
 
 
-def counting(engine: StreamingEngine, name: str, state_dir: Path) -> StreamProcessor:
-    processor = StreamProcessor(engine, f"{name}-app", state_dir=state_dir, idle_timeout=SOON)
-    counted = processor.source(f"{name}-in").key_by(lambda v: f"k{v['n'] % 7}")
-    return counted.window(MINUTE, grace=MINUTE).aggregate(Count()).sink(f"{name}-out")
+def counting(engine: StreamingEngine, state_dir: Path) -> StreamProcessor:
+    processor = StreamProcessor(engine, "app", state_dir=state_dir, idle_timeout=SOON)
+    counted = processor.source("in").key_by(lambda v: f"k{v['n'] % 7}")
+    return counted.window(MINUTE, grace=MINUTE).aggregate(Count()).sink("out")
 
 
-def test_a_worker_takes_over_the_tasks_of_one_that_leaves(
-    run: Run, name: str, directory: Path
-) -> None:
+def test_a_worker_takes_over_the_tasks_of_one_that_leaves(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await fill(engine, f"{name}-in", 300, partitions=2)
-        await engine.create_topic(f"{name}-out")
-        one = await counting(engine, name, directory / name / "one").start()
-        two = await counting(engine, name, directory / name / "two").start()
+        await fill(engine, "in", 300, partitions=2)
+        await engine.create_topic("out")
+        one = await counting(engine, tmp_path / "one").start()
+        two = await counting(engine, tmp_path / "two").start()
         await until(lambda: len(one.stats.tasks) == len(two.stats.tasks) == 2)
         assert not set(one.stats.tasks) & set(two.stats.tasks)
         await two.stop()
         await until(lambda: len(one.stats.tasks) == 4)
         await engine.publish_many(
-            f"{name}-in",
+            "in",
             [Message(f"k{n}", {"n": n}, timestamp=from_ms(n * 1000)) for n in range(300, 600)],
         )
         # The partitions end at different times, and the idle one follows the later one.
         wanted = {w: n for w, n in plain_counts(600).items() if w[1] < from_ms(480_000).isoformat()}
-        assert counts_of(await read(engine, f"{name}-out", len(wanted))) == wanted
+        assert counts_of(await read(engine, "out", len(wanted))) == wanted
         assert await one.query("k3")
         await one.stop()
 
     run(work)
 
 
+@also_embedded
 def test_every_worker_answers_for_all_state_and_copies_that_of_the_others(
-    run: Run, name: str, directory: Path
+    run: Run, tmp_path: Path
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in", TopicConfig(partitions=2))
+        await engine.create_topic("in", TopicConfig(partitions=2))
         keys = [f"k{number}" for number in range(20)]
-        await engine.publish_many(f"{name}-in", [1] * 20, keys=keys)
+        await engine.publish_many("in", [1] * 20, keys=keys)
 
         async def begun(worker: str) -> Running:
             processor = StreamProcessor(
-                engine, f"{name}-app", state_dir=directory / name / worker, standby_replicas=1
+                engine, "app", state_dir=tmp_path / worker, standby_replicas=1
             )
-            counted = processor.source(f"{name}-in").aggregate(Count(), name="n")
+            counted = processor.source("in").aggregate(Count(), name="n")
             return await counted.sink(lambda _: None).start()
 
         async with await begun("one") as one:
@@ -233,45 +222,46 @@ def test_every_worker_answers_for_all_state_and_copies_that_of_the_others(
 
 
 def test_an_idle_partition_follows_the_event_time_of_other_workers(
-    run: Run, name: str, directory: Path
+    run: Run, tmp_path: Path
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await fill(engine, f"{name}-in", 60, partitions=2)
-        await engine.create_topic(f"{name}-out")
+        await fill(engine, "in", 60, partitions=2)
+        await engine.create_topic("out")
 
         async def begun(worker: str) -> Running:
             processor = StreamProcessor(
-                engine, f"{name}-app", state_dir=directory / name / worker, idle_timeout=SOON
+                engine, "app", state_dir=tmp_path / worker, idle_timeout=SOON
             )
-            counted = processor.source(f"{name}-in").window(MINUTE).aggregate(Count())
-            return await counted.sink(f"{name}-out").start()
+            counted = processor.source("in").window(MINUTE).aggregate(Count())
+            return await counted.sink("out").start()
 
         async with await begun("one") as one, await begun("two") as two:
             await until(lambda: len(one.stats.tasks) == len(two.stats.tasks) == 1)
-            await engine.publish(f"{name}-in", Message("k0", {"n": 0}, timestamp=from_ms(10**6)))
-            found = counts_of(await read(engine, f"{name}-out", 7))
+            await engine.publish("in", Message("k0", {"n": 0}, timestamp=from_ms(10**6)))
+            found = counts_of(await read(engine, "out", 7))
             assert found == plain_counts(60)
 
     run(work)
 
 
 @pytest.mark.parametrize("keeps_files", [True, False])
+@also_embedded
 def test_a_restarted_processor_continues_where_it_stopped(
-    run: Run, name: str, directory: Path, keeps_files: bool
+    run: Run, tmp_path: Path, keeps_files: bool
 ) -> None:
-    state_dir = directory / name
+    state_dir = tmp_path / "state"
 
     async def work(engine: StreamingEngine) -> None:
-        await fill(engine, f"{name}-in", 90)
-        await engine.create_topic(f"{name}-out")
-        running = await counting(engine, name, state_dir).start()
+        await fill(engine, "in", 90)
+        await engine.create_topic("out")
+        running = await counting(engine, state_dir).start()
         await until(lambda: running.stats.processed >= 180)
         await running.stop()
         if not keeps_files:
             shutil.rmtree(state_dir)
-        running = await counting(engine, name, state_dir).start()
-        await engine.publish(f"{name}-in", Message("k", {"n": 0}, timestamp=from_ms(10**7)))
-        found = counts_of(await read(engine, f"{name}-out", 14))
+        running = await counting(engine, state_dir).start()
+        await engine.publish("in", Message("k", {"n": 0}, timestamp=from_ms(10**7)))
+        found = counts_of(await read(engine, "out", 14))
         assert found == plain_counts(90)
         await running.stop()
 
@@ -279,52 +269,48 @@ def test_a_restarted_processor_continues_where_it_stopped(
 
 
 def test_an_idle_partition_follows_the_event_time_from_before_a_restart(
-    run: Run, name: str, directory: Path
+    run: Run, tmp_path: Path
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in", TopicConfig(partitions=2))
-        await engine.create_topic(f"{name}-out")
+        await engine.create_topic("in", TopicConfig(partitions=2))
+        await engine.create_topic("out")
 
         def begun(idle_timeout: timedelta) -> StreamProcessor:
             processor = StreamProcessor(
-                engine, f"{name}-app", state_dir=directory / name, idle_timeout=idle_timeout
+                engine, "app", state_dir=tmp_path / "state", idle_timeout=idle_timeout
             )
-            counted = processor.source(f"{name}-in").key_by(lambda _: "k").window(MINUTE)
-            return counted.aggregate(Count()).sink(f"{name}-out")
+            counted = processor.source("in").key_by(lambda _: "k").window(MINUTE)
+            return counted.aggregate(Count()).sink("out")
 
         async with await begun(timedelta(hours=1)).start() as running:
             slow, fast = (
                 next(k for k in "abcdef" if partition_for(k.encode(), 2) == n) for n in (0, 1)
             )
             for key, second in ((slow, 1), (slow, 2), (fast, 60)):
-                await engine.publish(
-                    f"{name}-in", Message(key=key, timestamp=from_ms(second * 1000))
-                )
+                await engine.publish("in", Message(key=key, timestamp=from_ms(second * 1000)))
             await until(lambda: str(running.stats.watermarks).count("repartition") == 2)
         async with await begun(SOON).start():
-            assert [m.payload for m in await read(engine, f"{name}-out", 1)] == [2]
+            assert [m.payload for m in await read(engine, "out", 1)] == [2]
 
     run(work)
 
 
 def test_running_workers_keep_other_records_when_one_is_from_tomorrow(
-    run: Run, name: str, directory: Path, caplog: pytest.LogCaptureFixture
+    run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in", TopicConfig(partitions=2))
-        await engine.create_topic(f"{name}-out")
+        await engine.create_topic("in", TopicConfig(partitions=2))
+        await engine.create_topic("out")
         begin = now_ms() // 60_000 * 60_000 - 7_200_000
         wrong = Message("k", "wrong", timestamp=from_ms(now_ms() + 86_400_000))
         right = [Message("k", n, timestamp=from_ms(begin + n * 60_000)) for n in range(10)]
-        processor = StreamProcessor(
-            engine, f"{name}-app", state_dir=directory / name, idle_timeout=SOON
-        )
-        windowed = processor.source(f"{name}-in").key_by(lambda _: "k").window(MINUTE)
-        await engine.publish_many(f"{name}-in", [wrong, *right])
-        async with await windowed.aggregate(list).sink(f"{name}-out").start() as running:
-            found = [m.payload for m in await read(engine, f"{name}-out", 9)]
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state", idle_timeout=SOON)
+        windowed = processor.source("in").key_by(lambda _: "k").window(MINUTE)
+        await engine.publish_many("in", [wrong, *right])
+        async with await windowed.aggregate(list).sink("out").start() as running:
+            found = [m.payload for m in await read(engine, "out", 9)]
             assert found == [[n] for n in range(9)]
-            await engine.publish(f"{name}-in", Message("k", "late", timestamp=from_ms(begin)))
+            await engine.publish("in", Message("k", "late", timestamp=from_ms(begin)))
             await until(lambda: running.stats.late == 1)
             await until(lambda: "after they were stored: 1 at" in caplog.text)
 
@@ -333,57 +319,55 @@ def test_running_workers_keep_other_records_when_one_is_from_tomorrow(
 
 @pytest.mark.parametrize("wrong_ms", [-86_400_000, 86_400_000])
 def test_a_worker_with_a_wrong_clock_gives_the_same_results(
-    run: Run, name: str, directory: Path, monkeypatch: pytest.MonkeyPatch, wrong_ms: int
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wrong_ms: int
 ) -> None:
     monkeypatch.setattr(worker_module, "now_ms", lambda: now_ms() + wrong_ms)
 
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in", TopicConfig(partitions=2))
-        await engine.create_topic(f"{name}-out")
+        await engine.create_topic("in", TopicConfig(partitions=2))
+        await engine.create_topic("out")
         begin = now_ms() // 60_000 * 60_000 - 600_000
-        processor = StreamProcessor(
-            engine, f"{name}-app", state_dir=directory / name, idle_timeout=SOON
-        )
-        windowed = processor.source(f"{name}-in").key_by(lambda _: "k").window(MINUTE)
-        counted = windowed.aggregate(list).sink(f"{name}-out")
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state", idle_timeout=SOON)
+        windowed = processor.source("in").key_by(lambda _: "k").window(MINUTE)
+        counted = windowed.aggregate(list).sink("out")
         for part in range(2):  # the processor restarts in between, and the other partition is idle
             async with await counted.start():
                 for n in range(5 * part, 5 * part + 5):
                     await engine.publish(
-                        f"{name}-in", Message("k", n, timestamp=from_ms(begin + n * 60_000))
+                        "in", Message("k", n, timestamp=from_ms(begin + n * 60_000))
                     )
-                found = await read(engine, f"{name}-out", 5 * part + 4)
+                found = await read(engine, "out", 5 * part + 4)
         assert [m.payload for m in found] == [[n] for n in range(9)]
 
     run(work)
 
 
 def test_a_failed_record_stops_the_processor_and_is_read_again_after_a_restart(
-    run: Run, name: str, directory: Path
+    run: Run, tmp_path: Path
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await fill(engine, f"{name}-in", 5)
+        await fill(engine, "in", 5)
 
         def made(on_error: str) -> StreamProcessor:
             processor = StreamProcessor(
-                engine, f"{name}-app", state_dir=directory / name, on_error=on_error
+                engine, "app", state_dir=tmp_path / "state", on_error=on_error
             )
-            divided = processor.source(f"{name}-in").map(lambda v: 6 // (v.pop("n") - 2))
-            return divided.sink(f"{name}-out")
+            divided = processor.source("in").map(lambda v: 6 // (v.pop("n") - 2))
+            return divided.sink("out")
 
-        with pytest.raises(TopicNotFound, match=f"writes to topic '{name}-out', which does not"):
+        with pytest.raises(TopicNotFound, match="writes to topic 'out', which does not"):
             await made("stop").start()
-        await engine.create_topic(f"{name}-out")
+        await engine.create_topic("out")
         for _ in range(2):
             running = await made("stop").start()
-            with pytest.raises(ProcessingFailed, match=f"offset 2 of {name}-in/0: ZeroDivision"):
+            with pytest.raises(ProcessingFailed, match="offset 2 of in/0: ZeroDivision"):
                 await running.wait()
             with pytest.raises(ProcessingFailed):
                 await running.stop()
         async with await made("dead_letter").start() as running:
-            found = [m.payload for m in await read(engine, f"{name}-out", 4)]
+            found = [m.payload for m in await read(engine, "out", 4)]
             assert found == [-3, -6, 6, 3]
-            (dead,) = await read(engine, f"{name}-app.dead", 1)
+            (dead,) = await read(engine, "app.dead", 1)
             assert dead.payload == {"n": 2, "t": 2}
             assert dead.headers["error"].startswith("ZeroDivisionError")
             assert running.stats.failed == 1
@@ -391,21 +375,21 @@ def test_a_failed_record_stops_the_processor_and_is_read_again_after_a_restart(
     run(work)
 
 
-def test_a_processor_that_cannot_start_says_why(run: Run, name: str, directory: Path) -> None:
+def test_a_processor_that_cannot_start_says_why(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
         def made(size: timedelta) -> StreamProcessor:
-            processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name)
-            return processor.source(f"{name}-in").window(size).aggregate(len).sink(print)
+            processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
+            return processor.source("in").window(size).aggregate(len).sink(print)
 
         with pytest.raises(TopicNotFound, match="reads topic"):
             await made(MINUTE).start()
-        await fill(engine, f"{name}-in", 3)
+        await fill(engine, "in", 3)
         running = await made(MINUTE).start()
         await until(lambda: running.stats.processed == 3)
         await running.stop()
         with pytest.raises(TopologyChanged, match=r"another application_id"):
             await made(2 * MINUTE).start()
-        await engine.alter_topic(f"{name}-in", partitions=2)
+        await engine.alter_topic("in", partitions=2)
         with pytest.raises(ConfigError, match="had 1 partitions"):
             await made(MINUTE).start()
         with pytest.raises(Misuse, match="no engine"):
@@ -414,12 +398,10 @@ def test_a_processor_that_cannot_start_says_why(run: Run, name: str, directory: 
     run(work)
 
 
-def test_topics_whose_state_would_share_a_changelog_are_refused(
-    run: Run, name: str, directory: Path
-) -> None:
+def test_topics_whose_state_would_share_a_changelog_are_refused(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
-        processor = StreamProcessor(engine, name, state_dir=directory / name)
-        for topic in ("in", f"{name}.in"):
+        processor = StreamProcessor(engine, state_dir=tmp_path / "state")
+        for topic in ("in", "more.in"):
             await engine.create_topic(topic, exist_ok=True)
             processor.source(topic).aggregate(Count()).sink(print)
         with pytest.raises(ConfigError, match="do not share"):
@@ -428,19 +410,17 @@ def test_topics_whose_state_would_share_a_changelog_are_refused(
     run(work)
 
 
-def test_a_paused_processor_reads_nothing_until_it_resumes(
-    run: Run, name: str, directory: Path
-) -> None:
+def test_a_paused_processor_reads_nothing_until_it_resumes(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await fill(engine, f"{name}-in", 3)
+        await fill(engine, "in", 3)
         seen: list[int] = []
-        processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name)
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
         running: Running = (
-            await processor.source(f"{name}-in").map(lambda v: v["n"]).sink(seen.append).start()
+            await processor.source("in").map(lambda v: v["n"]).sink(seen.append).start()
         )
         await until(lambda: seen == [0, 1, 2])
         await running.pause()
-        await engine.publish(f"{name}-in", Message(payload={"n": 3}))
+        await engine.publish("in", Message(payload={"n": 3}))
         await asyncio.sleep(0.3)
         assert seen == [0, 1, 2]
         running.resume()
@@ -451,22 +431,20 @@ def test_a_paused_processor_reads_nothing_until_it_resumes(
 
 
 def test_a_result_too_large_for_its_topic_is_skipped_or_stops_the_processor(
-    run: Run, name: str, directory: Path
+    run: Run, tmp_path: Path
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in")
-        await engine.create_topic(f"{name}-out", TopicConfig(max_message_size="1KB"))
-        await engine.publish_many(f"{name}-in", [5, 5_000, 7])
+        await engine.create_topic("in")
+        await engine.create_topic("out", TopicConfig(max_message_size="1KB"))
+        await engine.publish_many("in", [5, 5_000, 7])
 
         def app(on_error: str) -> StreamProcessor:
-            state_dir = directory / name / on_error
-            made = StreamProcessor(
-                engine, f"{name}-{on_error}", on_error=on_error, state_dir=state_dir
-            )
-            return made.source(f"{name}-in").map(lambda n: "x" * n).sink(f"{name}-out")
+            state_dir = tmp_path / on_error
+            made = StreamProcessor(engine, f"{on_error}", on_error=on_error, state_dir=state_dir)
+            return made.source("in").map(lambda n: "x" * n).sink("out")
 
         async with await app("skip").start() as running:
-            found = await read(engine, f"{name}-out", 2)
+            found = await read(engine, "out", 2)
             assert [len(message.payload) for message in found] == [5, 7]
             assert running.stats.failed == 1
         with pytest.raises(ProcessingFailed, match=r"offset 1 .* bytes is over the limit"):
@@ -475,16 +453,14 @@ def test_a_result_too_large_for_its_topic_is_skipped_or_stops_the_processor(
     run(work)
 
 
-def test_a_paused_processor_does_not_read_new_partitions(
-    run: Run, name: str, directory: Path
-) -> None:
+def test_a_paused_processor_does_not_read_new_partitions(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in", TopicConfig(partitions=2))
+        await engine.create_topic("in", TopicConfig(partitions=2))
         seen: list[int] = []
 
         async def begun(worker: str) -> Running:
-            processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name / worker)
-            return await processor.source(f"{name}-in").sink(seen.append).start()
+            processor = StreamProcessor(engine, "app", state_dir=tmp_path / worker)
+            return await processor.source("in").sink(seen.append).start()
 
         one, two = await begun("one"), await begun("two")
         await until(lambda: len(one.stats.tasks) == len(two.stats.tasks) == 1)
@@ -492,7 +468,7 @@ def test_a_paused_processor_does_not_read_new_partitions(
         await two.stop()
         await until(lambda: len(one.stats.tasks) == 2)
         keys = [f"k{number}" for number in range(10)]
-        await engine.publish_many(f"{name}-in", range(10), keys=keys)
+        await engine.publish_many("in", range(10), keys=keys)
         await asyncio.sleep(0.3)
         assert seen == []
         one.resume()
@@ -503,7 +479,7 @@ def test_a_paused_processor_does_not_read_new_partitions(
 
 
 def test_a_refused_commit_during_a_pause_loses_and_repeats_nothing(
-    run: Run, name: str, directory: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send_offsets = Transaction.send_offsets
 
@@ -512,23 +488,23 @@ def test_a_refused_commit_during_a_pause_loses_and_repeats_nothing(
         raise MemberFenced("Another member has it.")
 
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in", TopicConfig(partitions=2))
-        await engine.create_topic(f"{name}-out")
+        await engine.create_topic("in", TopicConfig(partitions=2))
+        await engine.create_topic("out")
 
         async def begun(worker: str, interval: timedelta = SOON) -> Running:
             processor = StreamProcessor(
                 engine,
-                f"{name}-app",
-                state_dir=directory / name / worker,
+                "app",
+                state_dir=tmp_path / worker,
                 commit_interval=interval,
             )
-            return await processor.source(f"{name}-in").sink(f"{name}-out").start()
+            return await processor.source("in").sink("out").start()
 
         running = await begun("one", timedelta(hours=1))
-        await engine.publish(f"{name}-in", Message(payload=0))
+        await engine.publish("in", Message(payload=0))
         await until(lambda: running.stats.commits == 1)
         keys = [f"k{number}" for number in range(8)]
-        await engine.publish_many(f"{name}-in", range(1, 9), keys=keys)
+        await engine.publish_many("in", range(1, 9), keys=keys)
         await until(lambda: running.stats.processed == 9)
         monkeypatch.setattr(Transaction, "send_offsets", refused)
         await running.pause()
@@ -538,8 +514,8 @@ def test_a_refused_commit_during_a_pause_loses_and_repeats_nothing(
         await running.stop()
         running = await begun("one")
         await until(lambda: len(running.stats.tasks) == 2)
-        await engine.publish(f"{name}-in", Message(payload=9))
-        found = [message.payload for message in await read(engine, f"{name}-out", 10)]
+        await engine.publish("in", Message(payload=9))
+        found = [message.payload for message in await read(engine, "out", 10)]
         assert sorted(found) == list(range(10))
         await running.stop()
 
@@ -547,17 +523,17 @@ def test_a_refused_commit_during_a_pause_loses_and_repeats_nothing(
 
 
 def test_dead_letters_that_are_too_large_are_sent_without_their_payload(
-    run: Run, name: str, directory: Path
+    run: Run, tmp_path: Path
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in", TopicConfig(max_message_size="2MB"))
-        await engine.publish_many(f"{name}-in", ["x" * 1_500_000, "y"])
+        await engine.create_topic("in", TopicConfig(max_message_size="2MB"))
+        await engine.publish_many("in", ["x" * 1_500_000, "y"])
         processor = StreamProcessor(
-            engine, f"{name}-app", state_dir=directory / name, on_error="dead_letter"
+            engine, "app", state_dir=tmp_path / "state", on_error="dead_letter"
         )
-        failing = processor.source(f"{name}-in").map(lambda value: value / 2)
+        failing = processor.source("in").map(lambda value: value / 2)
         async with await failing.sink(print).start():
-            large, small = await read(engine, f"{name}-app.dead", 2)
+            large, small = await read(engine, "app.dead", 2)
         assert large.payload is None
         assert "1048576 bytes" in large.headers["left-out"]
         assert small.payload == "y"
@@ -566,17 +542,15 @@ def test_dead_letters_that_are_too_large_are_sent_without_their_payload(
 
 
 def test_the_largest_records_of_a_source_can_change_their_key_and_be_stored(
-    run: Run, name: str, directory: Path
+    run: Run, tmp_path: Path
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in", TopicConfig(max_message_size="8MB"))
+        await engine.create_topic("in", TopicConfig(max_message_size="8MB"))
         largest = "x" * (8 * 2**20 - 6)
-        await engine.publish_many(f"{name}-in", [largest, largest[:-1_000], "y"])
-        processor = StreamProcessor(
-            engine, f"{name}-app", state_dir=directory / name, on_error="skip"
-        )
+        await engine.publish_many("in", [largest, largest[:-1_000], "y"])
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state", on_error="skip")
         seen: list[int] = []
-        table = processor.source(f"{name}-in").key_by(lambda value: value[0]).to_table()
+        table = processor.source("in").key_by(lambda value: value[0]).to_table()
         async with await table.changes.map(len).sink(seen.append).start() as running:
             await until(lambda: len(seen) == 2)
             assert seen == [len(largest) - 1_000, 1]
@@ -589,24 +563,22 @@ async def write_state(engine: StreamingEngine, topic: str, key: bytes, value: by
     await engine.publish(topic, Message(record_key(key).decode(), value))
 
 
-def test_state_that_another_worker_wrote_meanwhile_is_read_again(
-    run: Run, name: str, directory: Path
-) -> None:
+def test_state_that_another_worker_wrote_meanwhile_is_read_again(run: Run, tmp_path: Path) -> None:
     """A worker may sleep until another one has taken its partitions, and then stop."""
 
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in")
+        await engine.create_topic("in")
         seen: list[int] = []
 
         async def counted(expected: int) -> None:
-            processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name)
-            counts = processor.source(f"{name}-in").aggregate(Count())
+            processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
+            counts = processor.source("in").aggregate(Count())
             async with await counts.sink(seen.append).start() as running:
-                await engine.publish(f"{name}-in", Message("k", None))
+                await engine.publish("in", Message("k", None))
                 await until(lambda: running.stats.commits == 1)
                 assert seen[-1] == expected
                 state = prefix_of(1, b"a") + key_bytes("k")
-                await write_state(engine, f"{name}-app.{name}-in.changelog", state, pack([41]))
+                await write_state(engine, "app.in.changelog", state, pack([41]))
 
         await counted(1)
         await counted(42)
@@ -614,17 +586,15 @@ def test_state_that_another_worker_wrote_meanwhile_is_read_again(
     run(work)
 
 
-def test_a_local_copy_that_may_have_missed_deletions_is_rebuilt(
-    run: Run, name: str, directory: Path
-) -> None:
+def test_a_local_copy_that_may_have_missed_deletions_is_rebuilt(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(name, TopicConfig(cleanup="compact", tombstone_retention="1h"))
-        await write_state(engine, name, b"kept", b"1")
-        store = SqliteStore(directory / name, name)
+        await engine.create_topic("log", TopicConfig(cleanup="compact", tombstone_retention="1h"))
+        await write_state(engine, "log", b"kept", b"1")
+        store = SqliteStore(tmp_path / "state", "log")
 
         async def restored(known_ms: int) -> list[bytes]:
             store.load({b"deleted and forgotten": b""}, 1, known_ms)
-            place = TopicPartition(name, 0)
+            place = TopicPartition("log", 0)
             await restore(engine.cluster, place, store, lambda _: None, PATIENCE_S)
             return [key for key, _ in store.scan(b"", b"\xff")]
 
@@ -635,8 +605,9 @@ def test_a_local_copy_that_may_have_missed_deletions_is_rebuilt(
     run(work)
 
 
+@pytest.mark.parametrize("place", ["embedded"], indirect=True)
 def test_a_cancelled_restore_releases_its_file_first(
-    run: Run, name: str, directory: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, may_end, ended = threading.Event(), threading.Event(), threading.Event()
 
@@ -646,11 +617,11 @@ def test_a_cancelled_restore_releases_its_file_first(
         ended.set()
 
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(name, TopicConfig(cleanup="compact"))
-        await write_state(engine, name, b"key", b"1")
-        store = SqliteStore(directory / name, name)
+        await engine.create_topic("log", TopicConfig(cleanup="compact"))
+        await write_state(engine, "log", b"key", b"1")
+        store = SqliteStore(tmp_path / "state", "log")
         monkeypatch.setattr(store, "load", slowly)
-        place = TopicPartition(name, 0)
+        place = TopicPartition("log", 0)
         restoring = asyncio.create_task(
             restore(engine.cluster, place, store, lambda _: None, PATIENCE_S)
         )
@@ -666,14 +637,14 @@ def test_a_cancelled_restore_releases_its_file_first(
 
 
 def test_a_processor_with_state_stops_when_its_topic_gets_more_partitions(
-    run: Run, name: str, directory: Path
+    run: Run, tmp_path: Path
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in")
-        processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name)
-        counts = processor.source(f"{name}-in").aggregate(Count())
+        await engine.create_topic("in")
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
+        counts = processor.source("in").aggregate(Count())
         running = await counts.sink(print).start()
-        await engine.alter_topic(f"{name}-in", partitions=2)
+        await engine.alter_topic("in", partitions=2)
         with pytest.raises(ConfigError, match=r"had 1 partitions .* and has 2 now"):
             async with asyncio.timeout(PATIENCE_S):
                 await running.wait()
@@ -681,32 +652,32 @@ def test_a_processor_with_state_stops_when_its_topic_gets_more_partitions(
     run(work)
 
 
-def test_added_partitions_do_not_hold_event_time_back(run: Run, name: str, directory: Path) -> None:
+def test_added_partitions_do_not_hold_event_time_back(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in")
-        await engine.create_topic(f"{name}-out")
-        running = await counting(engine, name, directory / name).start()
-        await engine.alter_topic(f"{name}-in", partitions=2)
+        await engine.create_topic("in")
+        await engine.create_topic("out")
+        running = await counting(engine, tmp_path / "state").start()
+        await engine.alter_topic("in", partitions=2)
         await until(lambda: len(running.stats.tasks) == 3)
         rows = [Message(f"k{n}", {"n": 0}, timestamp=from_ms(n)) for n in range(10)]
-        await engine.publish_many(f"{name}-in", rows)
-        await until(lambda: f"{name}-in/1" in running.stats.watermarks)
-        await engine.publish(f"{name}-in", Message("k1", {"n": 0}, timestamp=from_ms(10**6)))
-        assert [m.payload for m in await read(engine, f"{name}-out", 1)] == [10]
+        await engine.publish_many("in", rows)
+        await until(lambda: "in/1" in running.stats.watermarks)
+        await engine.publish("in", Message("k1", {"n": 0}, timestamp=from_ms(10**6)))
+        assert [m.payload for m in await read(engine, "out", 1)] == [10]
         await running.stop()
 
     run(work)
 
 
-def test_a_worker_without_tasks_can_query_large_state(run: Run, name: str, directory: Path) -> None:
+def test_a_worker_without_tasks_can_query_large_state(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in")
+        await engine.create_topic("in")
         rows = {f"k{number}": "x" * 600_000 for number in range(4)}
-        await engine.publish_many(f"{name}-in", rows.values(), rows.keys())
+        await engine.publish_many("in", rows.values(), rows.keys())
 
         async def begun(worker: str) -> Running:
-            processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name / worker)
-            return await processor.table(f"{name}-in", name="t").sink(lambda _: None).start()
+            processor = StreamProcessor(engine, "app", state_dir=tmp_path / worker)
+            return await processor.table("in", name="t").sink(lambda _: None).start()
 
         async with await begun("one") as one, await begun("two") as two:
             await until(lambda: one.stats.processed == 4)
@@ -717,26 +688,24 @@ def test_a_worker_without_tasks_can_query_large_state(run: Run, name: str, direc
     run(work)
 
 
-def test_a_failed_query_does_not_prevent_later_answers(
-    run: Run, name: str, directory: Path
-) -> None:
+def test_a_failed_query_does_not_prevent_later_answers(run: Run, tmp_path: Path) -> None:
     """A window's function may fail on the values so far, and each task has keyless messages."""
 
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in", TopicConfig(partitions=2))
+        await engine.create_topic("in", TopicConfig(partitions=2))
 
         async def begun(worker: str) -> Running:
-            processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name / worker)
-            source = processor.source(f"{name}-in")
+            processor = StreamProcessor(engine, "app", state_dir=tmp_path / worker)
+            source = processor.source("in")
             source.window(MINUTE).aggregate(lambda window: 1 // 0)
             source.aggregate({"n": Count()}, name="n").sink(lambda _: None)
             return await processor.start()
 
         async with await begun("one") as one, await begun("two") as two:
             await until(lambda: len(one.stats.tasks) == len(two.stats.tasks) == 1)
-            await engine.publish(f"{name}-in", Message(key="k", timestamp=from_ms(0)))
+            await engine.publish("in", Message(key="k", timestamp=from_ms(0)))
             while not (one.stats.processed and two.stats.processed):
-                await engine.publish(f"{name}-in", Message(timestamp=from_ms(0)))
+                await engine.publish("in", Message(timestamp=from_ms(0)))
             for worker in (one, two):
                 with pytest.raises((ZeroDivisionError, RequestTimeout)):
                     await worker.query("k", timeout=1)
@@ -746,14 +715,14 @@ def test_a_failed_query_does_not_prevent_later_answers(
     run(work)
 
 
-def test_a_cancelled_start_leaves_no_worker_running(run: Run, name: str, directory: Path) -> None:
+def test_a_cancelled_start_leaves_no_worker_running(run: Run, tmp_path: Path) -> None:
     def at_work() -> bool:
         return any("Worker._run" in repr(task.get_coro()) for task in asyncio.all_tasks())
 
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in")
-        processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name)
-        starting = asyncio.create_task(processor.source(f"{name}-in").sink(print).start())
+        await engine.create_topic("in")
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
+        starting = asyncio.create_task(processor.source("in").sink(print).start())
         await until(at_work)
         starting.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -764,7 +733,7 @@ def test_a_cancelled_start_leaves_no_worker_running(run: Run, name: str, directo
 
 
 def test_a_partition_without_a_leader_does_not_stop_the_others(
-    run: Run, name: str, directory: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = asyncio.Event()
 
@@ -774,40 +743,37 @@ def test_a_partition_without_a_leader_does_not_stop_the_others(
         raise RequestTimeout("Partition 1 has no leader that answers.")
 
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in")
+        await engine.create_topic("in")
         seen: list[int] = []
-        processor = StreamProcessor(
-            engine, f"{name}-app", state_dir=directory / name, idle_timeout=SOON
-        )
-        async with await processor.source(f"{name}-in").sink(seen.append).start():
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state", idle_timeout=SOON)
+        async with await processor.source("in").sink(seen.append).start():
             monkeypatch.setattr(Subscriber, "lag", lag)
             await asked.wait()
-            await engine.publish(f"{name}-in", Message(payload=1))
+            await engine.publish("in", Message(payload=1))
             await until(lambda: seen == [1])
 
     run(work)
 
 
-def test_a_recreated_topic_is_processed_from_its_beginning(
-    run: Run, name: str, directory: Path
-) -> None:
+def test_a_recreated_topic_is_processed_from_its_beginning(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
         for begin in (0, 3):
-            await engine.create_topic(f"{name}-in")
-            await engine.publish_many(f"{name}-in", [1, 1, 1], keys=["k"] * 3)
+            await engine.create_topic("in")
+            await engine.publish_many("in", [1, 1, 1], keys=["k"] * 3)
             seen: list[int] = []
-            processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name)
-            counts = processor.source(f"{name}-in").aggregate(Count())
+            processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
+            counts = processor.source("in").aggregate(Count())
             async with await counts.sink(seen.append).start():
                 await until(lambda: len(seen) == 3)  # noqa: B023 - called here only
             assert seen == [begin + 1, begin + 2, begin + 3]
-            await engine.delete_topic(f"{name}-in")
+            await engine.delete_topic("in")
 
     run(work)
 
 
+@also_embedded
 def test_a_worker_stops_copying_a_task_that_it_takes_over(
-    run: Run, name: str, directory: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     restored, failures = Worker._restored, list[StorageFailed]()
 
@@ -826,13 +792,13 @@ def test_a_worker_stops_copying_a_task_that_it_takes_over(
     monkeypatch.setattr(worker_module, "COPY_S", 0.0)
 
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in", TopicConfig(partitions=8))
+        await engine.create_topic("in", TopicConfig(partitions=8))
 
         async def begun(worker: str) -> Running:
             processor = StreamProcessor(
-                engine, f"{name}-app", state_dir=directory / name / worker, standby_replicas=1
+                engine, "app", state_dir=tmp_path / worker, standby_replicas=1
             )
-            return await processor.table(f"{name}-in").sink(print).start()
+            return await processor.table("in").sink(print).start()
 
         async with await begun("one") as one:
             async with await begun("two") as two:
@@ -843,19 +809,20 @@ def test_a_worker_stops_copying_a_task_that_it_takes_over(
     run(work)
 
 
-def test_a_damaged_local_copy_is_rebuilt(run: Run, name: str, directory: Path) -> None:
+@also_embedded
+def test_a_damaged_local_copy_is_rebuilt(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in")
+        await engine.create_topic("in")
         rows = {f"k{number:04}": "x" * 100 for number in range(2_000)}
 
         async def begun() -> Running:
-            processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name)
-            return await processor.table(f"{name}-in", name="t").sink(lambda _: None).start()
+            processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
+            return await processor.table("in", name="t").sink(lambda _: None).start()
 
         async with await begun() as running:
-            await engine.publish_many(f"{name}-in", rows.values(), rows.keys())
+            await engine.publish_many("in", rows.values(), rows.keys())
             await until(lambda: running.stats.processed == len(rows))
-        (path,) = (directory / name).rglob("*.sqlite")
+        (path,) = (tmp_path / "state").rglob("*.sqlite")
         with path.open("r+b") as file:
             file.seek(3 * 4096)
             file.write(b"\xff" * (path.stat().st_size - 4 * 4096))
@@ -866,47 +833,45 @@ def test_a_damaged_local_copy_is_rebuilt(run: Run, name: str, directory: Path) -
 
 
 def test_foreign_messages_in_internal_topics_do_not_stop_a_processor(
-    run: Run, name: str, directory: Path
+    run: Run, tmp_path: Path
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await fill(engine, f"{name}-in", 60, partitions=2)
-        await engine.create_topic(f"{name}-out")
+        await fill(engine, "in", 60, partitions=2)
+        await engine.create_topic("out")
 
         async def begun(worker: str) -> Running:
             processor = StreamProcessor(
-                engine, f"{name}-app", state_dir=directory / name / worker, idle_timeout=SOON
+                engine, "app", state_dir=tmp_path / worker, idle_timeout=SOON
             )
-            counted = processor.source(f"{name}-in").window(MINUTE).aggregate(Count(), name="n")
-            return await counted.sink(f"{name}-out").start()
+            counted = processor.source("in").window(MINUTE).aggregate(Count(), name="n")
+            return await counted.sink("out").start()
 
         async with await begun("one") as one, await begun("two") as two:
             await until(lambda: len(one.stats.tasks) == len(two.stats.tasks) == 1)
             for worker in (one, two):
                 assert await worker.query("k0")
             for topic in ("questions", "progress"):
-                await engine.publish(f"{name}-app.{topic}", Message(payload=pack([1])))
+                await engine.publish(f"app.{topic}", Message(payload=pack([1])))
             for worker in (one, two):
                 assert await worker.query("k0")
-            await engine.publish(f"{name}-in", Message("k0", {"n": 0}, timestamp=from_ms(10**6)))
-            found = counts_of(await read(engine, f"{name}-out", 7))
+            await engine.publish("in", Message("k0", {"n": 0}, timestamp=from_ms(10**6)))
+            found = counts_of(await read(engine, "out", 7))
             assert found == plain_counts(60)
 
     run(work)
 
 
-def test_a_stopped_or_failed_processor_refuses_queries(
-    run: Run, name: str, directory: Path
-) -> None:
+def test_a_stopped_or_failed_processor_refuses_queries(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in")
-        processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name)
-        counted = processor.source(f"{name}-in").map(lambda value: 1 // value).aggregate(Count())
+        await engine.create_topic("in")
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
+        counted = processor.source("in").map(lambda value: 1 // value).aggregate(Count())
         running = await counted.sink(print).start()
         await running.stop()
         with pytest.raises(Misuse, match="has stopped"):
             await running.query("k", timeout=1)
         running = await processor.start()
-        await engine.publish(f"{name}-in", Message("k", 0))
+        await engine.publish("in", Message("k", 0))
         with pytest.raises(ProcessingFailed):
             await running.wait()
         with pytest.raises(ProcessingFailed):
@@ -915,22 +880,22 @@ def test_a_stopped_or_failed_processor_refuses_queries(
     run(work)
 
 
-def test_added_partitions_follow_the_event_time_of_other_workers(
-    run: Run, name: str, directory: Path
-) -> None:
+def test_added_partitions_follow_the_event_time_of_other_workers(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in")
-        await engine.create_topic(f"{name}-out")
-        workers = [await counting(engine, name, directory / name / n).start() for n in "ab"]
-        await engine.alter_topic(f"{name}-in", partitions=4)
+        await engine.create_topic("in")
+        await engine.create_topic("out")
+        workers = [await counting(engine, tmp_path / n).start() for n in "ab"]
+        await engine.alter_topic("in", partitions=4)
         await until(lambda: sum(len(worker.stats.tasks) for worker in workers) == 5)
-        await until(lambda: all("-in/" in str(worker.stats.tasks) for worker in workers))
+        await until(
+            lambda: all(any(t.startswith("in/") for t in one.stats.tasks) for one in workers)
+        )
         rows = [Message(f"k{n}", {"n": 0}, timestamp=from_ms(n)) for n in range(20)]
-        await engine.publish_many(f"{name}-in", rows)
-        known = {f"{name}-in/{number}" for number in range(4)}
+        await engine.publish_many("in", rows)
+        known = {f"in/{number}" for number in range(4)}
         await until(lambda: known <= {t for worker in workers for t in worker.stats.watermarks})
-        await engine.publish(f"{name}-in", Message("k1", {"n": 0}, timestamp=from_ms(10**6)))
-        assert [m.payload for m in await read(engine, f"{name}-out", 1)] == [20]
+        await engine.publish("in", Message("k1", {"n": 0}, timestamp=from_ms(10**6)))
+        assert [m.payload for m in await read(engine, "out", 1)] == [20]
         for worker in workers:
             await worker.stop()
 
@@ -939,7 +904,7 @@ def test_added_partitions_follow_the_event_time_of_other_workers(
 
 @pytest.mark.parametrize("waits", ["__aenter__", "poll_batch"])
 def test_a_processor_can_stop_while_its_group_coordinator_does_not_answer(
-    run: Run, name: str, directory: Path, monkeypatch: pytest.MonkeyPatch, waits: str
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits: str
 ) -> None:
     asked = asyncio.Event()
 
@@ -952,9 +917,9 @@ def test_a_processor_can_stop_while_its_group_coordinator_does_not_answer(
         raise OutcomeUnknown("Nobody answers.")
 
     async def work(engine: StreamingEngine) -> None:
-        await engine.create_topic(f"{name}-in")
-        processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name)
-        running = await processor.source(f"{name}-in").sink(print).start()
+        await engine.create_topic("in")
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
+        running = await processor.source("in").sink(print).start()
         monkeypatch.setattr(Subscriber, "poll_batch", lost)
         await asked.wait()
         async with asyncio.timeout(100):
@@ -964,7 +929,7 @@ def test_a_processor_can_stop_while_its_group_coordinator_does_not_answer(
 
 
 def test_a_commit_that_exceeds_its_time_limit_gets_more_time(
-    run: Run, name: str, directory: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send_offsets = Transaction.send_offsets
 
@@ -977,17 +942,17 @@ def test_a_commit_that_exceeds_its_time_limit_gets_more_time(
 
     async def work(engine: StreamingEngine) -> None:
         for topic in ("in", "out"):
-            await engine.create_topic(f"{name}-{topic}")
-        processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name)
-        async with await processor.source(f"{name}-in").sink(f"{name}-out").start():
-            await engine.publish(f"{name}-in", Message(payload=1))
-            assert [m.payload for m in await read(engine, f"{name}-out", 1)] == [1]
+            await engine.create_topic(f"{topic}")
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
+        async with await processor.source("in").sink("out").start():
+            await engine.publish("in", Message(payload=1))
+            assert [m.payload for m in await read(engine, "out", 1)] == [1]
 
     run(work)
 
 
 def test_slow_commits_include_several_records_each(
-    run: Run, name: str, directory: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Records that arrive one at a time accumulate when a commit takes longer than the interval."""
     send_offsets, count = Transaction.send_offsets, 40
@@ -1000,12 +965,12 @@ def test_slow_commits_include_several_records_each(
 
     async def work(engine: StreamingEngine) -> None:
         for topic in ("in", "out"):
-            await engine.create_topic(f"{name}-{topic}")
+            await engine.create_topic(f"{topic}")
         for number in range(count):
-            await engine.publish(f"{name}-in", Message(payload=number))
-        processor = StreamProcessor(engine, f"{name}-app", state_dir=directory / name)
-        async with await processor.source(f"{name}-in").sink(f"{name}-out").start() as running:
-            found = [message.payload for message in await read(engine, f"{name}-out", count)]
+            await engine.publish("in", Message(payload=number))
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
+        async with await processor.source("in").sink("out").start() as running:
+            found = [message.payload for message in await read(engine, "out", count)]
             assert found == list(range(count))
             assert running.stats.commits < count // 2
 
