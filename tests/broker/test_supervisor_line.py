@@ -20,6 +20,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.limits import VIEW_REQUESTS_WAITING_MAX
 from aegis_cluster.wire.codes import error_to_reply
 from aegis_cluster.wire.protocol import Api, decode_request, encode_reply
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,7 +31,7 @@ class Line:
 
     def __init__(self) -> None:
         self.supervisor, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.supervisor.settimeout(5)
+        self.supervisor.settimeout(PATIENCE_S)
         self.shard = SupervisorLine(theirs)
         self.answers: list[list[Any] | AegisError] = []
 

@@ -99,7 +99,7 @@ def greeted(sockets: Sockets, client: zmq.Socket[bytes]) -> bytes:
         found.extend([] if received is None else [received[0]])
         return bool(found)
 
-    wait_until(heard, "the client's first message", seconds=5)
+    wait_until(heard, "the client's first message")
     return found[0]
 
 
@@ -125,7 +125,7 @@ def test_replies_count_until_the_client_has_read_them(
     while read < sent:
         wait_until(lambda: waits(sockets, origin) >= 0 and bool(client.poll(0)), "a reply")
         read += sum(map(len, client.recv_multipart()))
-    wait_until(lambda: waits(sockets, origin) == 0, "everything has left", seconds=5)
+    wait_until(lambda: waits(sockets, origin) == 0, "everything has left")
 
 
 def test_replies_to_a_disconnected_client_no_longer_count(
@@ -137,5 +137,5 @@ def test_replies_to_a_disconnected_client_no_longer_count(
         sockets.reply(Listener.DATA, origin, [b"answer", bytes(MIB)])
     assert waits(sockets, origin)
     client.close()
-    wait_until(lambda: waits(sockets, origin) == 0, "nothing waits for nobody", seconds=5)
+    wait_until(lambda: waits(sockets, origin) == 0, "nothing waits for nobody")
     assert not sockets.reply(Listener.DATA, origin, [b"answer"])

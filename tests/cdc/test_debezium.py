@@ -26,6 +26,7 @@ from aegis_cluster.testing import mariadb_server
 from aegis_cluster.testing.postgres_server import postgres
 from tests.cdc.test_debezium_types import fits
 from tests.needs import needs_mariadb, needs_postgres
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     import sqlite3
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 
 def run(path: Path, work: Callable[[StreamingEngine], Awaitable[Any]]) -> Any:
     async def opened() -> Any:
-        async with asyncio.timeout(18), StreamingEngine.open(path / "data") as engine:
+        async with asyncio.timeout(PATIENCE_S), StreamingEngine.open(path / "data") as engine:
             return await work(engine)
 
     return asyncio.run(opened())
@@ -192,7 +193,7 @@ def test_debezium_schemas_and_truncates_include_tables_without_a_key(
 @pytest.mark.slow
 def test_the_blocking_api_works_without_asyncio(tmp_path: Path, shop: Path) -> None:
     with (
-        sync.StreamingEngine.open(tmp_path / "data", request_timeout=10) as engine,
+        sync.StreamingEngine.open(tmp_path / "data", request_timeout=PATIENCE_S) as engine,
         sync.CDCEngine(engine, SQLiteSource(shop)) as capture,
         capture.debezium(DebeziumConfig(prefix="s")) as publisher,
     ):

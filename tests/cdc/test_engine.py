@@ -43,6 +43,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.limits import BATCH_BYTES_MAX
 from tests.cdc.model import MemoryFeed
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -56,7 +57,10 @@ ROOT = Path(__file__).parents[2]
 
 def run(path: Path, work: Callable[[StreamingEngine], Awaitable[Any]], **more: Any) -> Any:
     async def opened() -> Any:
-        async with asyncio.timeout(15), StreamingEngine.open(path / "data", **more) as engine:
+        async with (
+            asyncio.timeout(PATIENCE_S),
+            StreamingEngine.open(path / "data", **more) as engine,
+        ):
             return await work(engine)
 
     return asyncio.run(opened())
@@ -455,7 +459,7 @@ def test_the_first_example_of_the_cdc_page_runs(tmp_path: Path) -> None:
     example, *_ = re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
     done = subprocess.run(
         [sys.executable, "-c", example], cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)},
-        capture_output=True, text=True, timeout=15, check=False,
+        capture_output=True, text=True, timeout=PATIENCE_S, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines() == [

@@ -10,7 +10,7 @@ from aegis_cluster.node.node_files import Wanted, ensure_nodes
 from aegis_cluster.node.view_host import ViewHost
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.protocol import Api, decode_reply, encode_request
-from tests.waiting import wait_until
+from tests.waiting import PATIENCE_S, wait_until
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -38,7 +38,7 @@ def test_requests_are_answered_with_an_error_if_the_view_cannot_be_opened(
         line = host.open_line(ShardId(0))
         assert line is not None
         with line:
-            line.settimeout(10)
+            line.settimeout(PATIENCE_S)
             (part,) = encode_request(Api.CLUSTER_VIEW, [], correlation=1, ms_left=1_000)
             line.send(part)
             reply = decode_reply([line.recv(10_000)])

@@ -24,6 +24,7 @@ from aegis_cluster.cli.records import (
     read_rows,
 )
 from tests.cli.records.reading import rows
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -168,7 +169,7 @@ class TestSources:
             got: list[Any] = []
             thread = threading.Thread(target=lambda: got.append(next(reader).value))
             thread.start()
-            thread.join(10)
+            thread.join(PATIENCE_S)
             assert got == ["one"]
 
 

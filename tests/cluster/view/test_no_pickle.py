@@ -101,7 +101,7 @@ class Pair:
             self.turn()
             return bool(condition())
 
-        wait_until(turned, what, 15)
+        wait_until(turned, what)
 
     def elect(self) -> tuple[SyncObj, int]:
         self.until(lambda: any(r._isLeader() for r in self.replicas), "a leader")
@@ -189,7 +189,7 @@ def test_the_trap_detects_the_pickle_of_the_library(
             return bool(hits)
         return False
 
-    wait_until(fired, "the trap", 15)
+    wait_until(fired, "the trap")
     assert {"loads", "_loads"} <= set(hits)
 
 
