@@ -91,3 +91,9 @@ def place_for(request: pytest.FixtureRequest, default: str = "") -> Iterator[Pla
             yield Embedded(request.getfixturevalue("tmp_path") / "data")
         case "cluster":
             yield RealCluster(request.getfixturevalue("cluster_address"))
+
+
+def run_simulated(work: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine that needs no cluster, as `asyncio.run` does, but in simulated time."""
+    with simulated(nodes=0) as world:
+        return world.run(work)

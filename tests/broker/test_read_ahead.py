@@ -27,7 +27,7 @@ from aegis_cluster.network import flood_guard, zmtp
 from aegis_cluster.security.handshakes import connect_with
 from aegis_cluster.security.keys import KeyList, NodeKeys, new_pair, write_public
 from chaos.hostile import greet
-from tests.waiting import wait_until
+from tests.waiting import PATIENCE_S, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -103,7 +103,7 @@ def test_a_client_that_is_too_far_ahead_does_no_harm(shard: Sockets, chunk: byte
     told: list[str] = []
     taken = 0
     try:
-        until = time.monotonic() + 10
+        until = time.monotonic() + PATIENCE_S
         while not told and time.monotonic() < until and taken < 200_000:
             found, told = turn(shard, limit=64)
             taken += len(found)
@@ -179,7 +179,7 @@ def test_received_bytes_are_counted_exactly(tmp_path: Path, *, keys: bool) -> No
 
         for message in messages:
             client.send_multipart(message)
-        wait_until(arrived, "all messages", seconds=20)
+        wait_until(arrived, "all messages")
         (connection,) = shard._watched[Listener.DATA]._read_ahead._connections.values()
         received = connection.handle.traffic().received
         assert 0 <= received - connection.taken < 4 * KIB, "the greeting, and some heartbeats"

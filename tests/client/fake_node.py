@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.errors import AegisError, NotLeader
 from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, Term
-from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.event_loop import SimulatedLoop
 from aegis_cluster.wire.batch import decode_batch
 from aegis_cluster.wire.codes import error_to_reply
@@ -38,6 +37,7 @@ from aegis_cluster.wire.protocol import (
     encode_reply,
 )
 from tests.client.listeners import RealListeners, SimulatedListeners
+from tests.places import run_simulated
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -223,8 +223,7 @@ async def fake_node(*topics: TopicInfo) -> AsyncIterator[FakeNode]:
 
 def run(test: Coroutine[Any, Any, None]) -> None:
     """Run a test in simulated time. It fails if the loop reports an unhandled error."""
-    with simulated(nodes=0) as world:
-        _watch(test, world.run)
+    _watch(test, run_simulated)
 
 
 def run_on_sockets(test: Coroutine[Any, Any, None]) -> None:

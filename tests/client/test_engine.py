@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.publish.batches import Row
 
 EARLIEST = SubscribeConfig(start=Offset.EARLIEST)
-HANG_S = 20.0
+HANG_S = 1.0
 """Only a call that ignores its own deadline takes this long."""
 LONG_S = 300.0
 """The engine's deadline for calls that have none of their own."""

@@ -13,6 +13,7 @@ from aegis_cluster.errors import ProducerFenced, RequestTimeout
 from aegis_cluster.event import transactions as module
 from aegis_cluster.event.transactions import EventTransactions
 from aegis_cluster.wire.messages.transactions import Identity, Outcome
+from tests.places import run_simulated
 
 
 def test_an_append_waits_for_a_writer_only_until_its_deadline(
@@ -37,7 +38,7 @@ def test_an_append_waits_for_a_writer_only_until_its_deadline(
                 await appends.append({}, loop.time() + 0.01)
         first.cancel()
 
-    asyncio.run(run())
+    run_simulated(run())
 
 
 def test_a_writer_that_was_fenced_is_not_used_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,7 +66,7 @@ def test_a_writer_that_was_fenced_is_not_used_again(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(transaction_calls, "begin_producer", begin_producer)
     monkeypatch.setattr(transaction_calls, "join", join)
     monkeypatch.setattr(transaction_calls, "end", end)
-    asyncio.run(run())
+    run_simulated(run())
     assert len(names) == 2
 
 
@@ -106,5 +107,5 @@ def test_a_cancelled_append_does_not_wait_for_a_silent_coordinator(
     monkeypatch.setattr(transaction_calls, "begin_producer", begin_producer)
     monkeypatch.setattr(transaction_calls, "join", join)
     monkeypatch.setattr(transaction_calls, "end", end)
-    asyncio.run(run())
+    run_simulated(run())
     assert len(set(names)) == 2, "a writer that still aborts is not used again"

@@ -19,6 +19,7 @@ from aegis_cluster.errors import (
     OutcomeUnknown,
 )
 from aegis_cluster.limits import LEASE_HOLDER_SHARE, LEASE_NAME_CHARS_MAX
+from aegis_cluster.node.view.replica import ELECTION_S_MAX
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import FakeNode, fake_node, run
 
@@ -141,6 +142,21 @@ def test_a_lease_is_renewed_in_time_and_released_at_the_end() -> None:
     with_leases(test)
 
 
+@pytest.mark.parametrize("down_at_s", [0.0, 1.0, TTL / leases.RENEWALS_PER_TTL - 0.01, 3.0])
+def test_the_shortest_lease_survives_an_election_of_the_view(down_at_s: float) -> None:
+    async def test(node: FakeNode, leases: Leases) -> None:
+        node.answers[Api.LEASE] = Asked(GRANTED)
+        async with await leases.acquire("job", ttl=TTL, timeout=5) as lease:
+            await asyncio.sleep(down_at_s)
+            node.answers[Api.LEASE] = Asked(NotReady("The view has no leader."))
+            await asyncio.sleep(ELECTION_S_MAX)
+            node.answers[Api.LEASE] = Asked(GRANTED)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(lease.lost(), 3 * TTL)
+
+    with_leases(test)
+
+
 def test_a_lease_ends_at_once_when_another_client_has_it() -> None:
     async def test(node: FakeNode, leases: Leases) -> None:
         node.answers[Api.LEASE] = asked = Asked(GRANTED, LOST)
@@ -159,7 +175,7 @@ def test_a_lease_that_cannot_be_renewed_ends_by_itself() -> None:
         started = steady_s()
         async with await leases.acquire("job", ttl=TTL, timeout=5) as lease:
             await lease.lost()
-            assert steady_s() - started >= LEASE_HOLDER_SHARE * TTL - 0.1
+            assert steady_s() - started == pytest.approx(LEASE_HOLDER_SHARE * TTL, abs=0.1)
 
     with_leases(test)
 

@@ -15,6 +15,7 @@ from aegis_cluster.client.read.membership import Membership
 from aegis_cluster.client.read.progress import Handled
 from aegis_cluster.errors import MemberFenced, RequestTimeout
 from aegis_cluster.ids import TopicPartition
+from tests.places import run_simulated
 
 PLACE = TopicPartition("orders", 0)
 PRODUCER = (7, 1)
@@ -89,7 +90,7 @@ def test_a_transaction_cannot_commit_positions_of_a_lost_partition(
         with pytest.raises(MemberFenced, match="are delivered again"):
             await made.commit_within(PRODUCER, positions, asyncio.get_running_loop().time() + 5)
 
-    asyncio.run(run())
+    run_simulated(run())
     assert sent == []
 
 
@@ -113,7 +114,7 @@ def test_a_waiting_commit_does_not_continue_in_another_session(
         with pytest.raises(MemberFenced, match="are delivered again"):
             await task
 
-    asyncio.run(run())
+    run_simulated(run())
     assert [session for session, _ in sent] == ["first"]
 
 
@@ -126,7 +127,7 @@ def test_a_commit_uses_a_newer_epoch_of_the_same_assignment(
         made._news = Assigned("same life, newer word", 2, 2, frozenset({PLACE}))
         await made.commit_within(PRODUCER, positions, asyncio.get_running_loop().time() + 5)
 
-    asyncio.run(run())
+    run_simulated(run())
     assert sent == [("same life, newer word", {PLACE: 10})]
 
 
@@ -140,7 +141,7 @@ def test_a_transaction_can_commit_positions_after_a_seek(
         made._news = Assigned("second", 2, 2, frozenset({PLACE}))
         await made.commit_within(PRODUCER, positions, asyncio.get_running_loop().time() + 5)
 
-    asyncio.run(run())
+    run_simulated(run())
     assert len(sent) == 1
 
 
@@ -166,4 +167,4 @@ def test_a_commit_waits_for_another_one_only_until_its_deadline(
                 await made.commit(loop.time() + 0.01)
         first.cancel()
 
-    asyncio.run(run())
+    run_simulated(run())

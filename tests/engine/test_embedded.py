@@ -20,6 +20,7 @@ import pytest
 from aegis_cluster import Message, Offset, StreamingEngine, TopicConfig
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.client.session import Session
 from aegis_cluster.config import NodeAddress, NodeConfig
 from aegis_cluster.errors import (
     ConfigError,
@@ -195,11 +196,23 @@ def test_an_engine_that_was_not_entered_refuses_calls(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_cancelled_start_releases_the_directory(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "step", [(in_process.InProcessNode, "start"), (Session, "open")], ids=["node", "client"]
+)
+def test_a_cancelled_start_releases_the_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: tuple[type, str]
+) -> None:
+    """It is cancelled when the start of its node, or of its client, has just begun."""
+    begin = getattr(*step)
+
     async def work() -> None:
+        def cancelled_meanwhile(*given: Any) -> Any:
+            monkeypatch.undo()
+            task.get_loop().call_soon_threadsafe(task.cancel)
+            return begin(*given)
+
+        monkeypatch.setattr(*step, cancelled_meanwhile)
         task = asyncio.create_task(opened(tmp_path).__aenter__())
-        await asyncio.sleep(0.01)  # the start may be cancelled at any point
-        task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
         async with opened(tmp_path) as engine:

@@ -17,9 +17,9 @@ from aegis_cluster.event.append_queue import (
     _requests,
     grouped,
 )
-from aegis_cluster.testing import simulated
 from aegis_cluster.wire.messages.events import Append, AppendEvents, StreamAppend
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX, encode_request
+from tests.places import run_simulated
 
 if TYPE_CHECKING:
     from tests.event.conftest import Run
@@ -183,8 +183,7 @@ def test_each_append_ends_at_its_own_deadline_and_says_whether_it_was_sent() -> 
         assert list(map(type, found)) == [OutcomeUnknown, Unavailable, Unavailable]
         assert not any(one.done() for one in patient)
 
-    with simulated(nodes=0) as world:
-        world.run(work())
+    run_simulated(work())
 
 
 def test_a_subclass_that_overrides_append_many_sees_every_append(store_run: Run) -> None:

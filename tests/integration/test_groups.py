@@ -6,7 +6,6 @@ import asyncio
 import json
 import subprocess
 import sys
-import time
 from typing import TYPE_CHECKING
 
 import pytest
@@ -28,7 +27,7 @@ import asyncio, sys
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig
 
 async def main(bootstrap, group, seen):
-    config = SubscribeConfig(group_id=group, start=Offset.EARLIEST, session_timeout="30s")
+    config = SubscribeConfig(group_id=group, start=Offset.EARLIEST, session_timeout="1h")
     async with StreamingEngine.connect(bootstrap) as engine:
         async with engine.subscribe("numbers", config) as subscriber:
             with open(seen, "a", buffering=1) as file:
@@ -104,13 +103,9 @@ def test_a_group_survives_the_kill_of_its_coordinator_and_of_a_consumer(
             nodes.up()
 
             # When a consumer dies, its connection closes and the other consumer gets its partitions
-            # at once.
+            # without waiting for the end of its session.
             processes[0].kill()
-            killed = time.monotonic()
             await until_shared(engine, "workers", 1)
-            assert time.monotonic() - killed < 25, (
-                "the partitions must move before the session timeout of 30 s"
-            )
             values = range(800, 900)
             await engine.publish_many("numbers", values, keys=map(str, values))
             await asyncio.to_thread(

@@ -159,10 +159,10 @@ def test_an_address_where_nothing_listens_is_unreachable() -> None:
 
 def test_an_address_that_does_not_answer_is_unreachable_after_a_while() -> None:
     with listening() as (server, address):
-        link = PlainLink(address, time.monotonic())
+        link = PlainLink(address, 0.0)
         del server
-        assert link.events(time.monotonic() + 0.5) == []
-        assert link.events(time.monotonic() + 2) == [UNREACHABLE]
+        assert link.events(0.5) == []
+        assert link.events(2.0) == [UNREACHABLE]
         link.close()
 
 
@@ -184,11 +184,12 @@ def test_a_node_that_needs_keys_is_told_from_one_that_ends() -> None:
 
 def test_a_handshake_that_is_never_finished_ends() -> None:
     with listening() as (server, address):
-        link = PlainLink(address, time.monotonic())
+        began = time.monotonic()
+        link = PlainLink(address, began)
         with server.accept()[0]:
             owner = Owner(link)
             until("its greeting", lambda: not link.wants_to_write, owner)
-            assert link.events(time.monotonic() + 4) == []
+            assert link.events(began + 4) == []
             assert link.events(time.monotonic() + 6) == [ENDED]
         link.close()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,6 +11,7 @@ from aegis_cluster.errors import Misuse, RequestTimeout
 from aegis_cluster.stream import state_queries
 from aegis_cluster.stream.state_queries import Answer, Desk, Question
 from aegis_cluster.wire.values import pack, unpack
+from tests.places import run_simulated
 
 QUESTION = Question("key", ["k"], None)
 NOTHING = Answer([], {})
@@ -47,7 +47,7 @@ class Asked:
                 self.desk.listens.set()
             return await self.desk.ask(QUESTION, tasks, timeout_s)
 
-        return asyncio.run(work())
+        return run_simulated(work())
 
 
 @pytest.fixture(autouse=True)

@@ -15,20 +15,20 @@ from aegis_cluster.client.message import from_ms
 from aegis_cluster.client.publish.transaction import Transaction
 from aegis_cluster.errors import MemberFenced, OutcomeUnknown, TransactionAborted
 from aegis_cluster.stream import Count, StreamProcessor
+from aegis_cluster.testing import simulated
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster.stream.running import Running
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 COUNT = 2_000
 PART = 100
 MOVES = {300, 700, 1_100, 1_500}
 """After each of these numbers of records, a worker stops and starts again."""
 GROUPS = 11
-SEED = random.Random().randrange(2**32)
 
 
 def plant(monkeypatch: pytest.MonkeyPatch, rng: random.Random) -> None:
@@ -81,14 +81,14 @@ async def everything(engine: StreamingEngine, topic: str, count: int) -> list[An
         return found + await subscriber.poll(timeout=1)
 
 
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.simulation)])
 def test_every_record_counts_once_when_commits_fail(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    print("SEED", SEED)  # noqa: T201 - shown where it fails
-    rng = random.Random(SEED)
+    rng = random.Random(seed)
 
     async def work() -> None:
-        async with asyncio.timeout(100), StreamingEngine.open(tmp_path / "data") as engine:
+        async with StreamingEngine.connect(world.bootstrap) as engine:
             for topic in ("in", "running", "windows"):
                 await engine.create_topic(topic, TopicConfig(partitions=2))
             workers = [await started(engine, tmp_path / str(number)) for number in range(2)]
@@ -100,6 +100,7 @@ def test_every_record_counts_once_when_commits_fail(
                         "in",
                         [Message(f"k{n % 7}", n, timestamp=from_ms(n * 1000)) for n in numbers],
                     )
+                    await asyncio.sleep(0.1)  # so that there are many commits
                     if at in MOVES:
                         which = rng.randrange(2)
                         await workers[which].stop()
@@ -120,4 +121,5 @@ def test_every_record_counts_once_when_commits_fail(
         assert all(some == list(range(1, len(some) + 1)) for some in by_key.values())
         assert len(counts) == COUNT + len(last)
 
-    asyncio.run(work())
+    with simulated(seed) as world:
+        world.run(work())
