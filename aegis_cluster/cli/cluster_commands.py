@@ -10,6 +10,7 @@ import click
 
 from aegis_cluster import limits
 from aegis_cluster.cli.connection import (
+    Command,
     Found,
     ask_now,
     cluster_status,
@@ -21,7 +22,7 @@ from aegis_cluster.cli.connection import (
 from aegis_cluster.cli.explain.findings import counted, listed
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.local import LocalCluster
-from aegis_cluster.node.node_files import Wanted, bootstrap_of, load_nodes
+from aegis_cluster.node.node_files import LocalNode, Wanted, bootstrap_of, load_nodes
 from aegis_cluster.node.run_file import running_mark
 
 if TYPE_CHECKING:
@@ -48,6 +49,37 @@ def interruptible() -> Iterator[None]:
     except KeyboardInterrupt:
         click.echo(f"aegis: interrupted; {_what_runs()}", err=True)
         raise
+
+
+def http_options(command: Command) -> Command:
+    """Give a command `--http` and `--http-port`."""
+    command = click.option(
+        "--http-port",
+        type=click.IntRange(1, 65_535),
+        help="Like --http, with this port for the first node; others have the next ones.  [default:"
+        " as in ./nodes, or 8081]",
+    )(command)
+    return click.option(
+        "--http", is_flag=True, help="Also serve HTTP: the schema registry, metrics and health."
+    )(command)
+
+
+def bring_up(wanted: Wanted, timeout_ms: int) -> list[LocalNode]:
+    """Start the nodes of this directory with all that is wanted."""
+    if wanted.http_port is not None:
+        wanted = wanted._replace(http=True)
+    with interruptible():
+        nodes = local_cluster().up(wanted, seconds=timeout_ms / 1000)
+    configs = [node.config for node in nodes if node.config.has_keys]
+    if any(one.http or (one.kafka and not one.kafka_users) for one in configs):
+        click.echo("The keys do not guard the gateways, which ask for no login.", err=True)
+    return nodes
+
+
+def http_urls(nodes: list[LocalNode]) -> list[str]:
+    """Where these nodes serve HTTP."""
+    configs = [node.config for node in nodes if node.config.http is not None]
+    return [f"http{'s' if one.tls.certificate else ''}://{one.http}" for one in configs]
 
 
 def _what_runs() -> str:
@@ -84,11 +116,18 @@ def _what_runs() -> str:
     help="Node n uses ports from this + 100 n on: 7101 for node 1 by default.  [default: as in"
     " ./nodes, or 7000]",
 )
-@click.option("--secure", is_flag=True, help="Encrypt all connections.")
+@click.option("--secure", is_flag=True, help="Encrypt the connections of nodes and clients.")
+@http_options
 @timeout_option("60s")
 @prints
 def up(
-    nodes: int | None, shards: int | None, base_port: int | None, secure: bool, timeout_ms: int
+    nodes: int | None,
+    shards: int | None,
+    base_port: int | None,
+    secure: bool,
+    http: bool,
+    http_port: int | None,
+    timeout_ms: int,
 ) -> Found:
     """Start the nodes that ./nodes describes, and return when all of them serve.
 
@@ -96,22 +135,27 @@ def up(
     keys are created in ./nodes/keys, and ./aegis.toml makes commands and programs in this directory
     use them.
 
+    --secure and --http can be added later, and stay on. Nodes that run are then restarted: for HTTP
+    one after the other, for keys all at once.
+
     \b
     Examples:
       aegis cluster up --nodes 3
       aegis cluster up --nodes 3 --base-port 8000     (a second cluster, in another directory)
-      aegis cluster up --secure
+      aegis cluster up --secure --http
     """
-    wanted = Wanted(nodes, shards, base_port, secure)
-    with interruptible():
-        running = local_cluster().up(wanted, seconds=timeout_ms / 1000)
+    wanted = Wanted(nodes, shards, base_port, secure, http=http, http_port=http_port)
+    running = bring_up(wanted, timeout_ms)
     addresses = bootstrap_of(running)
     listed = [
         {"name": node.name, "endpoint": node.config.endpoint, "data": str(node.config.data)}
         for node in running
     ]
     text = f"{counted(len(running), 'node', 'serve')}: {addresses}"
-    return {"bootstrap": addresses, "nodes": listed}, text
+    urls = http_urls(running)
+    if urls:
+        text += f"\nHTTP: {' '.join(urls)}"
+    return {"bootstrap": addresses, "nodes": listed, "http": urls}, text
 
 
 @cluster.command()

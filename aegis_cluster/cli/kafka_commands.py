@@ -9,7 +9,13 @@ import click
 
 from aegis_cluster import limits
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.cluster_commands import interruptible, local_cluster
+from aegis_cluster.cli.cluster_commands import (
+    bring_up,
+    http_options,
+    http_urls,
+    interruptible,
+    local_cluster,
+)
 from aegis_cluster.cli.connection import Found, prints, timeout_option
 from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.errors import ConfigError
@@ -40,30 +46,33 @@ def kafka() -> None:
     help="The port of the first broker; others have the next ones.  [default: as in ./nodes, or"
     " 9092]",
 )
+@http_options
 @timeout_option("60s")
 @prints
-def up(nodes: int | None, port: int | None, timeout_ms: int) -> Found:
+def up(
+    nodes: int | None, port: int | None, http: bool, http_port: int | None, timeout_ms: int
+) -> Found:
     """Start the brokers of this directory, and return when clients of Kafka can use them.
 
-    In an empty directory, ./nodes is created first. Messages are kept in ./data.
+    In an empty directory, ./nodes is created first. Messages are kept in ./data. The nodes of
+    `aegis cluster up` become brokers; if they run, they are restarted one after the other.
 
     \b
     Examples:
       aegis kafka up
-      aegis kafka up --nodes 3
+      aegis kafka up --nodes 3 --http
       aegis kafka up --port 9192     (a second broker, in another directory)
     """
     ran_before = _all_run()
-    wanted = Wanted(nodes, kafka=True, kafka_port=port)
-    with interruptible():
-        running = local_cluster().up(wanted, seconds=timeout_ms / 1000)
+    wanted = Wanted(nodes, kafka=True, kafka_port=port, http=http, http_port=http_port)
+    running = bring_up(wanted, timeout_ms)
     addresses = ",".join(map(str, _served_at(running)))
     already = " already" if ran_before else ""
-    text = (
-        f"{counted(len(running), 'broker', 'run')}{already}: bootstrap.servers={addresses}\n"
-        f"Try it: kcat -b {addresses} -L"
-    )
-    return {"bootstrap": addresses, "started": not ran_before}, text
+    lines = [f"{counted(len(running), 'broker', 'run')}{already}: bootstrap.servers={addresses}"]
+    if urls := http_urls(running):
+        lines.append(f"HTTP: {' '.join(urls)}")
+    lines.append(f"Try it: kcat -b {_served_at(running)[0]} -L")
+    return {"bootstrap": addresses, "started": not ran_before, "http": urls}, "\n".join(lines)
 
 
 @kafka.command()
@@ -103,14 +112,15 @@ def status() -> Found:
         raise CommandFailed(
             f"No broker answers at {', '.join(silent)}; `aegis kafka up` starts them."
             if silent
-            else "The nodes of this directory do not serve clients of Kafka."
+            else "The nodes of this directory do not serve clients of Kafka; `aegis kafka up`"
+            " makes them brokers."
         )
     text = "\n".join(f"{address} answers" for address in answers)
     return {"brokers": list(answers)}, text
 
 
 def _check_nodes_exist() -> None:
-    if not Path(NODES_DIRECTORY).exists():
+    if not any(Path(NODES_DIRECTORY).glob("*.toml")):
         raise ConfigError(
             f"{Path.cwd()} has no brokers. Go to the directory in which `aegis kafka up` has"
             " started them."
@@ -123,9 +133,9 @@ def _served_at(nodes: list[LocalNode]) -> list[HostPort]:
 
 
 def _all_run() -> bool:
-    """Whether every node of this directory runs."""
+    """Whether every node of this directory runs as a broker."""
     try:
         nodes = load_nodes(Path.cwd())
     except ConfigError:
         return False
-    return all(running_mark(node.config.data) is not None for node in nodes)
+    return all(node.config.kafka and running_mark(node.config.data) for node in nodes)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from importlib.util import find_spec
 from typing import Final
 
 import msgspec
 
 from aegis_cluster.config import HostPort
+from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId  # noqa: TC001 - msgspec reads the annotations
 
 EXIT_CONFIG: Final = 3
@@ -53,3 +55,17 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 def read_arguments(text: str) -> GatewayArguments:
     """Read the argument of the command line. Raises `msgspec.MsgspecError`."""
     return msgspec.json.decode(text, type=GatewayArguments)
+
+
+HTTP_LIBRARIES: Final = ("uvicorn", "starlette", "google", "google.protobuf")
+"""The modules of the extra `http`, each after its package."""
+
+
+def require_http_libraries() -> None:
+    """Raise `ConfigError` if the gateway for HTTP cannot run with this Python."""
+    for name in HTTP_LIBRARIES:
+        if find_spec(name) is None:
+            raise ConfigError(
+                f"HTTP needs the module {name}, which is missing: run `pip install"
+                " 'aegis-cluster[http]'`, or do without `--http` and `http` in the node's file."
+            )

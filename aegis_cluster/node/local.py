@@ -2,7 +2,8 @@
 
 The idea: the node files say what should run. Run files, processes and replies of the nodes show
 what does run, and each command changes only the difference. So a failed `up` can simply be
-repeated: it formats empty directories and starts nodes that do not run.
+repeated: it formats empty directories and starts nodes that do not run. A node's file is changed
+only while the node is down, so a node that runs does what its file says.
 
 The rule it protects: a command returns when it has done what it promises, or it says what is wrong.
 If a node has ended, the error contains the end of its log. If one does not answer, the error names
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 
 from aegis_cluster import limits
 from aegis_cluster.errors import AegisError, ConfigError, NotReady, Unavailable, WrongCluster
+from aegis_cluster.network.gateway_arguments import require_http_libraries
 from aegis_cluster.node import processes
 from aegis_cluster.node.catching_up import CatchingUp
 from aegis_cluster.node.free_ports import free_base_port, is_taken, taken_port
@@ -31,12 +33,17 @@ from aegis_cluster.node.kafka_probe import is_served, serves
 from aegis_cluster.node.log import last_lines, size_of_log
 from aegis_cluster.node.node_files import (
     NODES_DIRECTORY,
+    Change,
     LocalNode,
     Wanted,
     alone_in,
+    changes_for,
     ensure_nodes,
     load_nodes,
+    new_gateways,
     new_nodes,
+    prepare,
+    write,
 )
 from aegis_cluster.node.python_command import python_command
 from aegis_cluster.node.run_file import remove_run_file, running_mark, write_run_file
@@ -44,7 +51,7 @@ from aegis_cluster.node.supervisor import STOP_SIGNALS
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
     from pathlib import Path
 
     from aegis_cluster.config import HostPort, NodeAddress, NodeConfig
@@ -121,16 +128,23 @@ class LocalCluster:
     def up(self, wanted: Wanted, *, seconds: float = UP_SECONDS) -> list[LocalNode]:
         """Start the nodes that do not run, and return when every node serves.
 
+        Nodes that lack keys or a gateway get them, and are restarted if they run: for a gateway one
+        after the other, for keys all at once.
+
         Raises `WrongCluster` or `Unavailable` if others use the ports. If that was so before the
         start, nothing was written or started.
         """
         deadline = time.monotonic() + seconds
+        if wanted.http:
+            require_http_libraries()
         folder = self._directory / NODES_DIRECTORY
         folder.mkdir(parents=True, exist_ok=True)
         with alone_in(folder):
             try:
                 wanted = self._with_free_ports(wanted)
-                for config in new_nodes(self._directory, wanted):
+                new = new_nodes(self._directory, wanted)
+                for config in new:
+                    _require_gateway_ports(config.name, new_gateways(config, wanted, new))
                     self._require_ports(config)
                 nodes = ensure_nodes(self._directory, wanted)
             finally:
@@ -139,14 +153,33 @@ class LocalCluster:
             dead = [node for node in nodes if running_mark(node.config.data) is None]
             for node in dead:
                 self._require_ports(node.config, cluster_id_in(node.config.data))
+            changes = changes_for(nodes, wanted)
+            for change in changes:
+                _require_gateway_ports(change.node.name, change.gateways)
+            prepare(changes)
+            if any(change.brings_keys for change in changes):
+                self._stop(nodes, hand_over=False)
+                dead = nodes
+            self._write([change for change in changes if change.node in dead])
             format_nodes(RealDisk(), [node.config for node in nodes], str(folder / PLAN_NAME))
             try:
                 self._start_and_wait(dead, nodes, deadline)
             except WrongCluster:  # another cluster took the ports after the check
                 self._stop(dead, hand_over=False)
                 raise
+            for change in changes:
+                if change.node not in dead:
+                    self._restart(change.node, deadline, [change])
+            nodes = load_nodes(self._directory)
             self._wait_for_gateways(nodes, deadline)
         return nodes
+
+    def _write(self, changes: list[Change]) -> None:
+        write(changes)
+        for change in changes:
+            added = [*change.gateways, *(["keys"] if change.brings_keys else [])]
+            file = change.node.file.relative_to(self._directory)
+            self._tell(f"added {' and '.join(added)} to {file}")
 
     def _with_free_ports(self, wanted: Wanted) -> Wanted:
         """Choose other base ports if the default ones are taken, for users who only need to know
@@ -163,7 +196,7 @@ class LocalCluster:
     def _require_ports(self, config: NodeConfig, own: str = "") -> None:
         """Raise an error if one of the node's ports is taken. own: id of the cluster that its data
         belongs to."""
-        _require_gateway_ports(config)
+        _require_gateway_ports(config.name, {"kafka": config.kafka, "http": config.http})
         port = self._taken_port(config.address._replace(host=config.listens_at), config.shards)
         if port is None:
             return
@@ -207,10 +240,14 @@ class LocalCluster:
         nodes = load_nodes(self._directory)
         node = _named(nodes, name)
         with alone_in(self._directory / NODES_DIRECTORY):
-            self._stop([node], hand_over=True)
-            self._start_and_wait([node], [node], deadline)
-            self._wait_until_caught_up(node, deadline)
+            self._restart(node, deadline, [])
         return node
+
+    def _restart(self, node: LocalNode, deadline: float, changes: list[Change]) -> None:
+        self._stop([node], hand_over=True)
+        self._write(changes)
+        self._start_and_wait([node], [node], deadline)
+        self._wait_until_caught_up(node, deadline)
 
     # Starting
 
@@ -334,15 +371,15 @@ class LocalCluster:
             remove_run_file(node.config.data)
 
 
-def _require_gateway_ports(config: NodeConfig) -> None:
+def _require_gateway_ports(name: str, gateways: Mapping[str, HostPort | None]) -> None:
     """Raise `Unavailable` if the port of a gateway is taken."""
-    for key, served_at in (("kafka", config.kafka), ("http", config.http)):
+    for key, served_at in gateways.items():
         if served_at is not None and is_taken(*served_at):
+            option = "aegis kafka up --port" if key == "kafka" else "--http-port"
             raise Unavailable(
-                f"Port {served_at.port}, which {config.name} needs for `{key}`, is taken by another"
+                f"Port {served_at.port}, which {name} needs for `{key}`, is taken by another"
                 " program; `ss -ltnp` shows which. Stop that, or choose another port: with"
-                " `aegis kafka up --port`, or in the node files where there are some. Nothing was"
-                " started.",
+                f" `{option}`, or in the node files if they name this one. Nothing was started.",
                 port=served_at.port,
             )
 

@@ -1,11 +1,11 @@
 """Writes and reads `nodes/*.toml`, the nodes of the local cluster.
 
 The idea: the files define the cluster. `cluster up` writes them only if there are none, so users
-can read and change them. Later options must agree with them.
+can read and change them. Later options must agree with them, but may add what they lack: keys,
+and the gateways for Kafka and HTTP.
 
 The rule it protects: all files describe one cluster. Node ids follow from the list of peers, so two
-files with different lists would give one node two ids. Keys (`--secure`) are written before the
-node files that refer to them, and never replaced.
+files with different lists would give one node two ids.
 """
 
 from __future__ import annotations
@@ -13,30 +13,24 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import shutil
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import limits
 from aegis_cluster.config import (
     BASE_PORT_MIN,
-    DEFAULT_FILE,
     PORT_MAX,
     HostPort,
     NodeAddress,
     NodeConfig,
     load_node_config,
-    load_streaming_config,
     port_span,
 )
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.node.identity import IDENTITY_NAME
-from aegis_cluster.security.keys import (
-    PUBLIC_SUFFIX,
-    load_pair,
-    new_pair,
-    write_new_pair,
-    write_public,
-)
+from aegis_cluster.node.local_keys import KEYS_DIRECTORY, NODE_KEY, key_settings, write_keys
+from aegis_cluster.node.toml_text import with_settings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -61,25 +55,7 @@ insecure = false            # true: bind beyond loopback without keys
 """
 
 KAFKA_PORT_DEFAULT: Final = 9092
-
-_KAFKA: Final = """\
-kafka = "{node.kafka}"    # where clients of Kafka connect
-"""
-
-KEYS_DIRECTORY: Final = "keys"
-
-_NODE_KEYS: Final = """\
-
-[node.security]             # made by `aegis cluster up --secure`
-key = "keys/{node.name}.key"     # relative to this file
-peers = "keys/peers"
-clients = "keys/clients"
-"""
-_CLIENT_KEYS: Final = """\
-[streaming.security]
-key = "nodes/keys/client.key"
-servers = "nodes/keys/peers"
-"""
+HTTP_PORT_DEFAULT: Final = 8081
 
 
 class LocalNode(NamedTuple):
@@ -101,11 +77,31 @@ class Wanted(NamedTuple):
     shards: int | None = None
     base_port: int | None = None
     secure: bool = False
-    """Whether links must be encrypted. False accepts existing files with or without keys."""
+    """Whether links must be encrypted. Here and below, False switches nothing off."""
     kafka: bool = False
-    """Whether the nodes must serve clients of Kafka. False accepts files that say so or not."""
+    """Whether the nodes must serve clients of Kafka."""
     kafka_port: int | None = None
     """Its port at the first node; the others have the next ones."""
+    http: bool = False
+    """Whether the nodes must serve HTTP."""
+    http_port: int | None = None
+
+
+class Change(NamedTuple):
+    """What a node's file lacks for the options of a command."""
+
+    node: LocalNode
+    gateways: dict[str, HostPort]
+    """The addresses of new gateways, by "kafka" and "http"."""
+    settings: dict[str, str]
+    """All new settings, by dotted keys."""
+    text: str
+    """The file with them."""
+
+    @property
+    def brings_keys(self) -> bool:
+        """Whether the node gets keys, after which it cannot talk to nodes without."""
+        return NODE_KEY in self.settings
 
 
 @contextmanager
@@ -193,21 +189,13 @@ def new_nodes(directory: Path, wanted: Wanted) -> list[NodeConfig]:
         )
     shards = 1 if wanted.shards is None else wanted.shards
     base_port = BASE_PORT_DEFAULT if wanted.base_port is None else wanted.base_port
-    kafka_port = KAFKA_PORT_DEFAULT if wanted.kafka_port is None else wanted.kafka_port
-    _check_wanted(count, shards, base_port, kafka_port)
+    _check_wanted(count, shards, base_port)
     peers = tuple(
         NodeAddress("127.0.0.1", base_port + PORTS_PER_NODE * number)
         for number in range(1, count + 1)
     )
     return [
-        NodeConfig(
-            f"node-{number}",
-            peer.base_port,
-            directory / "data",
-            peers,
-            shards=shards,
-            kafka=HostPort("127.0.0.1", kafka_port + number - 1) if wanted.kafka else None,
-        )
+        NodeConfig(f"node-{number}", peer.base_port, directory / "data", peers, shards=shards)
         for number, peer in enumerate(peers, start=1)
     ]
 
@@ -217,55 +205,86 @@ def write_nodes(directory: Path, wanted: Wanted) -> None:
     nodes = new_nodes(directory, wanted)
     peers = ", ".join(f'"{peer}"' for peer in nodes[0].peers)
     folder = directory / NODES_DIRECTORY
-    folder.mkdir(parents=True, exist_ok=True)
-    secure = wanted.secure or (folder / KEYS_DIRECTORY).is_dir()
-    if secure:
-        _write_keys(directory, folder, [node.name for node in nodes])
-    written = []
+    if (folder / KEYS_DIRECTORY).is_dir():
+        wanted = wanted._replace(secure=True)
+    changes = []
     for node in nodes:
-        file = folder / f"{node.name}.toml"
+        text = _CONTENT.format(node=node, peers=peers)
+        changes.append(_change(LocalNode(folder / f"{node.name}.toml", node), text, wanted, nodes))
+    folder.mkdir(parents=True, exist_ok=True)
+    prepare(changes)
+    write(changes)
+
+
+def new_gateways(
+    node: NodeConfig, wanted: Wanted, nodes: Sequence[NodeConfig]
+) -> dict[str, HostPort]:
+    """Return the addresses of the gateways that one of the nodes lacks. Raises `ConfigError`."""
+    found = {}
+    for name, is_wanted, port, default in (
+        ("kafka", wanted.kafka, wanted.kafka_port, KAFKA_PORT_DEFAULT),
+        ("http", wanted.http, wanted.http_port, HTTP_PORT_DEFAULT),
+    ):
+        if is_wanted and getattr(node, name) is None:
+            in_files = filter(None, (_first_port(other, name) for other in nodes))
+            first = port or next(in_files, default)
+            if first + len(nodes) - 1 > PORT_MAX:
+                raise ConfigError(
+                    f"{len(nodes)} nodes from port {first} take ports over {PORT_MAX}"
+                )
+            found[name] = HostPort("127.0.0.1", first + node.node_id - 1)
+    return found
+
+
+def _first_port(node: NodeConfig, gateway: str) -> int | None:
+    """Return the port of a gateway at node 1, as it follows from its port at this node."""
+    address: HostPort | None = getattr(node, gateway)
+    return None if address is None else address.port - node.node_id + 1
+
+
+def changes_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[Change]:
+    """Return the changes that existing files need; nothing is written. Raises `ConfigError`."""
+    configs = [node.config for node in nodes]
+    found = [_change(one, one.file.read_text("utf-8-sig"), wanted, configs) for one in nodes]
+    return [change for change in found if change.settings]
+
+
+def _change(node: LocalNode, text: str, wanted: Wanted, nodes: Sequence[NodeConfig]) -> Change:
+    config = node.config
+    gateways = new_gateways(config, wanted, nodes)
+    settings = {f"node.{name}": str(address) for name, address in gateways.items()}
+    with_gateway = bool(gateways or config.kafka or config.http)
+    settings |= key_settings(config, secure=wanted.secure, with_gateway=with_gateway)
+    try:
+        return Change(node, gateways, settings, with_settings(text, settings))
+    except ValueError as error:
+        lines = ", ".join(f'`{key} = "{value}"`' for key, value in settings.items())
+        raise ConfigError(
+            f"{node.file} is written in a way that this command cannot add to. Add {lines} while"
+            " the node is down.",
+            file=str(node.file),
+        ) from error
+
+
+def prepare(changes: Sequence[Change]) -> None:
+    """Create the keys that the changes refer to; nodes may run meanwhile. Raises `ConfigError`."""
+    for change in changes:
+        write_keys(change.node.file.parent, change.node.config, change.settings)
+
+
+def write(changes: Sequence[Change]) -> None:
+    """Write the files of prepared changes. Their nodes must not run."""
+    written = []
+    for change in changes:
+        file = change.node.file.resolve()
         temporary = file.with_suffix(".tmp")
-        content = _CONTENT.format(node=node, peers=peers)
-        if node.kafka is not None:
-            content += _KAFKA.format(node=node)
-        if secure:
-            content += _NODE_KEYS.format(node=node)
-        temporary.write_text(content, encoding="utf-8")
+        temporary.write_text(change.text, encoding="utf-8")
+        if file.exists():
+            shutil.copymode(file, temporary)
         written.append((temporary, file))
     # A full disk raises an error above, before any file has its final name.
     for temporary, file in written:
         temporary.replace(file)
-
-
-def _write_keys(directory: Path, folder: Path, names: Sequence[str]) -> None:
-    """Create the missing keys in `folder`, and `aegis.toml` in `directory`.
-
-    Raises `ConfigError` if that file exists and names no keys.
-    """
-    _write_client_file(directory)
-    keys = folder / KEYS_DIRECTORY
-    for name, accepted in [*((name, "peers") for name in names), ("client", "clients")]:
-        secret = keys / f"{name}.key"
-        if secret.exists():
-            pair = load_pair(secret)
-        else:
-            pair = new_pair(name)
-            write_new_pair(pair, keys)
-        (keys / accepted).mkdir(exist_ok=True)
-        write_public(pair, keys / accepted / f"{name}{PUBLIC_SUFFIX}")
-
-
-def _write_client_file(directory: Path) -> None:
-    file = directory / DEFAULT_FILE
-    if not file.exists():
-        file.write_text(_CLIENT_KEYS, encoding="utf-8")
-    elif load_streaming_config(file).security.key is None:
-        raise ConfigError(
-            f"{file} names no keys, and the cluster is to have some. Add these lines:\n\n"
-            f"{_CLIENT_KEYS}",
-            file=str(file),
-            key="streaming.security",
-        )
 
 
 def _highest_with_data(directory: Path) -> int:
@@ -274,7 +293,7 @@ def _highest_with_data(directory: Path) -> int:
     return max((int(number) for number in found if number.isdecimal()), default=0)
 
 
-def _check_wanted(count: int, shards: int, base_port: int, kafka_port: int) -> None:
+def _check_wanted(count: int, shards: int, base_port: int) -> None:
     if not 1 <= count <= limits.NODES_LOCAL_MAX:
         raise ConfigError(f"{count} nodes; allowed: 1 to {limits.NODES_LOCAL_MAX}")
     if port_span(shards) > PORTS_PER_NODE:
@@ -285,12 +304,10 @@ def _check_wanted(count: int, shards: int, base_port: int, kafka_port: int) -> N
             f"{count} nodes from base port {base_port} take the ports up to {highest}; "
             f"allowed are {BASE_PORT_MIN} to 65535"
         )
-    if kafka_port + count - 1 > PORT_MAX:
-        raise ConfigError(f"{count} brokers from port {kafka_port} take ports over {PORT_MAX}")
 
 
 def ensure_nodes(directory: Path, wanted: Wanted) -> list[LocalNode]:
-    """Return the existing nodes, or create them. Raises `ConfigError` if `wanted` differs."""
+    """Return the existing nodes, or create them. Raises `ConfigError` if `wanted` disagrees."""
     if new_nodes(directory, wanted):
         write_nodes(directory, wanted)
     nodes = load_nodes(directory)
@@ -299,30 +316,16 @@ def ensure_nodes(directory: Path, wanted: Wanted) -> list[LocalNode]:
 
 
 def _check_agrees(nodes: list[LocalNode], wanted: Wanted) -> None:
+    rows: list[tuple[str, int | None, int | None, Path]]
     rows = [("--nodes", wanted.nodes, len(nodes), nodes[0].file.parent)]
     for file, config in nodes:
-        if wanted.secure and not config.has_keys:
-            raise ConfigError(
-                f"{file} names no keys, which --secure asks for. Leave the option out, or add"
-                " `[node.security]` while the cluster is down; see docs/security.md",
-                file=str(file),
-            )
-        if wanted.kafka and config.kafka is None:
-            port = KAFKA_PORT_DEFAULT + config.node_id - 1
-            raise ConfigError(
-                f'{file} does not say where clients of Kafka connect. Add `kafka = "127.0.0.1:'
-                f'{port}"` under `[node]` while the cluster is down, or use another directory.',
-                file=str(file),
-                key="node.kafka",
-            )
-        if config.kafka is not None:
-            kafka_port = config.kafka.port - config.node_id + 1
-            rows.append(("--port", wanted.kafka_port, kafka_port, file))
+        rows.append(("--port", wanted.kafka_port, _first_port(config, "kafka"), file))
+        rows.append(("--http-port", wanted.http_port, _first_port(config, "http"), file))
         base_port = config.base_port - PORTS_PER_NODE * config.node_id
         rows.append(("--shards", wanted.shards, config.shards, file))
         rows.append(("--base-port", wanted.base_port, base_port, file))
     for option, value, found, place in rows:
-        if value not in (None, found):
+        if found is not None and value not in (None, found):
             raise ConfigError(
                 f"{option} is {value}, but {found} according to {place}. Leave the option out, or"
                 " change the node files while the cluster is down"

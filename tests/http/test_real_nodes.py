@@ -12,6 +12,7 @@ import pytest
 from confluent_kafka.schema_registry import Schema, SchemaRegistryClient, SchemaRegistryError
 
 from aegis_cluster.http import __main__ as door
+from aegis_cluster.network.gateway_arguments import HTTP_LIBRARIES
 from aegis_cluster.node.supervision import EXIT_CONFIG
 from tests.gateway_nodes import TLS, GatewayNodes, certify, gateway_nodes
 from tests.http.test_schema_registry import FLIGHT
@@ -87,7 +88,7 @@ def test_a_missing_certificate_ends_the_start_with_a_sentence(tmp_path):
     assert "Traceback" not in said
 
 
-@pytest.mark.parametrize("library", door.LIBRARIES)
+@pytest.mark.parametrize("library", HTTP_LIBRARIES)
 def test_a_missing_library_is_one_sentence(library, monkeypatch, caplog):
     monkeypatch.setitem(sys.modules, library, None)
     monkeypatch.setattr(door, "gateway_start", lambda _: None)

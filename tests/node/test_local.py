@@ -12,6 +12,7 @@ import pytest
 
 from aegis_cluster import limits
 from aegis_cluster.errors import ConfigError, NotReady, Unavailable, WrongCluster
+from aegis_cluster.node import local
 from aegis_cluster.node.identity import read_identity
 from aegis_cluster.node.local import LocalCluster
 from aegis_cluster.node.node_files import LocalNode, Wanted, alone_in, load_nodes
@@ -233,6 +234,33 @@ def test_restart_waits_until_the_node_has_caught_up(cluster: Cluster) -> None:
     cluster.in_sync = [["node-1", "node-3"]] * 1_000
     with pytest.raises(Unavailable, match=r"node-2 serves, but has not caught up .*: orders/0\."):
         cluster.restart("node-2", seconds=3)
+
+
+def test_up_restarts_nodes_for_a_gateway_in_turn_and_for_keys_at_once(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def steps(wanted: Wanted) -> list[str]:
+        cluster.told.clear()
+        cluster.up(wanted)
+        return [step for step in cluster.told if "serves" not in step]
+
+    taken = {9093}
+    monkeypatch.setattr(local, "is_taken", lambda _, port: port in taken)
+    monkeypatch.setattr(local, "serves", lambda *_: True)
+    cluster.up(Wanted())
+    cluster.kill("node-3")
+    with pytest.raises(Unavailable, match="Port 9093, which node-2 needs for `kafka`"):
+        steps(Wanted(kafka=True))
+    assert cluster.told == []
+    taken.clear()
+    assert steps(Wanted(kafka=True)) == [
+        "added kafka to nodes/node-3.toml", "starting node-3",
+        "stopping node-1", "added kafka to nodes/node-1.toml", "starting node-1",
+        "stopping node-2", "added kafka to nodes/node-2.toml", "starting node-2",
+    ]  # fmt: skip
+    assert steps(Wanted(kafka=True)) == []
+    verbs = [step.split()[0] for step in steps(Wanted(secure=True))]
+    assert verbs == ["stopping"] * 3 + ["added"] * 3 + ["starting"] * 3
 
 
 def test_a_failed_up_is_completed_by_the_next_one(cluster: Cluster) -> None:

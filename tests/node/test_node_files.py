@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
 import tomllib
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -10,7 +12,16 @@ import pytest
 from aegis_cluster.config import load_streaming_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.formatting import format_files
-from aegis_cluster.node.node_files import Wanted, bootstrap_of, ensure_nodes, load_nodes
+from aegis_cluster.node.node_files import (
+    LocalNode,
+    Wanted,
+    bootstrap_of,
+    changes_for,
+    ensure_nodes,
+    load_nodes,
+    prepare,
+    write,
+)
 from aegis_cluster.node.node_security import node_keys
 from aegis_cluster.security.keys import load_pair
 
@@ -57,8 +68,9 @@ def test_keys_are_not_created_if_the_configuration_would_not_use_them(tmp_path: 
     with pytest.raises(ConfigError, match="Add these lines"):
         ensure_nodes(tmp_path, Wanted(secure=True))
     ensure_nodes(tmp_path, Wanted())
-    with pytest.raises(ConfigError, match="names no keys, which --secure asks for"):
-        ensure_nodes(tmp_path, Wanted(secure=True))
+    with pytest.raises(ConfigError, match="Add these lines"):
+        switch_on(tmp_path, Wanted(secure=True))
+    assert not any(node.config.has_keys for node in load_nodes(tmp_path))
 
 
 def test_the_default_is_three_nodes_with_one_shard_each(tmp_path: Path) -> None:
@@ -81,10 +93,12 @@ def test_more_than_nine_nodes_are_sorted_by_their_ids(tmp_path: Path) -> None:
     assert [node.name for node in nodes] == [f"node-{number}" for number in range(1, 12)]
 
 
-def test_the_example_nodes_of_this_project_are_those_that_up_writes(tmp_path: Path) -> None:
-    ensure_nodes(tmp_path, Wanted(nodes=3))
-    for written in (tmp_path / "nodes").iterdir():
-        assert (ROOT / "nodes" / written.name).read_text() == written.read_text()
+def test_git_ignores_all_that_up_writes_in_the_checkout(tmp_path: Path) -> None:
+    ensure_nodes(tmp_path, Wanted(nodes=3, secure=True, kafka=True, http=True))
+    written = [str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()]
+    asked = ["git", "check-ignore", *written]  # a file under git does not count as ignored
+    ignored = subprocess.run(asked, cwd=ROOT, capture_output=True, text=True, check=True)
+    assert ignored.stdout.split() == written
 
 
 def test_nodes_for_kafka_have_one_port_each(tmp_path: Path) -> None:
@@ -104,10 +118,64 @@ def test_one_node_serves_kafka_at_its_usual_port_by_default(tmp_path: Path) -> N
     assert str(node.config.kafka) == "127.0.0.1:9092"
 
 
-def test_existing_nodes_without_kafka_are_not_changed(tmp_path: Path) -> None:
+def switch_on(directory: Path, wanted: Wanted) -> list[LocalNode]:
+    changes = changes_for(ensure_nodes(directory, wanted), wanted)
+    prepare(changes)
+    write(changes)
+    return load_nodes(directory)
+
+
+@pytest.mark.parametrize("order", list(permutations(["secure", "kafka", "http"])), ids="-".join)
+def test_keys_and_gateways_can_be_added_in_any_order(tmp_path: Path, order: list[str]) -> None:
     ensure_nodes(tmp_path, Wanted(nodes=2))
-    with pytest.raises(ConfigError, match=r'node-1.toml .*Add `kafka = "127.0.0.1:9092"`'):
-        ensure_nodes(tmp_path, Wanted(kafka=True))
+    for feature in order:
+        nodes = switch_on(tmp_path, Wanted(**{feature: True}))
+    assert [(one.config.kafka.port, one.config.http.port) for one in nodes] == [
+        (9092, 8081),
+        (9093, 8082),
+    ]
+    for node in nodes:
+        assert (
+            load_pair(node.config.security.gateway).public in node_keys(node.config).clients.names
+        )
+    everything = Wanted(nodes=2, secure=True, kafka=True, http=True)
+    assert changes_for(nodes, everything) == []
+    for node in nodes:
+        node.file.unlink()
+    assert ensure_nodes(tmp_path, everything) == nodes
+
+
+def test_an_addition_keeps_what_the_user_has_written(tmp_path: Path) -> None:
+    (node,) = ensure_nodes(tmp_path, Wanted(nodes=1))
+    before = node.file.read_text()
+    after = '\n# ours\n[node.tls]  # too\ncertificate = "a.pem"\nkey = "a.key"\n'
+    node.file.write_text(before + after)
+    node.file.chmod(0o600)
+    switch_on(tmp_path, Wanted(http=True, http_port=8500))
+    assert node.file.read_text() == f'{before}http = "127.0.0.1:8500"\n{after}'
+    assert node.file.stat().st_mode & 0o777 == 0o600
+
+
+def test_an_interrupted_addition_goes_on_with_its_ports(tmp_path: Path) -> None:
+    nodes = ensure_nodes(tmp_path, Wanted(nodes=3))
+    write(changes_for(nodes, Wanted(kafka=True, kafka_port=9192))[1:2])
+    nodes = switch_on(tmp_path, Wanted(kafka=True))
+    assert [node.config.kafka.port for node in nodes] == [9192, 9193, 9194]
+
+
+def test_a_file_that_cannot_be_added_to_is_refused_with_the_lines(tmp_path: Path) -> None:
+    (node,) = ensure_nodes(tmp_path, Wanted(nodes=1))
+    node.file.write_text(node.file.read_text() + "security = {}\n")
+    with pytest.raises(ConfigError, match=r'Add `node.security.key = "keys/node-1.key"`, '):
+        switch_on(tmp_path, Wanted(secure=True))
+
+
+def test_no_gateway_is_added_whose_key_would_not_be_accepted(tmp_path: Path) -> None:
+    (node,) = ensure_nodes(tmp_path, Wanted(nodes=1, secure=True))
+    node.file.write_text(node.file.read_text().replace("keys/clients", "keys/client.pub"))
+    with pytest.raises(ConfigError, match="accepts only the client"):
+        switch_on(tmp_path, Wanted(kafka=True))
+    assert load_nodes(tmp_path)[0].config.kafka is None
 
 
 def test_existing_node_files_are_not_changed(tmp_path: Path) -> None:

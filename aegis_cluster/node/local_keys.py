@@ -1,0 +1,95 @@
+"""The keys that `up` creates for the nodes of a directory, their gateways and their clients.
+
+The rule it protects: keys are written before the node files that refer to them, and never replaced.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.config import DEFAULT_FILE, load_streaming_config
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.security.keys import (
+    PUBLIC_SUFFIX,
+    load_pair,
+    new_pair,
+    write_new_pair,
+    write_public,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+    from aegis_cluster.config import NodeConfig
+
+KEYS_DIRECTORY: Final = "keys"
+"""Lies beside the node files."""
+NODE_KEY: Final = "node.security.key"
+GATEWAY_KEY: Final = "node.security.gateway"
+
+_CLIENT_KEYS: Final = """\
+[streaming.security]
+key = "nodes/keys/client.key"
+servers = "nodes/keys/peers"
+"""
+
+
+def key_settings(node: NodeConfig, *, secure: bool, with_gateway: bool) -> dict[str, str]:
+    """Return the settings about keys that a node lacks. secure: it is to have keys."""
+    settings = {}
+    if secure and not node.has_keys:
+        settings = {
+            NODE_KEY: f"{KEYS_DIRECTORY}/{node.name}.key",
+            "node.security.peers": f"{KEYS_DIRECTORY}/peers",
+            "node.security.clients": f"{KEYS_DIRECTORY}/clients",
+        }
+    if with_gateway and (secure or node.has_keys) and node.security.gateway is None:
+        settings[GATEWAY_KEY] = f"{KEYS_DIRECTORY}/gateway.key"
+    return settings
+
+
+def write_keys(folder: Path, node: NodeConfig, settings: Mapping[str, str]) -> None:
+    """Create the keys that these new settings of a node need. folder: that of the node files.
+
+    Raises `ConfigError` if they would not be used or not be accepted.
+    """
+    keys = folder / KEYS_DIRECTORY
+    clients = node.security.clients or keys / "clients"
+    if NODE_KEY in settings:
+        _write_client_file(folder.parent)
+        _write_pair(keys, node.name, keys / "peers")
+        _write_pair(keys, "client", clients)
+    if GATEWAY_KEY in settings:
+        if clients.is_file():
+            raise ConfigError(
+                f"{node.name} accepts only the client {clients}, so no key can be added for its"
+                f" gateways. Set `{GATEWAY_KEY}` to the .key file of that client.",
+                key=GATEWAY_KEY,
+            )
+        _write_pair(keys, "gateway", clients)
+
+
+def _write_pair(keys: Path, name: str, accepted: Path) -> None:
+    """Create a pair in `keys` if there is none, and put its public key into `accepted`."""
+    secret = keys / f"{name}.key"
+    if secret.exists():
+        pair = load_pair(secret)
+    else:
+        pair = new_pair(name)
+        write_new_pair(pair, keys)
+    accepted.mkdir(exist_ok=True)
+    write_public(pair, accepted / f"{name}{PUBLIC_SUFFIX}")
+
+
+def _write_client_file(directory: Path) -> None:
+    file = directory / DEFAULT_FILE
+    if not file.exists():
+        file.write_text(_CLIENT_KEYS, encoding="utf-8")
+    elif load_streaming_config(file).security.key is None:
+        raise ConfigError(
+            f"{file} names no keys, and the cluster is to have some. Add these lines:\n\n"
+            f"{_CLIENT_KEYS}",
+            file=str(file),
+            key="streaming.security",
+        )

@@ -1,0 +1,49 @@
+"""Adds settings to the text of a TOML file, and keeps its comments and its layout."""
+
+from __future__ import annotations
+
+import json
+import re
+import tomllib
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+def with_settings(text: str, settings: Mapping[str, str]) -> str:
+    """Return the text with new settings, which are given by dotted keys such as "node.http".
+
+    Raises `ValueError` unless the result means the same as the text and these settings, as with a
+    table that is written in braces.
+    """
+    meant = tomllib.loads(text)
+    for dotted, value in settings.items():
+        *path, key = dotted.split(".")
+        table = meant
+        for name in path:
+            table = table.setdefault(name, {})
+        table[key] = value
+        text = _with_line(text, ".".join(path), f"{key} = {json.dumps(value)}")
+    if tomllib.loads(text) != meant:
+        raise ValueError("the new lines would mean something else")
+    return text
+
+
+def _with_line(text: str, table: str, line: str) -> str:
+    """Put a line after the last setting of a table. A missing table is added at the end."""
+    lines = text.rstrip("\n").split("\n")
+    headers = {
+        number: found[1]
+        for number, one in enumerate(lines)
+        if (found := re.match(r"\s*\[\s*([\w.]+)\s*]", one))
+    }
+    start = next((number for number, name in headers.items() if name == table), None)
+    if start is None:
+        lines += ["", f"[{table}]", line]
+    else:
+        end = next((number for number in headers if number > start), len(lines))
+        while lines[end - 1].strip()[:1] in ("", "#"):
+            end -= 1
+        lines.insert(end, line)
+    return "\n".join(lines) + "\n"
