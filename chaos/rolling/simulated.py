@@ -60,10 +60,14 @@ def older_is_there() -> bool:
     return True
 
 
+def is_rolled(seed: int) -> bool:
+    """Whether a seed runs nodes of both releases."""
+    return random.Random(f"both releases {seed}").random() < ROLLED_SHARE and older_is_there()
+
+
 def run_seed(seed: int) -> Report:
     """Run one seed, with nodes of one release or of both."""
-    is_rolled = random.Random(f"both releases {seed}").random() < ROLLED_SHARE
-    return (RolledSimulation if is_rolled and older_is_there() else Simulation)(seed).run()
+    return (RolledSimulation if is_rolled(seed) else Simulation)(seed).run()
 
 
 def module(release: str, name: str) -> Any:

@@ -2,5 +2,14 @@
 
 from pathlib import Path
 
-RELEASES = sorted((Path(__file__).parents[1] / "data" / "released").glob("*/"))
+import pytest
+
+FOLDER = Path(__file__).parents[1] / "data" / "released"
+RELEASES = sorted(FOLDER.glob("*/"))
 """A folder for each."""
+
+
+def every(*names: str):
+    """Give a test the argument `file`: each of these files, of every release that has it."""
+    files = [release / name for release in RELEASES for name in names if (release / name).exists()]
+    return pytest.mark.parametrize("file", files, ids=lambda one: f"{one.parent.name}/{one.name}")

@@ -23,6 +23,13 @@ MODULES = {
     # Each module has its public names here if it has no `__all__`.
     "aegis_cluster": None,
     "aegis_cluster.cdc": None,
+    "aegis_cluster.cdc.debezium": None,
+    "aegis_cluster.cdc.mirror": None,
+    "aegis_cluster.cdc.mysql": None,
+    "aegis_cluster.cdc.postgres": None,
+    "aegis_cluster.cdc.sqlite": None,
+    "aegis_cluster.cdc.subscription": None,
+    "aegis_cluster.client.leases": ["Leases"],
     "aegis_cluster.engine": None,
     "aegis_cluster.errors": None,
     "aegis_cluster.event": None,
@@ -37,6 +44,9 @@ MODULES = {
     "aegis_cluster.testing.simulation": ["run_seed"],
     "aegis_cluster.testing.streams": None,
     "aegis_cluster.testing.transactions.anomalies": None,
+    "aegis_cluster.testing.verdicts.anomalies": None,
+    "aegis_cluster.testing.world": ["World"],
+    "aegis_cluster.versions": ["NEWEST", "OLDEST", "PROGRAM", "RELEASES"],
 }
 
 

@@ -36,6 +36,7 @@ group describe readers --json
 group reset readers --to earliest --json
 explain partition orders/0 --json
 explain group readers --json
+explain topic orders --json
 group delete readers --json
 event append account-1 --type Opened --data {"a":1} --json
 event append account-1 --type Opened --expected-version 7 --json
@@ -44,6 +45,11 @@ txn list --json
 txn describe nobody --json
 subscription list --json
 keys new worker --json
+user add ann --json
+user list --json
+user remove ann --json
+cluster finalize --json
+kafka status --json
 log inspect orders/0 --json
 log inspect orders/0 --frames --json
 topic delete orders --yes --json
@@ -94,6 +100,7 @@ def run_session(folder: Path) -> dict[str, Any]:
             done = subprocess.run(
                 [*AEGIS, *words],
                 cwd=folder,
+                input="a password",
                 capture_output=True,
                 text=True,
                 timeout=90,

@@ -315,8 +315,15 @@ async def go_on_with_changes(engine: StreamingEngine, folder: Path) -> None:
     assert len(await read_all(engine, "shop")) == before + 3
 
 
-async def store(folder: Path) -> None:
-    async with StreamingEngine.open(folder / "engine") as engine:
+def engine_of(folder: Path, bootstrap: str) -> StreamingEngine:
+    """The engine of the cluster with this address; without one, that of the folder."""
+    if bootstrap:
+        return StreamingEngine.connect(bootstrap)
+    return StreamingEngine.open(folder / "engine")
+
+
+async def store(folder: Path, bootstrap: str = "") -> None:
+    async with engine_of(folder, bootstrap) as engine:
         await store_topics(engine)
         await store_jobs(engine)
         await store_events(engine, folder)
@@ -324,8 +331,8 @@ async def store(folder: Path) -> None:
         await store_changes(engine, folder)
 
 
-async def go_on(folder: Path) -> None:
-    async with StreamingEngine.open(folder / "engine") as engine:
+async def go_on(folder: Path, bootstrap: str = "") -> None:
+    async with engine_of(folder, bootstrap) as engine:
         await go_on_with_topics(engine)
         await go_on_with_jobs(engine)
         await go_on_with_events(engine, folder)
@@ -341,4 +348,4 @@ async def begin(folder: Path) -> None:
 
 if __name__ == "__main__":
     work = {"store": store, "go-on": go_on, "begin": begin}[(*sys.argv, "store")[2]]
-    asyncio.run(work(Path(sys.argv[1])))
+    asyncio.run(work(Path(sys.argv[1]), *sys.argv[3:]))

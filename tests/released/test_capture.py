@@ -63,8 +63,8 @@ async def go_on(folder, name):
     ("name", "read_again"), [("quiet", set()), ("spread", set()), ("late", {"stamped"})]
 )
 def test_a_continued_capture_reads_no_row_again(folder, name, read_again) -> None:
-    """Tables with a trigger that is newer than the capture are an exception: 0.1.0 recorded
-    their changes in the wrong order."""
+    """Tables with a trigger that is newer than the capture are an exception: their changes
+    were recorded in the wrong order."""
     changes, ends = asyncio.run(go_on(folder, name))
     new = [one for one in changes if one.offset >= ends[one.partition]]
     assert {one.source.table for one in new} > {"users", "pairs", "notes", "stamped"}

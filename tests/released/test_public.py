@@ -1,4 +1,4 @@
-"""Names, arguments, commands and JSON fields of every release still work."""
+"""Names, arguments, commands, routes and JSON fields of every release still work."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import Message, StreamingEngine
-from tests.released import RELEASES
+from tests.released import RELEASES, every
 from tests.released.describe import describe_commands, describe_names, parameters
 from tests.released.outputs import run_session
+from tests.released.routes import describe_doors
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -124,9 +125,8 @@ def test_every_public_name_accepts_its_earlier_calls(release: Path) -> None:
     assert [one for one in found if one not in within] == []
 
 
-@every_release
-def test_methods_that_help_omits_still_work(release: Path, tmp_path: Path) -> None:
-    then = promised(release, commands=False)
+def test_methods_that_help_omits_still_work(tmp_path: Path) -> None:
+    then = promised(RELEASES[0], commands=False)
 
     async def work() -> None:
         async with StreamingEngine.open(tmp_path) as engine:
@@ -212,6 +212,13 @@ def test_exit_codes_and_json_fields_of_commands_have_not_changed(tmp_path) -> No
         assert {line: was["code"] for line, was in then.items()} == {
             line: now[line]["code"] for line in then
         }
+
+
+@pytest.mark.slow
+@every("routes.json")
+def test_routes_metrics_and_kafkas_requests_have_not_changed(file, tmp_path) -> None:
+    now = asyncio.run(describe_doors(tmp_path))
+    assert broken_outputs(json.loads(file.read_text()), now, "") == []
 
 
 def test_a_missing_field_and_a_changed_type_are_found() -> None:

@@ -11,7 +11,9 @@ import pytest
 from aegis_cluster import versions
 from aegis_cluster.node.identity import read_identity
 from aegis_cluster.storage.files.disk import RealDisk
-from tests.released import program
+from chaos.rolling.programs import TODAY
+from tests.released import program, record
+from tests.tiers import does_not_apply
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -32,6 +34,15 @@ def test_a_release_can_continue_with_data_of_this_one(old, tmp_path) -> None:
     assert identity is not None
     assert identity.release == versions.release_of(old.version), "it was finalized without need"
     assert run(old, tmp_path, "go-on") == ""
+
+
+@pytest.mark.versions
+def test_a_release_can_continue_with_what_came_through_the_doors_of_this_one(old, tmp_path) -> None:
+    if old.version == versions.FIRST_PROGRAM:
+        does_not_apply("this release has no doors")
+    assert run(old, tmp_path, "begin") == ""
+    record.run(TODAY, "tests.released.doors", "store", tmp_path)
+    record.run(old, "tests.released.doors", "go-on", tmp_path)
 
 
 def test_a_release_refuses_a_finalized_directory(old, tmp_path) -> None:

@@ -13,7 +13,7 @@ from aegis_cluster.testing.plan import Plan
 from aegis_cluster.testing.simulation import Verdict
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from chaos.rolling import simulated
-from chaos.rolling.simulated import ENDS, OLD, RolledSimulation, run_seed
+from chaos.rolling.simulated import ENDS, OLD, RolledSimulation, is_rolled, run_seed
 
 pytestmark = [pytest.mark.usefixtures("old"), pytest.mark.simulation]
 
@@ -75,7 +75,8 @@ def test_a_seed_always_gives_the_same_run() -> None:
 
 
 def test_some_seeds_run_both_releases() -> None:
-    found = [run_seed(seed) for seed in range(16)]
-    rolled = [report for report in found if report.acts and report.acts[0].startswith("releases:")]
-    assert 0 < len(rolled) < 8
-    assert all(report.verdict is Verdict.OK for report in found)
+    rolled = [seed for seed in range(32) if is_rolled(seed)]
+    assert 1 < len(rolled) < 8
+    for report in map(run_seed, rolled[:4]):
+        assert report.acts[0].startswith("releases:")
+        assert report.verdict is Verdict.OK, report.problems

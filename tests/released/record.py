@@ -1,0 +1,85 @@
+"""Lets a release from the project's history write the files that its folder lacks.
+
+python -m tests.released.record 0.2.0
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from aegis_cluster import versions
+from aegis_cluster.node.node_files import bootstrap_of, load_nodes
+from chaos.rolling.programs import Program, released
+from tests.integration.golden import pack
+from tests.released import FOLDER, doors, stopped
+
+
+def run(program: Program, module: str, *arguments: object, **options) -> str:
+    """Run a module with the code of a release; return its output."""
+    command = [sys.executable, "-P", "-m", module, *map(str, arguments)]
+    return subprocess.check_output(command, env=program.environment, text=True, **options)
+
+
+def never_finalized(program: Program, folder: Path) -> None:
+    """Let the release fill a directory that the first one has created."""
+    run(released(versions.FIRST_PROGRAM), "tests.released.program", folder, "begin")
+    run(program, "tests.released.program", folder)
+
+
+def cluster(program: Program, folder: Path) -> None:
+    """Fill three nodes through all doors that the release has, and stop them."""
+    has_doors = program.version != versions.FIRST_PROGRAM
+    try:
+        program.aegis(folder, "cluster", "up", "--base-port", str(stopped.BASE_PORT))
+        run(program, "tests.released.program", folder, "store", bootstrap_of(load_nodes(folder)))
+        if has_doors:
+            add = "aegis_cluster.cli", "user", "add", doors.USER
+            run(program, *add, input=doors.PASSWORD, cwd=folder)
+            program.aegis(folder, "cluster", "down")
+            stopped.add_doors(folder)
+            program.aegis(folder, "cluster", "up")
+            run(program, "tests.released.doors", "store", *stopped.doors_of(folder))
+    finally:
+        program.aegis(folder, "cluster", "down")
+
+
+def module_of(name: str, *words: str):
+    return lambda program, folder: run(program, f"tests.released.{name}", *words, folder)
+
+
+TEXTS = {"public.json": "describe", "outputs.json": "outputs", "routes.json": "routes"}
+ARCHIVES = {
+    "data.tar.gz": module_of("program"),
+    "capture.tar.gz": module_of("capture"),
+    "doors.tar.gz": module_of("doors", "store"),
+    "never-finalized.tar.gz": never_finalized,
+    "cluster.tar.gz": cluster,
+}
+NOT_IN_THE_FIRST = {"routes.json", "doors.tar.gz", "never-finalized.tar.gz"}
+
+
+def missing(release: str) -> list[str]:
+    """The names of the files that the folder of a release lacks."""
+    names = {*TEXTS, *ARCHIVES} - (NOT_IN_THE_FIRST if release == versions.FIRST_PROGRAM else set())
+    return sorted(name for name in names if not (FOLDER / release / name).exists())
+
+
+def record(release: str) -> None:
+    program = released(release)
+    (FOLDER / release).mkdir(exist_ok=True)
+    for name in missing(release):
+        if name in TEXTS:
+            (FOLDER / release / name).write_text(run(program, f"tests.released.{TEXTS[name]}"))
+        else:
+            folder = Path(tempfile.mkdtemp())
+            ARCHIVES[name](program, folder)
+            pack(folder, FOLDER / release / name)
+            shutil.rmtree(folder)
+
+
+if __name__ == "__main__":
+    record(sys.argv[1])

@@ -1,0 +1,49 @@
+"""A stopped cluster of every release starts with today's program, and can be finalized."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from aegis_cluster import StreamingEngine, versions
+from aegis_cluster.node.node_files import bootstrap_of, load_nodes
+from chaos.rolling.programs import TODAY, NotThere, released
+from tests.released import doors, every, program, stopped
+from tests.released.record import run
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+
+
+async def write_and_read(bootstrap: str) -> list:
+    async with StreamingEngine.connect(bootstrap) as engine:
+        await engine.publish("plain", "finalized")
+        return [one.payload for one in await program.read_all(engine, "plain")]
+
+
+@every("cluster.tar.gz")
+def test_its_old_clients_continue_with_everything_and_it_is_finalized_in_one_step(file, tmp_path):
+    try:
+        old = released(file.parent.name)
+    except NotThere as reason:
+        pytest.skip(str(reason))
+    folder, theirs = tmp_path / "cluster", versions.name_of(versions.release_of(old.version))
+    stopped.restore(file, folder)
+    nodes = load_nodes(folder)
+
+    def release() -> dict:
+        return json.loads(TODAY.aegis(folder, "cluster", "status", "--json"))["release"]
+
+    try:
+        TODAY.aegis(folder, "cluster", "up")
+        if nodes[0].config.kafka:
+            asyncio.run(doors.go_on(doors.Doors(*stopped.doors_of(folder), "PLAIN")))
+        run(old, "tests.released.program", folder, "go-on", bootstrap_of(nodes))
+        assert release() == {"finalized": theirs, "way_back": theirs}
+        TODAY.aegis(folder, "cluster", "finalize")
+        assert release() == {"finalized": versions.name_of(versions.NEWEST), "way_back": None}
+        found = asyncio.run(write_and_read(bootstrap_of(nodes)))
+        assert found[70:] == ["committed", "again", "finalized"]
+    finally:
+        TODAY.aegis(folder, "cluster", "down")
