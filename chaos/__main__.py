@@ -8,7 +8,7 @@ from typing import Final
 from chaos import soak
 from chaos.processes import soak as processes
 
-ON_PROCESSES: Final = ("--processes", "--recheck", "--minutes")
+ON_PROCESSES: Final = ("--processes", "--recheck", "--minutes", "--keys", "--no-keys")
 SIMULATED: Final = ("--simulator", "--seeds", "--jobs")
 
 

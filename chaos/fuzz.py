@@ -22,6 +22,7 @@ from aegis_cluster.node.local import LocalCluster
 from aegis_cluster.node.node_files import Wanted, bootstrap_of
 from chaos.decoders import DECODERS, try_one
 from chaos.fuzz_live import Siege
+from chaos.keys import about_keys, add_keys_option, has_keys, using_keys
 
 
 def main() -> int:
@@ -30,11 +31,12 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=1.0)
     parser.add_argument("--seed", type=int, default=None)
     parser.add_argument("--live", action="store_true", help="start a new cluster and attack it")
+    add_keys_option(parser)
     options = parser.parse_args()
     seed = random.SystemRandom().randrange(2**31) if options.seed is None else options.seed
     print(f"SEED {seed}", flush=True)
     if options.live:
-        return live(seed, options.minutes * 60)
+        return live(seed, options.minutes * 60, has_keys(seed, options.keys))
     return decoders(seed, options.minutes * 60)
 
 
@@ -57,12 +59,13 @@ def decoders(seed: int, seconds: float) -> int:
     return 0
 
 
-def live(seed: int, seconds: float) -> int:
+def live(seed: int, seconds: float, keys: bool) -> int:
     """Start a cluster of three nodes in a temporary directory, and attack it."""
-    with tempfile.TemporaryDirectory() as name:
+    print(f"a cluster {about_keys(keys)}", flush=True)
+    with tempfile.TemporaryDirectory() as name, using_keys(Path(name), keys):
         local = LocalCluster(Path(name), probe=cluster_status, tell=print)
         try:
-            running = local.up(Wanted(3, 1, free_base_port()), seconds=60)
+            running = local.up(Wanted(3, 1, free_base_port(), secure=keys), seconds=60)
             report = Siege(Path(name), bootstrap_of(running), seed=seed).run(seconds=seconds)
         finally:
             local.down()

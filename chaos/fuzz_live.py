@@ -26,6 +26,7 @@ from aegis_cluster.node.log import LOG_NAME
 from aegis_cluster.node.node_files import load_nodes
 from aegis_cluster.node.run_file import read_run_file
 from chaos.hostile import Stranger
+from chaos.keys import link_keys
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -97,7 +98,7 @@ class Siege:
             shards = self._shards()
             base = {process.pid: process.memory_info().rss for process in shards}
             logs = self._log_bytes()
-            cluster = ClusterClient(self._bootstrap.split(","))
+            cluster = ClusterClient(self._bootstrap.split(","), keys=link_keys())
             await cluster.refresh(None, cluster.deadline(10))
             strangers = [
                 Stranger(
@@ -200,7 +201,7 @@ class Siege:
         """The running processes, and the term of each partition."""
         async with asyncio.timeout(30):
             while True:
-                view = await cluster_status(self._bootstrap, 10.0)
+                view = await cluster_status(self._bootstrap, 10.0, keys=link_keys())
                 places = [place for topic in view["topics"] for place in topic["partitions"]]
                 if all(place["leader"] for place in places):
                     break
@@ -219,14 +220,14 @@ class Siege:
             },
         }
 
-    def _places(self) -> list[str]:
-        """The endpoints of all shards."""
-        return [
-            endpoint(*node.config.address, shard)
+    def _places(self) -> dict[str, str]:
+        """The endpoints of all shards, each with the name of its node."""
+        return {
+            endpoint(*node.config.address, shard): node.name
             for node in load_nodes(self._path)
             for shard in range(node.config.shards)
             for endpoint in (control_endpoint, data_endpoint, peers_endpoint)
-        ]
+        }
 
     def _shards(self) -> list[psutil.Process]:
         found = []

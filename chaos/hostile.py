@@ -2,8 +2,9 @@
 
 The idea: each attack is a function that gets a `Stranger`, with its random generator, and an
 address; it may leave connections open. A stranger chooses one attack after another from its seed.
-It knows addresses and topics, but has no keys and no member's incarnation. It does not delete
-topics or ask shards to step down, since any client may do that, so it would not be an attack.
+It knows addresses and topics, and a client's key if the cluster has keys, but no node's key and no
+member's incarnation. It does not delete topics or ask shards to step down, since any client may do
+that, so it would not be an attack.
 """
 
 from __future__ import annotations
@@ -22,10 +23,11 @@ from aegis_cluster.raft.messages import Heartbeat
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.protocol import PROTOCOL_VERSION, Api, encode_request
+from chaos.keys import give_keys
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     Attack = Callable[["Stranger", str], None]
 
@@ -42,12 +44,18 @@ class Stranger:
     """Attacks addresses (`tcp://host:port`) as its seed decides. Use it from one thread."""
 
     def __init__(
-        self, rng: random.Random, places: Sequence[str], *, cluster_id: str, groups: Sequence[int]
+        self,
+        rng: random.Random,
+        places: Mapping[str, str],
+        *,
+        cluster_id: str,
+        groups: Sequence[int],
     ) -> None:
+        """places: the addresses, each with the name of its node."""
         self.rng = rng
         self.attacks: dict[str, int] = {}
         """The number of times that each attack was tried."""
-        self._places = list(places)
+        self._places = dict(places)
         self._cluster_id = cluster_id
         self._groups = list(groups)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -59,7 +67,7 @@ class Stranger:
         name = self.rng.choice(list(ATTACKS))
         self.attacks[name] = self.attacks.get(name, 0) + 1
         with contextlib.suppress(OSError, zmq.Again):
-            ATTACKS[name](self, self.rng.choice(self._places))
+            ATTACKS[name](self, self.rng.choice(list(self._places)))
 
     def close(self) -> None:
         for raw in self._raw:
@@ -87,6 +95,7 @@ class Stranger:
         dealer.set(zmq.LINGER, 0)
         dealer.set(zmq.RCVHWM, self.rng.choice((1, 100)))
         dealer.set(zmq.SNDHWM, 100)
+        give_keys(dealer, self._places[place])
         dealer.connect(place)
         self._dealers.append((place, dealer))
         if len(self._dealers) > SOCKETS_MAX:

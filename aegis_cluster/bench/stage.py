@@ -102,15 +102,22 @@ class Clock:
 
 @contextlib.asynccontextmanager
 async def running_stage(
-    directory: Path, durability: str, partitions: int, *, probe: Probe, kafka: bool = False
+    directory: Path,
+    durability: str,
+    partitions: int,
+    *,
+    probe: Probe,
+    kafka: bool = False,
+    secure: bool = False,
 ) -> AsyncIterator[Stage]:
     """Start three nodes with their data in `directory`, and stop them at the end.
 
-    kafka: whether they serve clients of Kafka, too.
+    kafka: whether they serve clients of Kafka, too. secure: whether they have keys; the settings
+    must then name those of the client.
     """
     cluster = LocalCluster(directory, probe=probe, tell=lambda _: None)
     base_port = free_base_port(NODES)
-    wanted = Wanted(NODES, 1, base_port, kafka=kafka, kafka_port=base_port + 150 if kafka else None)
+    wanted = Wanted(NODES, 1, base_port, secure, kafka, base_port + 150 if kafka else None)
     for node in ensure_nodes(directory, wanted):
         text = node.file.read_text(encoding="utf-8")
         changed = text.replace('durability = "fsync"', f'durability = "{durability}"')

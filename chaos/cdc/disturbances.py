@@ -20,6 +20,7 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.node.node_files import Wanted, bootstrap_of
 from chaos.cdc import application
 from chaos.cdc.databases import connect, writer
+from chaos.keys import link_keys
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -77,7 +78,7 @@ async def _leader(scene: Scene, rng: random.Random) -> str:
     async with asyncio.timeout(LEADER_S):
         while True:
             try:
-                view = await cluster_status(bootstrap_of(scene.stage.nodes), 10.0)
+                view = await cluster_status(bootstrap_of(scene.stage.nodes), 10.0, keys=link_keys())
             except AegisError:
                 continue
             for topic in view["topics"]:

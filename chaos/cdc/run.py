@@ -29,6 +29,7 @@ from chaos.cdc.disturbances import DISTURBANCES, Scene, name_of
 from chaos.cdc.judge import Judge
 from chaos.cdc.programs import Programs
 from chaos.cdc.sqlite import SQLite
+from chaos.keys import about_keys, add_keys_option, has_keys, using_keys
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -53,7 +54,8 @@ VALID, CRASH, LIVENESS, SAFETY = 0, 127, 128, 129
 @dataclass(frozen=True, slots=True)
 class Plan:
     """The settings of a run. pause_s: the shortest and longest pause between two disturbances.
-    away_s: how long the feed is unavailable when it is disturbed."""
+    away_s: how long the feed is unavailable when it is disturbed. keys: whether the links of
+    the cluster are encrypted."""
 
     source: str
     seconds: float
@@ -62,6 +64,7 @@ class Plan:
     pause_s: tuple[float, float] = (1.0, 4.0)
     away_s: float = 60.0
     disturbances: Sequence[Disturbance] = DISTURBANCES
+    keys: bool = False
 
 
 @dataclass(slots=True)
@@ -267,7 +270,8 @@ async def play(plan: Plan, directory: Path, say: Callable[[str], None]) -> Outco
         database = await asyncio.to_thread(opened, plan, directory, stack)
         nodes = directory / "nodes-of-run"
         nodes.mkdir()
-        async with running_stage(nodes, "fsync", 1, probe=cli_status) as stage:
+        stack.enter_context(using_keys(nodes, plan.keys))
+        async with running_stage(nodes, "fsync", 1, probe=cli_status, secure=plan.keys) as stage:
             run = Run(plan, stage, database, directory, say)
             try:
                 await run.play()
@@ -290,6 +294,7 @@ def main() -> int:
     )
     parser.add_argument("--only", help="use only disturbances with this text in their names")
     parser.add_argument("--keep", type=Path, help="keep all files in this new directory")
+    add_keys_option(parser)
     options = parser.parse_args()
     seed = random.SystemRandom().randrange(10**6) if options.seed is None else options.seed
     chosen = [one for one in DISTURBANCES if (options.only or "") in name_of(one)]
@@ -305,8 +310,9 @@ def main() -> int:
         options.partitions,
         away_s=options.away,
         disturbances=chosen,
+        keys=has_keys(seed, options.keys),
     )
-    print(f"SEED {seed}", flush=True)
+    print(f"SEED {seed}, {about_keys(plan.keys)}", flush=True)
     begun = time.monotonic()
 
     def say(what: str) -> None:

@@ -26,6 +26,8 @@ from chaos.processes.workloads import (
     dequeue,
     enqueue,
     guarded,
+    listen,
+    tell_of_writes,
     watch,
 )
 
@@ -72,25 +74,6 @@ async def run(options: dict[str, Any], recorder: Recorder) -> None:
         print("stopped", flush=True)
     for task in aside:
         task.cancel()
-
-
-async def tell_of_writes(client: Client) -> None:
-    """Print `writing` after the first acknowledged write."""
-    await client.acknowledged.wait()
-    print("writing", flush=True)
-
-
-async def listen(client: Client) -> None:
-    """Obey the lines of standard input until it ends."""
-    reader = asyncio.StreamReader()
-    await asyncio.get_running_loop().connect_read_pipe(
-        lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
-    )
-    while line := (await reader.readline()).decode():
-        word, _, rest = line.strip().partition(" ")
-        client.stopping.set()
-        if word == "finish":
-            client.ends.set_result({int(key): end for key, end in json.loads(rest).items()})
 
 
 def main() -> int:

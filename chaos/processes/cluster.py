@@ -54,10 +54,12 @@ class _Running:
 class ProcessCluster(Watched):
     """The nodes of one directory. Use it from the main thread only (see `orphans`)."""
 
-    def __init__(self, directory: Path, *, nodes: int = 3, shards: int = 1) -> None:
+    def __init__(
+        self, directory: Path, *, nodes: int = 3, shards: int = 1, keys: bool = False
+    ) -> None:
         self.directory = directory
         self.settings = directory / "settings.json"
-        wanted = Wanted(nodes, shards, free_base_port(nodes, shards))
+        wanted = Wanted(nodes, shards, free_base_port(nodes, shards), secure=keys)
         super().__init__(ensure_nodes(directory, wanted))
         self.unexpected: list[str] = []
         """Nodes that ended unexpectedly."""

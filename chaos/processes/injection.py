@@ -19,8 +19,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import zmq
 
+from chaos.processes.repeating import copy_requests
+
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
 SETTINGS: Final = "AEGIS_CHAOS"
 """The environment variable with the path of the settings."""
@@ -33,13 +35,16 @@ class Patch:
     setattr = staticmethod(setattr)
 
 
-def write_settings(path: Path, detours: Mapping[str, Mapping[str, str]], mistake: str) -> None:
+def write_settings(
+    path: Path, detours: Mapping[str, Mapping[str, str]], mistake: str, copies: str = ""
+) -> None:
     """Write the settings of all parties of a run.
 
     detours: party -> intended endpoint -> endpoint to connect to.
     mistake: "module:function" to be planted in shards, or "".
+    copies: the address to which shards copy the requests of clients, or "".
     """
-    content = {"detours": detours, "mistake": mistake}
+    content = {"detours": detours, "mistake": mistake, "copies": copies}
     path.write_text(json.dumps(content, indent=1), encoding="utf-8")
 
 
@@ -48,13 +53,21 @@ def disk_order(settings: Path, party: str) -> Path:
     return settings.parent / f"{party}.disk"
 
 
-def install(party: str, *, shard: bool = False) -> None:
-    """Apply the settings for this party to the present process."""
+def install(party: str, *, shard: Collection[str] = ()) -> None:
+    """Apply the settings for this party to the present process.
+
+    shard: in the process of a shard, the endpoints at which its node serves clients.
+    """
     path = Path(os.environ[SETTINGS])
     settings = json.loads(path.read_text(encoding="utf-8"))
     _redirect(settings["detours"].get(party, {}))
     if shard:
         _obey(disk_order(path, party))
+        if settings["copies"]:
+            copies = zmq.Context[Any].instance().socket(zmq.PUSH)
+            copies.linger = 0
+            copies.connect(settings["copies"])
+            Patch.setattr(zmq.Socket, "recv", copy_requests(party, shard, copies))
         if settings["mistake"]:
             module, _, name = settings["mistake"].partition(":")
             getattr(importlib.import_module(module), name)(Patch())

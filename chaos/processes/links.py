@@ -18,14 +18,19 @@ import random
 import socket
 import struct
 import threading
-from collections import defaultdict
+import uuid
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-from chaos.processes.repeating import DELAY_S, GREETING_BYTES, Tape
+import msgspec
+import zmq.asyncio
+
+from chaos.keys import give_keys
+from chaos.processes.repeating import AGAIN, DELAY_S, Copy, Repeatable, Tape
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 
 CHUNK_BYTES: Final = 64 * 1024
 CHUNKS_HELD_MAX: Final = 64
@@ -33,6 +38,8 @@ CHUNKS_HELD_MAX: Final = 64
 with full socket buffers."""
 STALL_S: Final = (0.2, 0.6)
 """The delay that a lost segment causes: one or two of TCP's shortest retransmission timeouts."""
+REPEATS_MAX: Final = 20_000
+"""The limit for the repetitions of a run; each keeps its connection."""
 
 Pair: TypeAlias = tuple[str, str]
 """The sender and the receiver."""
@@ -155,7 +162,12 @@ class Links:
         """The share of requests that are repeated, by pair."""
         self._at_once = asyncio.Event()
         """When this is set, all waiting repetitions are sent at once."""
+        self._context = zmq.asyncio.Context()
+        self._context.set(zmq.MAX_SOCKETS, REPEATS_MAX)
         self.repeats_sent = 0
+        """The number of repetitions that have reached a node."""
+        self.mechanisms: Counter[str] = Counter()
+        """The number of connections by their security mechanism, "NULL" or "CURVE"."""
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True, name="links")
         self._thread.start()
 
@@ -187,11 +199,14 @@ class Links:
         self, pair: Pair, host: str, port: int
     ) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], None]:
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            task = self._loop.create_task(self._carry(pair, (host, port), reader, writer))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._start(self._carry(pair, (host, port), reader, writer))
 
         return accept
+
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def _carry(
         self,
@@ -231,43 +246,57 @@ class Links:
         self._loop.call_soon_threadsafe(self._repeated.clear)
         self._loop.call_soon_threadsafe(self._at_once.set)
 
+    def take_copies(self) -> str:
+        """Return an address for the shards' copies of requests that the proxies cannot read."""
+        return asyncio.run_coroutine_threadsafe(self._open_for_copies(), self._loop).result()
+
+    async def _open_for_copies(self) -> str:
+        copies = self._context.socket(zmq.PULL)
+        port = copies.bind_to_random_port("tcp://127.0.0.1")
+
+        async def take() -> None:
+            while True:
+                copy = msgspec.msgpack.decode(await copies.recv(), type=Copy)
+                shares = [share for (_, to), share in self._repeated.items() if to == copy.node]
+                self._consider(copy, max(shares, default=0.0))
+
+        self._start(take())
+        return f"tcp://127.0.0.1:{port}"
+
     def _recorder(self, pair: Pair, address: tuple[str, int]) -> Callable[[bytes], None]:
-        tape = Tape()
+        tape, endpoint = Tape(), "tcp://{}:{}".format(*address)
 
         def seen(data: bytes) -> None:
-            for request in tape.feed(data):
-                if self._rng.random() < self._repeated.get(pair, 0.0):
-                    work = self._send_again(address, tape, request)
-                    task = self._loop.create_task(work)
-                    self._tasks.add(task)
-                    task.add_done_callback(self._tasks.discard)
+            was_known = bool(tape.mechanism)
+            for found in tape.feed(data):
+                self._consider(Copy(pair[1], endpoint, found), self._repeated.get(pair, 0.0))
+            if tape.mechanism and not was_known:
+                self.mechanisms[tape.mechanism] += 1
 
         return seen
 
-    async def _send_again(self, address: tuple[str, int], tape: Tape, request: bytes) -> None:
-        """Send a request over a new connection, with the handshake that libzmq expects. It stays
-        open until the run ends, since the node would notice its end."""
+    def _consider(self, copy: Copy, share: float) -> None:
+        if self._rng.random() < share:
+            self._start(self._send_again(*copy))
+
+    async def _send_again(self, node: str, endpoint: str, found: Repeatable) -> None:
+        """Send a request over a new connection. It stays open until the run ends, since the node
+        would notice its end."""
         shortest_s, longest_s = DELAY_S
         delay_s = shortest_s + (longest_s - shortest_s) * self._rng.random() ** 4
-        writer: asyncio.StreamWriter | None = None
-        try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(delay_s):
-                    await self._at_once.wait()
-            reader, writer = await asyncio.open_connection(*address)
-            writer.write(tape.greeting)
-            await reader.readexactly(GREETING_BYTES)
-            writer.write(tape.handshake)
-            await reader.read(CHUNK_BYTES)
-            writer.write(tape.hello + request)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(delay_s):
+                await self._at_once.wait()
+        with self._context.socket(zmq.DEALER) as dealer:
+            dealer.linger, dealer.routing_id = 0, AGAIN + uuid.uuid4().bytes
+            dealer.reconnect_ivl = -1  # if no process listens there now, the request is lost
+            give_keys(dealer, node)
+            dealer.connect(endpoint)
+            await dealer.send_multipart(found.hello)
+            await dealer.send_multipart(found.request)
+            await dealer.recv_multipart()
             self.repeats_sent += 1
-            while await reader.read(CHUNK_BYTES):
-                pass
-        except (OSError, asyncio.IncompleteReadError):
-            pass  # no process listens there now
-        finally:
-            if writer is not None:
-                writer.transport.abort()
+            await asyncio.Future()
 
     # ---- faults
 
@@ -310,6 +339,7 @@ class Links:
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._context.destroy(linger=0)
 
 
 def _set_event() -> asyncio.Event:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.basics.orphans import die_with_parent
 from aegis_cluster.cli.connection import step_down
 from aegis_cluster.node import run
+from aegis_cluster.node.run import shard_command as product_command
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import ShardId
@@ -20,15 +20,9 @@ if TYPE_CHECKING:
 def shard_command(
     config_file: Path, shard: ShardId, boot_id: str, operator: PublicKey | None = None
 ) -> list[str]:
-    """The product's command with another module. Clusters of runs have no keys."""
-    assert operator is None
-    return [
-        sys.executable, "-m", "chaos.processes.shard",
-        "--config", str(config_file),
-        "--shard", str(shard),
-        "--boot-id", boot_id,
-        "--parent-pid", str(os.getpid()),
-    ]  # fmt: skip
+    """The product's command with another module."""
+    command = product_command(config_file, shard, boot_id, operator)
+    return [sys.executable, "-m", "chaos.processes.shard", *command[command.index("--config") :]]
 
 
 def main() -> int:

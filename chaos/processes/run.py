@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.engine import StreamingEngine, TopicConfig
 from aegis_cluster.errors import AegisError
+from chaos.keys import about_keys, using_keys
 from chaos.processes.banking import account_topics
 from chaos.processes.checks import Judgement, Verdict, judge, overall
 from chaos.processes.clients import ClientProcess
@@ -62,13 +63,14 @@ class Run:
         (self.directory / "plan.json").write_text(content, encoding="utf-8")
         recorder = Recorder(self.directory, "run")
         try:
-            self._carry_out(recorder)
+            with using_keys(self.directory, self.plan.keys):
+                self._carry_out(recorder)
         finally:
             recorder.close()
         return recheck(self.directory)
 
     def _carry_out(self, recorder: Recorder) -> None:
-        cluster = ProcessCluster(self.directory, shards=self.plan.shards)
+        cluster = ProcessCluster(self.directory, shards=self.plan.shards, keys=self.plan.keys)
         links = Links(self.plan.seed)
         parties = [*cluster.nodes, *CLIENTS]
         detours = {
@@ -77,7 +79,9 @@ class Run:
             )
             for party in parties
         }
-        write_settings(cluster.settings, detours, self.mistake)
+        needs_copies = self.plan.keys and self.plan.workload == TRANSACTIONS
+        copies = links.take_copies() if needs_copies else ""
+        write_settings(cluster.settings, detours, self.mistake, copies)
         clients = {
             party: ClientProcess(
                 party,
@@ -212,7 +216,12 @@ class _Stage:
             self._tell(f"{self._links.repeats_sent} requests were repeated")
 
     def collect_errors(self) -> None:
-        """Note the errors of all clients and nodes."""
+        """Note the errors of all clients and nodes, and links that are not as the plan says."""
+        seen = self._links.mechanisms
+        links = f"connections {about_keys(self._plan.keys)}: {dict(seen)}"
+        self._tell(links)
+        if seen.keys() - {"CURVE" if self._plan.keys else "NULL"}:
+            self._recorder.note("error", who="run", what=links)
         for client in self._clients.values():
             for error in client.errors:
                 self._recorder.note("error", who=client.party, what=error)

@@ -14,6 +14,8 @@ import random
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from chaos.keys import has_keys
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
@@ -79,14 +81,17 @@ class Plan:
     pause_s: float
     """The mean pause of a writer between two writes."""
     steps: tuple[Step, ...]
+    keys: bool = False
+    """Whether all links are encrypted."""
 
     def to_json(self) -> dict[str, Any]:
         """The plan as plain values, for the directory of the run."""
         return asdict(self)
 
 
-def draw(seed: int, seconds: float) -> Plan:
-    """The plan of a seed, with steps for at least this number of seconds."""
+def draw(seed: int, seconds: float, keys: bool | None = None) -> Plan:
+    """The plan of a seed, with steps for at least this number of seconds. keys: None to let the
+    seed decide."""
     rng = random.Random(seed)
     workload = rng.choice(WORKLOADS)
     shards = rng.choice((1, 1, 2))
@@ -95,7 +100,7 @@ def draw(seed: int, seconds: float) -> Plan:
     steps: list[Step] = [Step(2.0, ())]
     while sum(step.seconds for step in steps) < seconds:
         steps.append(draw_step(rng))
-    plan = Plan(seed, workload, shards, partitions, pause_s, tuple(steps))
+    plan = Plan(seed, workload, shards, partitions, pause_s, tuple(steps), has_keys(seed, keys))
     apart = random.Random(f"transactions {seed}")
     return transactional(plan, apart) if apart.random() < TRANSACTIONS_SHARE else plan
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.testing.simulation import Verdict as Outcome
+from chaos.keys import about_keys, add_keys_option
 from chaos.processes.checks import Judgement, Verdict, overall
 from chaos.processes.run import Run, describe, recheck
 from chaos.processes.schedule import draw
@@ -43,15 +44,19 @@ def outcome(judgements: Sequence[Judgement]) -> Outcome:
     return Outcome.OK if overall(judgements) is Verdict.VALID else Outcome.CRASH
 
 
-def run_seed(seed: int, seconds: float, *, keep: bool, mistake: str = "") -> Outcome:
+def run_seed(
+    seed: int, seconds: float, *, keep: bool, mistake: str = "", keys: bool | None = None
+) -> Outcome:
     """Run one seed; keep its directory if something is wrong."""
     replay = f"./tools/soak --processes --seed {seed} --seconds {seconds:g}"
+    if keys is not None:
+        replay += " --keys" if keys else " --no-keys"
     directory = KEPT / f"{datetime.now(UTC):%Y%m%d-%H%M%S}-seed-{seed}"
-    plan = draw(seed, seconds)
+    plan = draw(seed, seconds, keys)
     print(f"SEED {seed}\ncommit {commit()}\nreplay: {replay}", flush=True)
     print(
         f"workload {plan.workload}, {plan.shards} shards, {plan.partitions} partitions,"
-        f" {len(plan.steps)} steps",
+        f" {len(plan.steps)} steps, {about_keys(plan.keys)}",
         flush=True,
     )
     judgements = Run(plan, directory, lambda line: print(line, flush=True), mistake).run()
@@ -88,9 +93,10 @@ class Soak:
         self._simulator_seed = options.start * 1_000
 
     def run(self) -> int:
-        seed: int = self._options.start
+        options = self._options
+        seed: int = options.start
         while not self._is_over(seed):
-            self._take(run_seed(seed, self._options.seconds, keep=self._options.keep))
+            self._take(run_seed(seed, options.seconds, keep=options.keep, keys=options.keys))
             seed += 1
             if self._worst is not Outcome.OK and not self._options.keep_going:
                 break
@@ -139,6 +145,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument(
         "--recheck", type=Path, metavar="DIR", help="judge the history in this directory again"
     )
+    add_keys_option(made)
     made.add_argument("--mistake", default="", help=argparse.SUPPRESS)
     return made
 
@@ -149,7 +156,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.recheck is not None:
         return judge_again(options.recheck)
     if options.seed is not None:
-        return run_seed(options.seed, options.seconds, keep=options.keep, mistake=options.mistake)
+        return run_seed(
+            options.seed,
+            options.seconds,
+            keep=options.keep,
+            mistake=options.mistake,
+            keys=options.keys,
+        )
     if options.start is None:
         options.start = int(time.time()) % 1_000_000
     return Soak(options).run()

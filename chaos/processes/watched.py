@@ -13,6 +13,7 @@ from aegis_cluster.client.connection.status import cluster_status, shard_status
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import ShardId
 from aegis_cluster.node.node_files import bootstrap_of
+from chaos.keys import link_keys
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -41,7 +42,7 @@ class Watched:
     def status(self, timeout: float = STATUS_S) -> dict[str, Any] | None:
         """The status in the shape of `aegis cluster status --json`; None if no node answers."""
         try:
-            return asyncio.run(cluster_status(self.bootstrap, timeout))
+            return asyncio.run(cluster_status(self.bootstrap, timeout, keys=link_keys()))
         except AegisError:
             return None
 
@@ -74,9 +75,12 @@ class Watched:
     async def _strangers(self) -> list[str]:
         """Find groups whose voters are not exactly the present members. After a disk was wiped, its
         node is a new member; until it replaces the old one, the group can lose fewer nodes."""
+        keys = link_keys()
         try:
             shards = [
-                await shard_status(node.config.control_endpoint(ShardId(shard)), STATUS_S)
+                await shard_status(
+                    node.config.control_endpoint(ShardId(shard)), STATUS_S, keys=keys
+                )
                 for node in self.nodes.values()
                 for shard in range(node.config.shards)
             ]

@@ -11,6 +11,8 @@ or unknown. Undocumented errors are noted as errors.
 from __future__ import annotations
 
 import asyncio
+import json
+import sys
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -355,3 +357,22 @@ def key_of(partition: int, partitions: int) -> str:
             number += 1
         known = _KEYS[partition, partitions] = str(number)
     return known
+
+
+async def tell_of_writes(client: Client) -> None:
+    """Print `writing` after the first acknowledged write."""
+    await client.acknowledged.wait()
+    print("writing", flush=True)
+
+
+async def listen(client: Client) -> None:
+    """Obey the lines of standard input until it ends."""
+    reader = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(
+        lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
+    )
+    while line := (await reader.readline()).decode():
+        word, _, rest = line.strip().partition(" ")
+        client.stopping.set()
+        if word == "finish":
+            client.ends.set_result({int(key): end for key, end in json.loads(rest).items()})

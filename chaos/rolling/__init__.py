@@ -7,6 +7,6 @@ release, and `checks` judges what they saw. Nodes, clients and checks of `chaos.
 where possible. `simulated` does the same with simulated clusters, and has both programs in one
 process (`inside`).
 
-The rule it protects: client processes run under both releases, so they use only what the older one
+The rule it protects: client processes run under every release, so they use only what the first one
 has.
 """

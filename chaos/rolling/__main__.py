@@ -7,6 +7,7 @@ promise. Failed runs are kept in `soak/`.
 from __future__ import annotations
 
 import argparse
+import random
 import shutil
 import signal
 import sys
@@ -16,10 +17,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.testing.simulation import Verdict as Outcome
+from chaos.keys import about_keys, add_keys_option, has_keys
 from chaos.processes.run import describe
 from chaos.processes.soak import KEPT, outcome
 from chaos.rolling.checks import GAP_MAX_S, judge_all
-from chaos.rolling.programs import PREVIOUS, released
+from chaos.rolling.programs import COMMITS, PREVIOUS, released
 from chaos.rolling.run import Run
 from chaos.rolling.schedule import draw
 from chaos.soak import commit
@@ -30,10 +32,11 @@ if TYPE_CHECKING:
 DIRECTIONS: Final = "fbf"
 
 
-def run_seed(seed: int, directions: str, gap_max_s: float, *, keep: bool) -> Outcome:
+def run_seed(seed: int, directions: str, gap_max_s: float, *, keep: bool, keys: bool) -> Outcome:
     """Run one seed; keep its directory if something is wrong."""
     directory = KEPT / f"{datetime.now(UTC):%Y%m%d-%H%M%S}-rolling-{seed}"
-    print(f"SEED {seed}, commit {commit()}", flush=True)
+    clients = random.Random(f"clients {seed}").choice(list(COMMITS))
+    print(f"SEED {seed}, commit {commit()}, {about_keys(keys)}, clients of {clients}", flush=True)
     run = Run(
         seed,
         draw(seed, directions),
@@ -41,6 +44,8 @@ def run_seed(seed: int, directions: str, gap_max_s: float, *, keep: bool) -> Out
         directory,
         lambda line: print(line, flush=True),
         gap_max_s=gap_max_s,
+        keys=keys,
+        old_client=released(clients),
     )
     rolled, judgements = run.run()
     found = outcome(judgements)
@@ -73,6 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--recheck", type=Path, metavar="DIR", help="judge the history in this directory again"
     )
+    add_keys_option(parser)
     options = parser.parse_args(arguments)
     if options.recheck is not None:
         rolled, judgements = judge_all(options.recheck)
@@ -82,7 +88,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     first = options.seed if options.seed is not None else int(time.time()) % 1_000_000
     worst = Outcome.OK
     for seed in range(first, first + options.runs):
-        worst = max(worst, run_seed(seed, options.directions, options.gap, keep=options.keep))
+        keys = has_keys(seed, options.keys)
+        found = run_seed(seed, options.directions, options.gap, keep=options.keep, keys=keys)
+        worst = max(worst, found)
     return worst
 
 

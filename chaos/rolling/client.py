@@ -15,10 +15,17 @@ from typing import Any
 import aegis_cluster
 from aegis_cluster.basics.orphans import die_with_parent
 from chaos.processes.banking import audit, handle_orders, tell
-from chaos.processes.client import listen, tell_of_writes
 from chaos.processes.recording import Recorder
 from chaos.processes.sharing import share
-from chaos.processes.workloads import Client, dequeue, enqueue, guarded, watch
+from chaos.processes.workloads import (
+    Client,
+    dequeue,
+    enqueue,
+    guarded,
+    listen,
+    tell_of_writes,
+    watch,
+)
 from chaos.rolling.workloads import PREFIX, compete, count, race, write_steadily
 
 ORDERS_MAX = 50

@@ -13,6 +13,7 @@ from aegis_cluster.node import processes
 from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.node.node_files import NODES_DIRECTORY, load_nodes
 from aegis_cluster.node.run_file import running_mark
+from chaos.keys import using_keys
 from chaos.processes.watched import Watched
 
 if TYPE_CHECKING:
@@ -50,12 +51,14 @@ class RollingCluster(Watched):
 
 
 @contextmanager
-def started(directory: Path, program: Program) -> Iterator[RollingCluster]:
-    """Run three nodes of this program until the end of the block."""
-    port = str(free_base_port(NODES))
+def started(directory: Path, program: Program, keys: bool = False) -> Iterator[RollingCluster]:
+    """Run three nodes of this program until the end of the block. keys: they have keys, which all
+    clients use."""
+    options = ["--nodes", str(NODES), "--base-port", str(free_base_port(NODES))]
     try:
-        program.aegis(directory, "cluster", "up", "--nodes", str(NODES), "--base-port", port)
-        yield RollingCluster(directory)
+        with using_keys(directory, keys):
+            program.aegis(directory, "cluster", "up", *options, *(["--secure"] if keys else []))
+            yield RollingCluster(directory)
     finally:
         if (directory / NODES_DIRECTORY).exists():
             cluster = RollingCluster(directory)

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, TopicConfig, versions
-from aegis_cluster.config import peers_endpoint
 from aegis_cluster.errors import AegisError, UnsupportedVersion
 from aegis_cluster.event import EventStore
 from aegis_cluster.node.identity import read_identity
@@ -45,7 +44,8 @@ PARTITIONS: Final = 3
 class Run:
     """Carries out a schedule in a new directory. tell: called with a line about each step.
 
-    gap_max_s: the time limit for a write, even during restarts.
+    gap_max_s: the time limit for a write, even during restarts. keys: all links are encrypted.
+    old_client: the program of the older clients, if it is not that of the old nodes.
     """
 
     seed: int
@@ -55,6 +55,8 @@ class Run:
     tell: Callable[[str], None]
     pause_s: float = 0.1
     gap_max_s: float = GAP_MAX_S
+    keys: bool = False
+    old_client: Program | None = None
 
     def run(self) -> tuple[Rolled, list[Judgement]]:
         """Run everything; return what was seen and the results of the checks."""
@@ -63,7 +65,7 @@ class Run:
         notes = Recorder(self.directory, "run", PREFIX)
         notes.note("limit", gap_s=self.gap_max_s)
         try:
-            with started(self.directory, self.old) as cluster:
+            with started(self.directory, self.old, self.keys) as cluster:
                 _Stage(self, cluster, recorder, notes).play()
         finally:
             recorder.close()
@@ -87,7 +89,8 @@ class _Stage:
         self._recorder = recorder
         self._notes = notes
         self._begun = time.monotonic()
-        self._clients = [self._client("client-a", run.old), self._client("client-b", TODAY)]
+        older = run.old_client or run.old
+        self._clients = [self._client("client-a", older), self._client("client-b", TODAY)]
         self._ending = Ending(
             cluster.bootstrap, self._clients, recorder, self._tell, self._not_healed
         )
@@ -184,11 +187,10 @@ class _Stage:
         one, other, *_ = self._cluster.nodes.values()
         identity = read_identity(ReadOnlyDisk(), str(one.config.data))
         assert identity is not None
-        endpoint = peers_endpoint(one.config.host, one.config.base_port)
         previous = versions.FIRST, versions.PREVIOUS, self._run.old.version
         for oldest, newest, program in (previous, (98, 99, "9.9.0")):
             fields = greeting_of(identity.cluster_id, other.config.node_id, oldest, newest, program)
-            answer = answer_to(endpoint, fields)
+            answer = answer_to(one, fields, by=other.name)
             if isinstance(answer, UnsupportedVersion):
                 self._tell(f"{program} is told: {answer}")
             else:

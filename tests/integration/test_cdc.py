@@ -29,7 +29,10 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
 )
 def test_the_feed_equals_the_database_after_all_disturbances(tmp_path: Path, source: str) -> None:
     seed = random.SystemRandom().randrange(10**6)
-    plan = Plan(source, 8.0, seed, partitions=1 + seed % 2, pause_s=(0.3, 1.0), away_s=4.0)
+    keys = source != "mariadb"
+    plan = Plan(
+        source, 8.0, seed, partitions=1 + seed % 2, pause_s=(0.3, 1.0), away_s=4.0, keys=keys
+    )
     print(f"SEED {seed}")  # noqa: T201 - shown when it fails
     outcome = asyncio.run(play(plan, tmp_path, print))
     said = (tmp_path / LOG).read_text(errors="replace")[-2_000:]

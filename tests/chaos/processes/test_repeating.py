@@ -5,11 +5,14 @@ from __future__ import annotations
 import pytest
 import zmq
 
+from aegis_cluster.node.node_files import Wanted, write_nodes
+from aegis_cluster.security.keys import load_pair
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.protocol import PROTOCOL_VERSION, Api, decode_request, encode_request
+from chaos.keys import give_keys, using_keys
 from chaos.processes import links as module
 from chaos.processes.links import Links
-from chaos.processes.repeating import Tape
+from chaos.processes.repeating import Tape, copy_requests
 
 
 def frame(body: bytes, *, more: bool = False, command: bool = False) -> bytes:
@@ -47,11 +50,11 @@ def test_the_tape_finds_repeatable_requests_in_pieces_of_any_size(step: int) -> 
     sent = [message(hello()), *map(message, dull), PING, message(produce)]
     data = b"".join([GREETING, READY, *sent, message(join)])
     tape = Tape()
-    found: list[bytes] = []
+    found = []
     for start in range(0, len(data), step):
         found += tape.feed(data[start : start + step])
-    assert found == [message(produce), message(join)]
-    assert (tape.greeting, tape.handshake, tape.hello) == (GREETING, READY, message(hello()))
+    assert found == [(hello(), produce), (hello(), join)]
+    assert tape.mechanism == "NULL"
 
 
 def test_the_tape_finds_no_requests_in_other_protocols() -> None:
@@ -60,25 +63,38 @@ def test_the_tape_finds_no_requests_in_other_protocols() -> None:
     assert tape.feed(bytes(1_000)) == []
 
 
-def test_a_repeated_request_arrives_on_a_second_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("keys", [False, True])
+def test_a_repeated_request_arrives_on_a_second_connection(keys, tmp_path, monkeypatch) -> None:
     """The server sees the repeated request as one from another client."""
     monkeypatch.setattr(module, "DELAY_S", (0.1, 0.1))
+    write_nodes(tmp_path, Wanted(1, secure=True))
     links = Links(0)
     context = zmq.Context()
     router, dealer = context.socket(zmq.ROUTER), context.socket(zmq.DEALER)
     try:
+        if keys:
+            router.curve_server = True
+            router.curve_secretkey = load_pair(tmp_path / "nodes/keys/node-1.key").secret.encode()
         port = router.bind_to_random_port("tcp://127.0.0.1")
-        (detour,) = links.detours("a", {"b": [("127.0.0.1", port)]}).values()
-        links.repeat([("a", "b")], 1.0)
-        dealer.connect(detour)
-        dealer.send_multipart(hello())
-        dealer.send_multipart(request(Api.TRANSACTION_END, "x", 1, 1, True))
-        router.setsockopt(zmq.RCVTIMEO, 10_000)
-        got = [router.recv_multipart() for _ in range(4)]
+        if keys:
+            copies = context.socket(zmq.PUSH)
+            copies.connect(links.take_copies())
+            recv = copy_requests("node-1", [f"tcp://127.0.0.1:{port}"], copies)
+            monkeypatch.setattr(zmq.Socket, "recv", recv)
+        (detour,) = links.detours("a", {"node-1": [("127.0.0.1", port)]}).values()
+        links.repeat([("a", "node-1")], 1.0)
+        with using_keys(tmp_path, keys):
+            give_keys(dealer, "node-1")
+            dealer.connect(detour)
+            dealer.send_multipart(hello())
+            dealer.send_multipart(request(Api.TRANSACTION_END, "x", 1, 1, True))
+            router.setsockopt(zmq.RCVTIMEO, 60_000)
+            got = [router.recv_multipart() for _ in range(4)]
     finally:
         links.close()
         context.destroy(linger=0)
     apis = [(origin, decode_request(parts).api) for origin, *parts in got]
     first, later = apis[0][0], apis[2][0]
     assert first != later
+    assert links.mechanisms == {"CURVE" if keys else "NULL": 1}
     assert apis == [(o, api) for o in (first, later) for api in (Api.HELLO, Api.TRANSACTION_END)]

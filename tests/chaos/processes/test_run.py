@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 
 import pytest
 
+from chaos.keys import about_keys
 from chaos.processes.checks import Judgement, Verdict
 from chaos.processes.recording import load
 from chaos.processes.run import Run, describe
@@ -35,13 +37,22 @@ def around(node: str) -> tuple[tuple[str, str], ...]:
     return tuple(pair for pair in ALL_WAYS if node in pair)
 
 
-def run(directory: Path, workload: str, *steps: Step, mistake: str = "") -> list[Judgement]:
-    plan = Plan(5, workload, shards=1, partitions=3, pause_s=0.02, steps=(Step(1.0, ()), *steps))
-    return Run(plan, directory / "run", print, mistake).run()
+def run(
+    directory: Path, workload: str, *steps: Step, keys: bool, mistake: str = ""
+) -> tuple[list[Judgement], str]:
+    """Return the results of the checks, and the report."""
+    told: list[str] = []
+    plan = Plan(5, workload, 1, 3, pause_s=0.02, steps=(Step(1.0, ()), *steps), keys=keys)
+    found = Run(plan, directory / "run", told.append, mistake).run()
+    report = "\n".join(told)
+    print(report)  # noqa: T201 - shown when the test fails
+    mechanism = "CURVE" if keys else "NULL"
+    assert re.search(rf"connections {about_keys(keys)}: {{'{mechanism}': \d+}}", report)
+    return found, report
 
 
 def test_a_queue_keeps_every_promise_under_mixed_faults(tmp_path: Path) -> None:
-    found = run(
+    found, _ = run(
         tmp_path,
         "queue",
         Step(1.5, (Fault("kill", (LEADER,)), Fault("delay", pairs=FROM_CLIENTS, amount=20))),
@@ -53,29 +64,33 @@ def test_a_queue_keeps_every_promise_under_mixed_faults(tmp_path: Path) -> None:
             1.5, (Fault("cut", pairs=FROM_CLIENTS[:2]), Fault("loss", pairs=ALL_WAYS, amount=0.05))
         ),
         Step(0.5, (Fault("stop", NODES[1:2]),)),
+        keys=True,
     )
     assert [one for one in found if one.verdict is not Verdict.VALID] == [], describe(found)
 
 
 def test_transactions_keep_every_promise(tmp_path: Path) -> None:
     repeat = Fault("repeat", pairs=FROM_CLIENTS, amount=0.2)
-    found = run(
+    found, report = run(
         tmp_path,
         TRANSACTIONS,
         Step(2.0, (repeat, Fault("kill", (COORDINATOR,), number=1))),
         Step(2.0, (repeat, Fault("pause", (COORDINATOR,)), Fault("pause_client", CLIENTS[:1]))),
         Step(1.0, (repeat, Fault("kill", (LEADER,)), Fault("kill_client", CLIENTS[1:]))),
+        keys=True,
     )
     assert [one for one in found if one.verdict is not Verdict.VALID] == [], describe(found)
     assert load(tmp_path / "run").transactions.final
+    assert re.search(r" [1-9]\d* requests were repeated", report)
 
 
 def test_a_planted_mistake_is_found(tmp_path: Path) -> None:
     """The leader acknowledges writes before their commit, so it loses them when it is cut off."""
-    found = run(
+    found, _ = run(
         tmp_path,
         "unique-ids",
         *(Step(2.0, (Fault("cut", pairs=around(node)),)) for node in NODES),
+        keys=False,
         mistake="tests.chaos.mistakes:acknowledged_before_the_commit",
     )
     invalid = {one.check for one in found if one.verdict is Verdict.INVALID}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from dataclasses import replace
 
 from chaos.processes.schedule import (
     CLIENTS,
@@ -25,6 +26,18 @@ EVERY_KIND = {
 def test_a_seed_gives_the_same_plan_again() -> None:
     assert draw(7, 60) == draw(7, 60)
     assert draw(7, 60) != draw(8, 60)
+
+
+def test_half_of_the_seeds_have_keys_with_every_workload() -> None:
+    plans = [draw(seed, 5) for seed in range(100, 200)]
+    assert sum(plan.keys for plan in plans) == 50
+    assert len({(plan.workload, plan.keys) for plan in plans}) == 2 * (len(WORKLOADS) + 1)
+
+
+def test_keys_can_be_forced_and_change_nothing_else() -> None:
+    for seed in (7, 8):
+        assert draw(seed, 20, keys=True) == replace(draw(seed, 20), keys=True)
+        assert draw(seed, 20, keys=False) == replace(draw(seed, 20), keys=False)
 
 
 def test_a_plan_lasts_as_long_as_requested() -> None:

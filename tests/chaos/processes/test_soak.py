@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from typing import TYPE_CHECKING
 
@@ -53,6 +54,21 @@ def test_recheck_judges_a_saved_history_again(
     assert "invalid  lost_write" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ("--start 6 --runs 2 --processes", ["without keys", "with keys"]),
+        ("--start 6 --runs 2 --processes --keys", ["with keys", "with keys"]),
+        ("--seed 7 --no-keys", ["without keys"]),
+    ],
+)
+def test_the_report_says_which_runs_have_keys(options, said, tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(soak, "KEPT", tmp_path)
+    monkeypatch.setattr(soak.Run, "run", lambda _: judged())
+    assert soak.main([*options.split(), "--keep"]) == Outcome.OK
+    assert re.findall(r"with\w* keys", capsys.readouterr().out) == said
+
+
 def test_recheck_of_a_directory_without_a_history_exits_as_a_crash(tmp_path: Path) -> None:
     assert soak.main(["--recheck", str(tmp_path)]) == Outcome.CRASH
 
@@ -62,6 +78,7 @@ def test_recheck_of_a_directory_without_a_history_exits_as_a_crash(tmp_path: Pat
     [
         ("--minutes 5", "processes"),
         ("--processes --seed 7", "processes"),
+        ("--keys --seed 7", "processes"),
         ("--recheck DIR", "processes"),
         ("--seed 7", "simulator"),
         ("--seeds 100", "simulator"),

@@ -9,6 +9,7 @@ import pytest
 from aegis_cluster import versions
 from chaos.processes.checks import Verdict
 from chaos.processes.run import describe
+from chaos.rolling.programs import PREVIOUS, released
 from chaos.rolling.run import Run
 from chaos.rolling.schedule import Turn
 
@@ -28,12 +29,25 @@ TURNS = [
 ]
 
 
+@pytest.mark.parametrize(
+    ("keys", "clients"),
+    [(False, versions.FIRST_PROGRAM), pytest.param(True, PREVIOUS, marks=pytest.mark.versions)],
+)
 def test_a_rolling_upgrade_loses_and_repeats_nothing_and_then_refuses_old_nodes(
-    old: Program, tmp_path: Path
+    keys: bool, clients: str, old: Program, tmp_path: Path
 ) -> None:
     told: list[str] = []
     # The time of a write depends on the machine's load, so only the command checks a short limit.
-    run = Run(5, TURNS, old, tmp_path / "run", told.append, gap_max_s=60.0)
+    run = Run(
+        5,
+        TURNS,
+        old,
+        tmp_path / "run",
+        told.append,
+        gap_max_s=60.0,
+        keys=keys,
+        old_client=released(clients),
+    )
     rolled, judgements = run.run()
     print(*told, rolled.longest_gap(), sep="\n")  # noqa: T201
     assert [one for one in judgements if one.verdict is not Verdict.VALID] == [], describe(
