@@ -408,6 +408,27 @@ def test_a_slow_reader_holds_back_its_writer() -> None:
         assert world.run(main(world)) > 59
 
 
+@pytest.mark.parametrize("waits_s", [0, 5])
+def test_a_reader_that_has_paused_gets_all_data_before_their_end(waits_s: int) -> None:
+    """`StreamReader` pauses above 128 KiB, and resumes just before it begins to wait."""
+
+    def send(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(bytes(1_000_000))
+        if waits_s:
+            writer.close()
+
+    async def main() -> None:
+        await asyncio.start_server(send, port=7)
+        reader, _ = await asyncio.open_connection("localhost", 7)
+        await asyncio.sleep(waits_s)
+        assert await reader.readexactly(1_000_000) == bytes(1_000_000)
+        if waits_s:
+            assert await reader.read() == b""
+
+    with simulated(nodes=0) as world:
+        world.run(main())
+
+
 def test_a_killed_program_resets_its_streams() -> None:
     async def main(server: Program) -> bytes:
         reader, _ = await asyncio.open_connection("server", 7)

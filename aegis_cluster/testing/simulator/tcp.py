@@ -125,7 +125,8 @@ class Stream(asyncio.Transport):
         """The number of bytes that were written here and not read at the other end."""
         self._under_way: deque[tuple[int, Callable[..., None], tuple[Any, ...]]] = deque()
         """The arrival time of each message, and what to call at the other end then."""
-        self._inbox: list[bytes] = []
+        self._inbox: deque[bytes] = deque()
+        """What has arrived and is not read yet; empty bytes are the end."""
         self._is_reading = True
         self._closing = False
         self._is_held_up = False
@@ -183,13 +184,17 @@ class Stream(asyncio.Transport):
     # ---- reading
 
     def arrived(self, data: bytes) -> None:
-        if self._closing:
-            return
-        if not self._is_reading:
+        if not self._closing:
             self._inbox.append(data)
-            return
-        self.protocol.data_received(data)
-        self._send(self.other.taken, len(data))
+            self._read()
+
+    def _read(self) -> None:
+        while self._inbox and self._is_reading and not self._closing:
+            if data := self._inbox.popleft():
+                self.protocol.data_received(data)
+                self._send(self.other.taken, len(data))
+            elif not self.protocol.eof_received():
+                self.close()
 
     def taken(self, count: int) -> None:
         """Note that the other end has read this number of bytes."""
@@ -200,17 +205,15 @@ class Stream(asyncio.Transport):
 
     def ended(self) -> None:
         """Note that the other end has finished writing."""
-        if not self._closing and not self.protocol.eof_received():
-            self.close()
+        self.arrived(b"")
 
     def pause_reading(self) -> None:
         self._is_reading = False
 
     def resume_reading(self) -> None:
         self._is_reading = True
-        inbox, self._inbox = self._inbox, []
-        for data in inbox:
-            self.arrived(data)
+        if self._inbox:
+            self.program.loop.call_soon(self._read)  # the caller may not be waiting for it yet
 
     def is_reading(self) -> bool:
         return self._is_reading
