@@ -14,15 +14,7 @@ from aegis_cluster.kafka.messages.cluster import (
     MetadataRequestTopic,
 )
 from tests.kafka.requests import batch, create, fetch, fetched, metadata, produce, produced
-from tests.kafka.wire import Wire, ask_until
-
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
-
-
-@pytest.fixture
-def wire(kafka_module):
-    with Wire(kafka_module.bootstrap_servers) as wire:
-        yield wire
+from tests.kafka.wire import ask_until
 
 
 def described(wire, name, kind=TOPIC):
@@ -47,25 +39,24 @@ def has_leaders(answer) -> bool:
     return all(one.leader_id >= 0 for topic in answer.topics for one in topic.partitions)
 
 
-def test_every_version_names_the_broker_and_the_leaders(kafka_module, wire):
+def test_every_version_names_the_broker_and_the_leaders(broker, wire):
     wire.ask(create("known", 3))
     for version in FindCoordinatorRequest.api.versions:
         found = ask_until(
             wire, FindCoordinatorRequest("group", 0, ["group"]), has_coordinator, version
         )
-        assert (
-            f"127.0.0.1:{(found.coordinators or [found])[0].port}" == kafka_module.bootstrap_servers
-        )
+        (named,) = found.coordinators or [found]
+        assert f"{named.host}:{named.port}" == broker.bootstrap_servers
     for version in MetadataRequest.api.versions:
         answer = ask_until(wire, MetadataRequest(None if version else []), has_leaders, version)
-        (broker,) = answer.brokers
-        assert f"{broker.host}:{broker.port}" == kafka_module.bootstrap_servers
+        (named,) = answer.brokers
+        assert f"{named.host}:{named.port}" == broker.bootstrap_servers
         topics = {topic.name: topic for topic in answer.topics}
-        assert [one.leader_id for one in topics["known"].partitions] == [broker.node_id] * 3
+        assert [one.leader_id for one in topics["known"].partitions] == [named.node_id] * 3
         assert [name for name in topics if name.startswith("__")] == ["__consumer_offsets"]
     assert wire.ask(metadata()).topics == []
     cluster = wire.ask(DescribeClusterRequest())
-    assert (cluster.cluster_id, cluster.controller_id) == (answer.cluster_id, broker.node_id)
+    assert (cluster.cluster_id, cluster.controller_id) == (answer.cluster_id, named.node_id)
 
 
 def test_naming_a_topic_creates_it_only_if_the_client_allows_that(wire):
@@ -122,12 +113,12 @@ def test_a_topic_that_is_impossible_is_refused_with_its_code(wire, dry):
     assert wire.ask(metadata("bad")).topics[0].error_code == 3
 
 
-def test_configs_are_the_settings_of_our_own_client(kafka_module, wire):
+def test_configs_are_the_settings_of_our_own_client(broker, wire):
     configs = {"retention.ms": "-1", "cleanup.policy": "compact", "segment.ms": "100"}
     wire.ask(create("set", configs=configs))
-    settings = kafka_module.engine.describe_topic("set").settings
+    settings = broker.engine.describe_topic("set").settings
     assert (settings.retention_ms, settings.cleanup) == (None, "compact")
-    kafka_module.engine.alter_topic("set", retention_bytes=5_000_000)
+    broker.engine.alter_topic("set", retention_bytes=5_000_000)
     found = described(wire, "set")
     assert (found["retention.bytes"].value, found["retention.bytes"].config_source) == (
         "5000000",
@@ -140,9 +131,9 @@ def test_configs_are_the_settings_of_our_own_client(kafka_module, wire):
     assert (found["retention.bytes"].config_type, found["cleanup.policy"].config_type) == (5, 7)
     of_group = messages.DescribeConfigsRequest([messages.DescribeConfigsResource(32, "g", None)])
     assert wire.ask(of_group).results[0].error_code == ErrorCode.INVALID_REQUEST
-    broker = described(wire, "1", BROKER)
-    assert broker["delete.topic.enable"].value == "true"
-    assert broker["advertised.listeners"].value.endswith(f"://{kafka_module.bootstrap_servers}")
+    of_broker = described(wire, "1", BROKER)
+    assert of_broker["delete.topic.enable"].value == "true"
+    assert of_broker["advertised.listeners"].value.endswith(f"://{broker.bootstrap_servers}")
 
 
 def test_configs_are_changed_one_by_one_or_all_together(wire):
@@ -166,7 +157,7 @@ def test_configs_are_changed_one_by_one_or_all_together(wire):
     assert values() == ("delete", "7")
 
 
-def test_every_config_is_described_as_it_was_set(kafka_module, wire):
+def test_every_config_is_described_as_it_was_set(broker, wire):
     def own():
         found = described(wire, "tuned").values()
         return {one.name: one.value for one in found if one.config_source == 1}
@@ -179,7 +170,7 @@ def test_every_config_is_described_as_it_was_set(kafka_module, wire):
     assert "no effect" not in described(wire, "tuned")["segment.ms"].documentation
     throttled = "leader.replication.throttled.replicas"
     assert alter(wire, "tuned", ("segment.ms", DELETE, None), (throttled, APPEND, "0:1")) == 0
-    kafka_module.engine.alter_topic("tuned", cleanup="compact")
+    broker.engine.alter_topic("tuned", cleanup="compact")
     assert own() == {
         "min.cleanable.dirty.ratio": ".01",
         "cleanup.policy": "compact",
@@ -190,11 +181,10 @@ def test_every_config_is_described_as_it_was_set(kafka_module, wire):
     assert own() == {"flush.ms": "7"}
 
 
-def test_a_new_broker_takes_configs_and_the_longest_name_at_once(kafka):
-    with Wire(kafka.bootstrap_servers) as wire:
-        (created,) = wire.ask(create("n" * 249, 20, configs={"segment.ms": "100"})).topics
-        assert (created.error_code, created.error_message) == (0, None)
-        assert described(wire, "n" * 249)["segment.ms"].value == "100"
+def test_a_new_broker_takes_configs_and_the_longest_name_at_once(wire):
+    (created,) = wire.ask(create("n" * 249, 20, configs={"segment.ms": "100"})).topics
+    assert (created.error_code, created.error_message) == (0, None)
+    assert described(wire, "n" * 249)["segment.ms"].value == "100"
 
 
 def test_a_client_that_asks_for_its_rights_has_all(wire):
@@ -208,7 +198,7 @@ def test_a_client_that_asks_for_its_rights_has_all(wire):
     assert plain.topics[0].topic_authorized_operations == plain.cluster_authorized_operations < 0
 
 
-def test_partitions_are_added_and_never_removed(kafka_module, wire):
+def test_partitions_are_added_and_never_removed(broker, wire):
     def extend(count):
         asked = messages.CreatePartitionsTopic("growing", count, None)
         return wire.ask(messages.CreatePartitionsRequest([asked])).results[0].error_code
@@ -216,8 +206,8 @@ def test_partitions_are_added_and_never_removed(kafka_module, wire):
     wire.ask(create("growing", 2))
     assert [extend(3), extend(3), extend(1)] == [0, *[ErrorCode.INVALID_PARTITIONS] * 2]
     assert produced(wire.ask(produce("growing", batch(b"1"), 2))).error_code == 0
-    kafka_module.engine.alter_topic("growing", partitions=4)
-    kafka_module.engine.offsets("growing")  # which waits for the leaders
+    broker.engine.alter_topic("growing", partitions=4)
+    broker.engine.offsets("growing")  # which waits for the leaders
     assert produced(wire.ask(produce("growing", batch(b"1"), 3))).error_code == 0
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-
 import pytest
 
 from aegis_cluster.kafka.errors import ErrorCode
@@ -13,10 +11,7 @@ from aegis_cluster.kafka.transactions.first_batches import FirstBatches
 from aegis_cluster.limits import TRANSACTION_TIMEOUT_MS_MAX
 from aegis_cluster.wire.batch import batch_header, encode_batch
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
-from tests.kafka.wire import Wire, await_coordinators
-
-pytestmark = pytest.mark.processes
-_numbers = itertools.count()
+from tests.kafka.wire import await_coordinators
 
 
 def batch(identity, sequence, value=b"1", *, attributes=0, count=1):
@@ -88,19 +83,18 @@ class Client:
         return one.error_code, one.low_watermark
 
 
-@pytest.fixture(scope="module")
-def engine(kafka_module):
-    await_coordinators(kafka_module.bootstrap_servers)
-    return kafka_module.engine
+@pytest.fixture
+def engine(broker):
+    await_coordinators(broker.bootstrap_servers, broker.wire)
+    return broker.engine
 
 
 @pytest.fixture
-def client(kafka_module, engine):
-    name = f"t{next(_numbers)}"
+def client(wire, engine):
+    name = "t"
     engine.create_topic(name, partitions=2)
     engine.offsets(name)  # which waits for the leaders
-    with Wire(kafka_module.bootstrap_servers) as wire:
-        yield Client(wire, name)
+    return Client(wire, name)
 
 
 def opened(client):
@@ -158,10 +152,10 @@ def test_transactions_share_an_epoch_and_a_repeated_end_succeeds(client, engine,
     assert [(one.epoch, one.committed) for one in outcomes] == [(0, True), (0, False), (0, True)]
 
 
-def test_another_process_commits_with_the_saved_identity(kafka_module, client, engine):
+def test_another_process_commits_with_the_saved_identity(broker, client, engine):
     opened(client)
     client.wire.close()
-    with Wire(kafka_module.bootstrap_servers) as client.wire:
+    with broker.wire() as client.wire:
         assert client.end() == 0
     assert visible(engine, client.name) == [0]
 

@@ -37,16 +37,24 @@ class Wire:
         self.socket = socket.create_connection((host, int(port)), timeout_s)
         self._incoming = self.socket.makefile("rb")
         self._client_id = client_id
+        self.wait_until = wait_until
+
+    def write(self, data: bytes) -> None:
+        self.socket.sendall(data)
+
+    def read(self, count: int) -> bytes:
+        """Return so many bytes, or fewer at the end of the connection."""
+        return self._incoming.read(count)
 
     def send(self, request, version=None) -> None:
-        self.socket.sendall(framed(request, version, client_id=self._client_id))
+        self.write(framed(request, version, client_id=self._client_id))
 
     def receive(self, request, version=None):
         """Return the next response. Raises `ConnectionError` if the broker has closed."""
-        size = self._incoming.read(4)
+        size = self.read(4)
         if len(size) < 4:
             raise ConnectionResetError("The broker has closed the connection.")
-        return response_in(self._incoming.read(int.from_bytes(size, "big")), request, version)
+        return response_in(self.read(int.from_bytes(size, "big")), request, version)
 
     def ask(self, request, version=None):
         self.send(request, version)
@@ -63,9 +71,9 @@ class Wire:
         self.close()
 
 
-def await_coordinators(address: str) -> None:
+def await_coordinators(address: str, connect=Wire) -> None:
     """Wait for the coordinators of a new broker, which are only made when they are first needed."""
-    with Wire(address) as wire:
+    with connect(address) as wire:
         for request in (InitProducerIdRequest("first", 60_000), OffsetFetchRequest("first", None)):
             ask_until(wire, request, lambda answer: not answer.error_code, 4)
 
@@ -78,5 +86,5 @@ def ask_until(wire: Wire, request, is_final, version=None):
         responses.append(wire.ask(request, version))
         return is_final(responses[-1])
 
-    wait_until(has_come, f"a final response to {type(request).__name__}")
+    wire.wait_until(has_come, f"a final response to {type(request).__name__}")
     return responses[-1]

@@ -15,8 +15,8 @@ def version_of(request, wanted: int) -> int:
 class Member:
     """A member of a classic group, with its own connection."""
 
-    def __init__(self, address: str, group: str, version: int = 9, **fields) -> None:
-        self.wire, self.group, self.version = Wire(address), group, version
+    def __init__(self, address: str, group: str, version: int = 9, connect=Wire, **fields) -> None:
+        self.wire, self.group, self.version = connect(address), group, version
         self.name, self.generation = "", -1
         self.fields = {
             "session_timeout_ms": 60_000,

@@ -15,26 +15,23 @@ from aegis_cluster.limits import KAFKA_GROUP_BYTES_MAX
 from tests.kafka.groups.members import Member
 from tests.kafka.groups.readers import Readers, produce
 from tests.kafka.wire import await_coordinators
-from tests.waiting import wait_until
-
-pytestmark = pytest.mark.processes
-
-
-@pytest.fixture(scope="module")
-def engine(kafka_module):
-    for topic in ("orders", "refunds"):
-        kafka_module.engine.create_topic(topic, partitions=4)
-    await_coordinators(kafka_module.bootstrap_servers)
-    return kafka_module.engine
 
 
 @pytest.fixture
-def member(engine, request):
-    """Makes members of a group that has the test's name."""
+def engine(broker):
+    for topic in ("orders", "refunds"):
+        broker.engine.create_topic(topic, partitions=4)
+    await_coordinators(broker.bootstrap_servers, broker.wire)
+    return broker.engine
+
+
+@pytest.fixture
+def member(broker, engine):
+    """Makes members of one group."""
     made = []
 
     def make(version: int = 9, **fields) -> Member:
-        made.append(Member(engine.kafka_address, request.node.name, version, **fields))
+        made.append(Member(broker.bootstrap_servers, "g", version, broker.wire, **fields))
         return made[-1]
 
     yield make
@@ -65,7 +62,9 @@ def test_a_rebalance_with_opaque_data_ends_the_old_generation(member, version):
     first, second = joined(member(version)), member(version)
     assert first.commit("orders", 5, "nöte") == 0
     second.begin_join()
-    wait_until(lambda: first.heartbeat() == ErrorCode.REBALANCE_IN_PROGRESS, "a rebalance")
+    first.wire.wait_until(
+        lambda: first.heartbeat() == ErrorCode.REBALANCE_IN_PROGRESS, "a rebalance"
+    )
     assert first.commit("orders", 6, "nöte") == 0  # it still owns its partitions
     old, led, followed = first.generation, first.join(), second.end_join()
     assert (led.generation_id, led.leader, led.protocol_name) == (old + 1, first.name, "sessioned")
@@ -89,11 +88,11 @@ def test_a_rebalance_with_opaque_data_ends_the_old_generation(member, version):
     assert first.describe().group_state == "Empty"
 
 
-def test_a_silent_member_is_removed_and_cannot_commit(member):
-    one = member(session_timeout_ms=3_000)
-    while one.join().error_code or one.sync().error_code:
-        one.name = ""  # the machine was so slow that its session has ended already
-    wait_until(lambda: one.describe().group_state == "Empty", "the session ends")
+def test_a_silent_member_is_removed_and_cannot_commit(broker, member):
+    one = joined(member(session_timeout_ms=3_000))
+    began = broker.world.now
+    broker.wait_until(lambda: one.describe().group_state == "Empty", "the session ends")
+    assert 2.9 < broker.world.now - began < 4
     assert one.commit("orders", 1) == ErrorCode.UNKNOWN_MEMBER_ID
 
 
@@ -119,7 +118,7 @@ def test_a_join_that_cannot_work_is_refused_and_disturbs_nobody(member):
     assert first.heartbeat() == 0
 
 
-def test_a_tool_moves_and_deletes_offsets_only_where_nobody_reads(member, engine):
+def test_a_tool_moves_and_deletes_offsets_only_where_nobody_reads(broker, member, engine):
     tool = member()
     assert tool.describe().group_state == "Dead"
     assert tool.fetch("orders").committed_offset == tool.fetch("none").committed_offset == -1
@@ -135,7 +134,7 @@ def test_a_tool_moves_and_deletes_offsets_only_where_nobody_reads(member, engine
     topics = [m.OffsetDeleteRequestTopic(name, first) for name in ("orders", "refunds", "none")]
     done = tool.ask(m.OffsetDeleteRequest(tool.group, topics))
     assert [one.partitions[0].error_code for one in done.topics] == [86, 0, 3]
-    assert engine.group(tool.group).positions() == {("orders", 0): 3}
+    assert broker.call(engine.group(tool.group).positions) == {("orders", 0): 3}
     everything = tool.wire.ask(m.OffsetFetchRequest(tool.group, None), 7)
     assert [one.name for one in everything.topics] == ["orders"]
     assert tool.ask(m.OffsetDeleteRequest("none", topics)).error_code == 69
@@ -150,20 +149,6 @@ def test_a_client_with_a_name_and_no_epoch_commits_like_a_tool(member):
     joined(member())
     assert outsider.commit("orders", 4) == ErrorCode.UNKNOWN_MEMBER_ID
     assert outsider.fetch("orders").committed_offset == 3
-
-
-def test_a_consumer_of_kip_848_that_never_joins_commits_also_in_a_transaction(engine):
-    servers, place = {"bootstrap.servers": engine.kafka_address}, ("orders", 0)
-    producer = Producer({**servers, "transactional.id": "alone"})
-    producer.init_transactions(60)
-    with closing(Consumer({**servers, "group.id": "alone", "group.protocol": "consumer"})) as one:
-        one.commit(offsets=[TopicPartition(*place, 1)], asynchronous=False)
-        assert engine.group("alone").positions() == {place: 1}
-        producer.begin_transaction()
-        group = one.consumer_group_metadata()
-        producer.send_offsets_to_transaction([TopicPartition(*place, 2)], group, 60)
-        producer.commit_transaction(60)
-        assert one.committed([TopicPartition(*place)], 60)[0].offset == 2
 
 
 def test_a_commit_may_be_larger_than_a_request_within_the_cluster(member, engine):
@@ -183,17 +168,19 @@ def test_a_commit_may_be_larger_than_a_request_within_the_cluster(member, engine
     assert tool.fetch("wide").committed_offset == 1
 
 
-def test_our_own_members_keep_others_out_and_leave_their_offsets(member, engine):
+def test_our_own_members_keep_others_out_and_leave_their_offsets(broker, member, engine):
     other = member(3)
     engine.create_topic("ours", partitions=1)
     engine.publish("ours", b"one")
-    with engine.subscribe("ours", group=other.group, start="earliest") as ours:
-        next(iter(ours)).ack()
-        assert other.join().error_code == ErrorCode.INCONSISTENT_GROUP_PROTOCOL
-        assert beat(member(), version=0).error_code == ErrorCode.GROUP_ID_NOT_FOUND
-        assert other.commit("ours", 0) == ErrorCode.UNKNOWN_MEMBER_ID
-        (seen,) = other.describe().members
-        assert consumer_format.places_in(seen.member_assignment) == {"ours": (0,)}
+    ours = engine.subscribe("ours", group=other.group, start="earliest")
+    (message,) = broker.call(ours.poll)
+    broker.call(message.ack)
+    assert other.join().error_code == ErrorCode.INCONSISTENT_GROUP_PROTOCOL
+    assert beat(member(), version=0).error_code == ErrorCode.GROUP_ID_NOT_FOUND
+    assert other.commit("ours", 0) == ErrorCode.UNKNOWN_MEMBER_ID
+    (seen,) = other.describe().members
+    assert consumer_format.places_in(seen.member_assignment) == {"ours": (0,)}
+    broker.call(ours.close)
     assert joined(other).fetch("ours").committed_offset == 1
 
 
@@ -265,14 +252,16 @@ def test_the_offsets_of_a_transaction_count_from_its_commit_on(member, version):
     assert send(1) == ErrorCode.INVALID_TXN_STATE
     for offset, commits, before, after in [(2, True, -1, 2), (3, False, 2, 2), (4, True, 2, 4)]:
         add = t.AddOffsetsToTxnRequest(name, *producer, one.group)
-        wait_until(lambda add=add: one.ask(add).error_code == 0, "the last one has ended")
+        one.wire.wait_until(lambda add=add: one.ask(add).error_code == 0, "the last one has ended")
         assert send(offset) == 0
         if version >= 3:
             assert send(9, one.generation + 1) == ErrorCode.ILLEGAL_GENERATION
         assert one.fetch("orders").committed_offset == before
         assert one.fetch("orders", stable=True).error_code == ErrorCode.UNSTABLE_OFFSET_COMMIT
         assert one.ask(t.EndTxnRequest(name, *producer, commits)).error_code == 0
-        wait_until(lambda: one.fetch("orders", stable=True).error_code == 0, "it has ended")
+        one.wire.wait_until(
+            lambda: one.fetch("orders", stable=True).error_code == 0, "it has ended"
+        )
         assert (one.fetch("orders").committed_offset, one.fetch("orders").metadata) == (
             after,
             "kept",
@@ -281,10 +270,36 @@ def test_the_offsets_of_a_transaction_count_from_its_commit_on(member, version):
     assert send(5) == ErrorCode.INVALID_PRODUCER_EPOCH
 
 
+# ---- librdkafka, which needs a real gateway
+
+
+@pytest.fixture(scope="module")
+def real_engine(kafka_module):
+    kafka_module.engine.create_topic("orders", partitions=4)
+    await_coordinators(kafka_module.bootstrap_servers)
+    return kafka_module.engine
+
+
+@pytest.mark.processes
+def test_a_consumer_of_kip_848_that_never_joins_commits_also_in_a_transaction(real_engine):
+    servers, place = {"bootstrap.servers": real_engine.kafka_address}, ("orders", 0)
+    producer = Producer({**servers, "transactional.id": "alone"})
+    producer.init_transactions(60)
+    with closing(Consumer({**servers, "group.id": "alone", "group.protocol": "consumer"})) as one:
+        one.commit(offsets=[TopicPartition(*place, 1)], asynchronous=False)
+        assert real_engine.group("alone").positions() == {place: 1}
+        producer.begin_transaction()
+        group = one.consumer_group_metadata()
+        producer.send_offsets_to_transaction([TopicPartition(*place, 2)], group, 60)
+        producer.commit_transaction(60)
+        assert one.committed([TopicPartition(*place)], 60)[0].offset == 2
+
+
 @pytest.mark.parametrize("protocol", ["eager", "consumer"])
-def test_a_real_producer_commits_for_a_member_only_in_its_generation(engine, protocol):
-    servers, topic = engine.kafka_address, f"copied-{protocol}"
-    engine.create_topic(topic, partitions=4)
+@pytest.mark.processes
+def test_a_real_producer_commits_for_a_member_only_in_its_generation(real_engine, protocol):
+    servers, topic = real_engine.kafka_address, f"copied-{protocol}"
+    real_engine.create_topic(topic, partitions=4)
     produce(servers, topic, range(4))
     producer = Producer({"bootstrap.servers": servers, "transactional.id": topic})
     producer.init_transactions(60)
@@ -302,4 +317,4 @@ def test_a_real_producer_commits_for_a_member_only_in_its_generation(engine, pro
             producer.send_offsets_to_transaction([TopicPartition(topic, 0, 0)], generation, 60)
         assert refused.value.args[0].code() == KafkaError.ILLEGAL_GENERATION
         producer.abort_transaction(60)
-    assert engine.group(topic).positions() == {(topic, 0): 1}
+    assert real_engine.group(topic).positions() == {(topic, 0): 1}

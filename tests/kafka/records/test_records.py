@@ -28,21 +28,13 @@ from tests.kafka.requests import (
 )
 from tests.kafka.wire import Wire, framed
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
-
 FOR_EVER = {"max_wait_ms": 30_000}
 
 
 @pytest.fixture
-def wire(kafka_module):
-    with Wire(kafka_module.bootstrap_servers) as wire:
-        yield wire
-
-
-@pytest.fixture
-def topic(wire, request):
+def topic(wire):
     """An empty topic with two partitions."""
-    name = "".join(char for char in request.node.name if char.isalnum())
+    name = "numbers"
     assert wire.ask(create(name, 2)).topics[0].error_code == 0
     return name
 
@@ -77,15 +69,15 @@ def test_writes_that_overlap_are_stored_in_their_order(wire, topic):
 def test_refused_writes_keep_their_places_among_the_others(wire, topic):
     good, short = produce(topic, batch(b"1")), produce(topic, b"short")
     requests = [good, produce("nowhere", batch(b"1")), good, *[short] * 500, good]
-    wire.socket.sendall(b"".join(map(framed, requests)))
+    wire.write(b"".join(map(framed, requests)))
     offsets = [produced(wire.receive(one)).base_offset for one in requests]
     assert offsets == [0, -1, 1, *[-1] * 500, 2]
 
 
 def test_writes_without_acknowledgements_are_stored_although_the_client_has_gone(
-    kafka_module, wire, topic
+    broker, wire, topic
 ):
-    with Wire(kafka_module.bootstrap_servers) as hasty:
+    with broker.wire() as hasty:
         for number in range(50):
             hasty.send(produce(topic, batch(b"%d" % number), acks=0))
     found = []
@@ -150,12 +142,14 @@ def test_a_fetch_keeps_its_limits_but_always_gets_the_first_batch(wire, topic):
     assert counts(max_bytes=5_000) == [4, 0]
 
 
-def test_a_fetch_outside_the_log_is_answered_at_once(wire, topic):
+def test_a_fetch_outside_the_log_is_answered_at_once(broker, wire, topic):
+    began = broker.world.now
     for offsets, codes in (((1, 0), [1, 0]), ((0, -5), [0, 1]), ((0, 0, 0), [0, 0, 3])):
         answer = wire.ask(fetch(topic, *offsets, min_bytes=1, **FOR_EVER))
         assert [one.error_code for one in fetched(answer)] == codes
     unknown = wire.ask(fetch(topic, 0, session_id=5, session_epoch=1))
     assert unknown.error_code == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
+    assert broker.world.now - began < 1
 
 
 def test_a_fetch_that_names_a_partition_twice_closes_the_connection(wire, topic):
@@ -163,13 +157,16 @@ def test_a_fetch_that_names_a_partition_twice_closes_the_connection(wire, topic)
         wire.ask(FetchRequest(topics=fetch(topic, 0).topics * 2))
 
 
-def test_a_fetch_waits_for_as_many_bytes_as_it_wants(kafka_module, wire, topic):
-    assert read(wire, topic, min_bytes=1, max_wait_ms=20) == []
+def test_a_fetch_waits_for_as_many_bytes_as_it_wants(broker, wire, topic):
+    began = broker.world.now
+    assert read(wire, topic, min_bytes=1, max_wait_ms=2_000) == []
+    assert 1.9 < broker.world.now - began < 2.5
     wire.send(fetch(topic, 0, min_bytes=1_000, **FOR_EVER))
-    with Wire(kafka_module.bootstrap_servers) as writer:
+    with broker.wire() as writer:
         for value in (b"small", bytes(1_000)):
             writer.ask(produce(topic, batch(value)))
     assert len(values_in(fetched(wire.receive(FetchRequest()))[0].records)) == 2
+    assert broker.world.now - began < 3
 
 
 def test_the_offset_of_a_time_is_that_of_its_first_record(wire, topic):
@@ -193,8 +190,12 @@ def test_no_leader_lacks_what_a_consumer_has_read(wire, topic):
     assert (one.error_code, one.leader_epoch, one.end_offset) == (0, 1, 2)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "lz4", "zstd"])
-def test_both_kinds_of_clients_read_what_the_other_has_written(kafka_module, topic, codec):
+def test_both_kinds_of_clients_read_what_the_other_has_written(kafka_module, codec):
+    topic = f"both-{codec}"
+    with Wire(kafka_module.bootstrap_servers) as wire:
+        assert wire.ask(create(topic, 2)).topics[0].error_code == 0
     engine, value = kafka_module.engine, b"kafka " * 100
     producer = Producer({**kafka_module.producer_config, "compression.type": codec})
     producer.produce(topic, value, "key", headers={"h": b"1"}, timestamp=1_700_000_000_000)
