@@ -185,6 +185,16 @@ def too_old(node: str, program: str) -> UnsupportedVersion:
     )
 
 
+def skipped(node: str, program: str) -> str:
+    """What to do about a node that is more than one release behind this one."""
+    return (
+        f"{node} runs aegis-cluster {program}, which does not run beside {PROGRAM}. Stop all nodes"
+        f" and start them with release {name_of(NEWEST)}. Or, to upgrade one node at a time, go"
+        f" through release {name_of(release_of(program) + 1)}: install that on all nodes first,"
+        " then the next one."
+    )
+
+
 def not_finalized(what: str, finalized: int) -> UnsupportedVersion:
     """The error for things, such as "Users", that the cluster's release cannot read."""
     return UnsupportedVersion(

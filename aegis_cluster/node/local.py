@@ -21,8 +21,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 
-from aegis_cluster import limits
-from aegis_cluster.errors import AegisError, ConfigError, NotReady, Unavailable, WrongCluster
+from aegis_cluster import limits, versions
+from aegis_cluster.errors import (
+    AegisError,
+    ConfigError,
+    NotReady,
+    Unavailable,
+    UnsupportedVersion,
+    WrongCluster,
+)
 from aegis_cluster.network.gateway_arguments import require_http_libraries
 from aegis_cluster.node import processes
 from aegis_cluster.node.catching_up import CatchingUp
@@ -244,6 +251,11 @@ class LocalCluster:
         return node
 
     def _restart(self, node: LocalNode, deadline: float, changes: list[Change]) -> None:
+        view: dict[str, Any] = {"nodes": []}
+        if running_mark(node.config.data) is not None:
+            with contextlib.suppress(AegisError):
+                view = self._probe(node.config.endpoint, _PROBE_SECONDS)
+        _require_neighbours(_programs(view) | {node.name: versions.PROGRAM})
         self._stop([node], hand_over=True)
         self._write(changes)
         self._start_and_wait([node], [node], deadline)
@@ -296,7 +308,7 @@ class LocalCluster:
             node = waiting[0]
             try:
                 self._check_serves(node, nodes)
-            except (WrongCluster, ConfigError):
+            except (WrongCluster, ConfigError, UnsupportedVersion):
                 raise  # waiting cannot solve these
             except AegisError as error:
                 reason = str(error)
@@ -338,12 +350,13 @@ class LocalCluster:
     def _check_serves(self, node: LocalNode, nodes: list[LocalNode]) -> None:
         """Raise `NotReady` unless the node answers and sees itself and all others as alive.
 
-        Raises `WrongCluster` if another cluster answers at its address.
+        Raises `WrongCluster` if another cluster answers at its address, and `UnsupportedVersion`.
         """
         view = self._probe(node.config.endpoint, _PROBE_SECONDS)
         own = cluster_id_in(node.config.data)
         if own and view.get("cluster_id", own) != own:
             raise _another_cluster(node.config)
+        _require_neighbours(_programs(view))
         alive = {seen["name"] for seen in view["nodes"] if seen["alive"]}
         missing = [other.name for other in nodes if other.name not in alive]
         if missing:
@@ -369,6 +382,19 @@ class LocalCluster:
             processes.kill(mark, _KILL_MS)
         for node in nodes:
             remove_run_file(node.config.data)
+
+
+def _programs(view: Mapping[str, Any]) -> dict[str, str]:
+    """The version of each node that has reported one."""
+    return {node["name"]: node["version"] for node in view["nodes"] if node.get("version")}
+
+
+def _require_neighbours(programs: Mapping[str, str]) -> None:
+    """Raise `UnsupportedVersion` if nodes with these versions would get no links to each other."""
+    if versions.PROGRAM in programs.values():
+        for name, program in programs.items():
+            if versions.release_of(program) < versions.PREVIOUS:
+                raise UnsupportedVersion(versions.skipped(name, program), node=name)
 
 
 def _require_gateway_ports(name: str, gateways: Mapping[str, HostPort | None]) -> None:

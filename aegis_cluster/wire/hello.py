@@ -82,10 +82,5 @@ def agree(theirs: Hello, finalized: int = 0) -> int:
             " is."
         )
     else:
-        why = (
-            f"{have}, which does not run beside {versions.PROGRAM}. Stop all nodes and start them"
-            f" with release {ours}. Or, to upgrade one node at a time, go through release"
-            f" {versions.name_of(theirs.newest + 1)}: install that on all nodes first, then the"
-            " next one."
-        )
+        why = versions.skipped(theirs.sender, theirs.program)
     raise UnsupportedVersion(why, have=theirs.newest, oldest=oldest)
