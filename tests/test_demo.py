@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import pytest
 
+from tests.pages.blocks import blocks, commands, matches
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -132,6 +133,9 @@ class TestRuns:
         assert "25,000 rows acknowledged" in said
         assert "kill -9 for node-" in said
         assert "nothing lost, nothing twice" in said
+        readme = blocks((ROOT / "README.md").read_text("utf-8"))
+        shown = dict(pair for block in readme for pair in commands(block))
+        assert matches(shown["./tools/demo"], said), said
         assert left_behind(tmp_path) == []
 
     @pytest.mark.parametrize(

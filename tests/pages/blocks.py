@@ -5,7 +5,7 @@
 - In a `console` block, each line after `$ ` is a command for one shell, and the lines after it are
   its expected output. `…` stands for any text. The output of a command without such lines is not
   checked.
-- Blocks without a language or in other languages are not run.
+- Blocks without a language or in other languages are not run; `py` and `sh` mark fragments.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Collection, Iterator
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 AEGIS: Final = Path(sys.executable).with_name("aegis")
 MARK: Final = "=== command "
+UNNAMED: Final = "block.py"
 ANYTHING: Final = "…"
 
 
@@ -48,20 +49,24 @@ def moved(page: str, base_port: int) -> str:
     return re.sub(r":7(\d\d\d)\b", lambda found: f":{base_port + int(found[1])}", page)
 
 
-def run_page(page: str, directory: Path, instead: Mapping[str, str] | None = None) -> None:
+def run_page(page: str, directory: Path, left_out: Collection[str] = ()) -> None:
     """Run all blocks in `directory`. Raises `AssertionError` if an output differs from the page.
 
-    instead: commands of the page that are replaced, with their replacements.
+    left_out: commands of the page that are not run.
     """
     for block in blocks(page):
         if block.language == "console":
-            _run_commands(block, directory, instead or {})
-        elif block.language == "python":
-            name = re.match(r"# (\w+\.py)\n", block.text)
-            path = directory / (name[1] if name else "block.py")
-            path.write_text(block.text, encoding="utf-8")
-            if name is None:
-                run([sys.executable, path.name], directory, f"line {block.line}")
+            _run_commands(block, directory, left_out)
+        elif block.language == "python" and save(block, directory) == UNNAMED:
+            run([sys.executable, UNNAMED], directory, f"line {block.line}")
+
+
+def save(block: Block, directory: Path) -> str:
+    """Write a program to its file, and return the name."""
+    named = re.match(r"# (\w+\.py)\n", block.text)
+    name = named[1] if named else UNNAMED
+    (directory / name).write_text(block.text, encoding="utf-8")
+    return name
 
 
 def run(command: list[str], directory: Path, place: str = "") -> str:
@@ -69,7 +74,7 @@ def run(command: list[str], directory: Path, place: str = "") -> str:
     done = subprocess.run(
         command,
         cwd=directory,
-        env=_environment(),
+        env=environment(),
         capture_output=True,
         text=True,
         timeout=300,
@@ -79,25 +84,28 @@ def run(command: list[str], directory: Path, place: str = "") -> str:
     return done.stdout
 
 
-def _run_commands(block: Block, directory: Path, instead: Mapping[str, str]) -> None:
+def commands(block: Block) -> list[tuple[str, str]]:
+    """Return the commands of a `console` block, each with the output that it shows."""
     parts = re.split(r"^\$ ", block.text, flags=re.MULTILINE)[1:]
-    typed = [(part.partition("\n")[0], part.partition("\n")[2]) for part in parts]
-    lines = [
-        f"echo '{MARK}{number}'; {instead.get(command, command)}"
-        for number, (command, _) in enumerate(typed)
-    ]
+    return [(part.partition("\n")[0], part.partition("\n")[2]) for part in parts]
+
+
+def _run_commands(block: Block, directory: Path, left_out: Collection[str]) -> None:
+    typed = [(command, shown) for command, shown in commands(block) if command not in left_out]
+    lines = [f"echo '{MARK}{number}'; {command}" for number, (command, _) in enumerate(typed)]
     printed = run(["bash", "-c", "\n".join(lines)], directory, f"line {block.line}")
     outputs = re.split(rf"^{MARK}\d+\n", printed, flags=re.MULTILINE)[1:]
     for (command, wanted), found in zip(typed, outputs, strict=True):
-        assert not wanted or _matches(wanted, found), f"$ {command}\n{found}\nshould be\n{wanted}"
+        assert not wanted or matches(wanted, found), f"$ {command}\n{found}\nshould be\n{wanted}"
 
 
-def _matches(wanted: str, found: str) -> bool:
+def matches(wanted: str, found: str) -> bool:
+    """Return whether an output is the one that a page shows."""
     pattern = re.escape(wanted).replace(re.escape(ANYTHING), ".*")
     return re.fullmatch(pattern, found, re.DOTALL) is not None
 
 
-def _environment() -> dict[str, str]:
+def environment() -> dict[str, str]:
     found = os.environ | {"PATH": f"{AEGIS.parent}:{os.environ['PATH']}"}
     found.pop("AEGIS_BOOTSTRAP", None)
     return found

@@ -1,4 +1,4 @@
-"""All calls in the tables of docs/kafka.md run, from top to bottom.
+"""All calls of docs/from-kafka.md run, from top to bottom.
 
 The calls of Kafka's clients use a Kafka cluster that librdkafka simulates in this process.
 """
@@ -20,14 +20,14 @@ import pytest
 
 import aegis_cluster
 import aegis_cluster.sync
-from tests.pages.blocks import ROOT
+from tests.pages.blocks import ROOT, blocks
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
     from types import CodeType
 
-PAGE = (ROOT / "docs" / "kafka.md").read_text("utf-8")
+PAGE = (ROOT / "docs" / "from-kafka.md").read_text("utf-8")
 PAYLOADS = (7, {"amount": 5}, b"7", b'{"amount": 5}')
 
 pytestmark = pytest.mark.slow
@@ -43,14 +43,13 @@ class OnlyOnce(ast.NodeTransformer):
     visit_AsyncFor = visit_For
 
 
-def program(library: str, column: int) -> CodeType:
-    """Compile all calls in one column of the table below "From `library`"."""
-    rows = PAGE.partition(f"### From {library}\n")[2].partition("\n### ")[0]
-    cells = [row.split(" | ")[column] for row in rows.splitlines() if row.startswith("| ")][2:]
-    calls = [code for cell in cells for code in re.findall("`(.+?)`", cell) if "(" in code]
+def program(library: str, side: int) -> CodeType:
+    """Compile the calls below "From `library`": those of the library (side 1), or ours (2)."""
+    section = PAGE.partition(f"## From {library}\n")[2].partition("\n## ")[0]
+    calls = [re.split(r"^# .*\n", one.text, flags=re.MULTILINE)[side] for one in blocks(section)]
     assert len(calls) > 10
     tree = ast.fix_missing_locations(OnlyOnce().visit(ast.parse("\n".join(calls))))
-    return compile(tree, "kafka.md", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    return compile(tree, "from-kafka.md", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
 def run(code: CodeType, names: dict[str, Any]) -> None:
@@ -72,9 +71,7 @@ def run(code: CodeType, names: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("library", "package"), [("aiokafka", aegis_cluster), ("confluent-kafka", aegis_cluster.sync)]
 )
-def test_the_calls_of_this_package_in_the_kafka_tables_run(
-    library: str, package: Any, tmp_path: Path
-) -> None:
+def test_the_calls_of_this_package_run(library: str, package: Any, tmp_path: Path) -> None:
     """An embedded engine replaces the cluster."""
 
     class Embedded(package.StreamingEngine):

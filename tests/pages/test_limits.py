@@ -10,7 +10,7 @@ from aegis_cluster import limits
 from tests.pages.blocks import ROOT
 
 PAGE = (ROOT / "docs" / "guarantees.md").read_text("utf-8").partition("## Limits")[2]
-ROWS = dict(re.findall(r"^\| (.+?) \| (.+?) \|$", PAGE, re.MULTILINE)[2:])
+ROWS = dict(re.findall(r"^\| (.+?) \| (.+?) \| .+ \|$", PAGE, re.MULTILINE)[2:])
 
 TOLD = {
     "message": f"{limits.MESSAGE_BYTES_MAX // limits.MIB} MB",

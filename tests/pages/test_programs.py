@@ -38,11 +38,11 @@ EXAMPLES = [
     if one.stem not in RUN_ELSEWHERE
 ]
 
-INSTEAD = {
-    "python3 -m venv .venv && source .venv/bin/activate": ":",
-    "pip install .": ":",
-    "./tools/demo": ":",
-    "./tools/test": ":",
+LEFT_OUT = {
+    "python3 -m venv .venv && source .venv/bin/activate",
+    "pip install .",
+    "./tools/demo",
+    "./tools/test",
 }
 """The tests already have an environment, and `test_demo` runs the demo."""
 
@@ -63,7 +63,7 @@ def directory(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.mark.parametrize("page", WITH_PROGRAMS)
 def test_the_programs_and_commands_of_a_page_work(page: Path, directory: Path) -> None:
-    run_page(moved(page.read_text("utf-8"), free_base_port()), directory, INSTEAD)
+    run_page(moved(page.read_text("utf-8"), free_base_port()), directory, LEFT_OUT)
     for program in sorted(directory.glob("*.py")):
         if "Engine.open(" in program.read_text("utf-8"):  # the others need the page's cluster
             run([sys.executable, program.name], directory, "when it runs again")

@@ -1,0 +1,103 @@
+"""The applications of docs/web.md take orders under the servers and options that the page names."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+import pytest
+
+from aegis_cluster.node.free_ports import free_base_port
+from aegis_cluster.sync import StreamingEngine
+from tests.pages.blocks import AEGIS, ROOT, blocks, environment, run, save
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+BLOCKS = list(blocks((ROOT / "docs" / "web.md").read_text("utf-8")))
+SERVERS = [one.text.strip() for one in BLOCKS if one.text.startswith(("uvicorn", "gunicorn"))]
+RELOADING, ASYNC_WORKERS, FLASK, DJANGO = SERVERS
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+
+@pytest.fixture
+def programs(tmp_path: Path) -> Path:
+    for block in BLOCKS:
+        if block.language == "python":
+            save(block, tmp_path)
+    return tmp_path
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    directory, port = tmp_path_factory.mktemp("node"), free_base_port()
+    run([str(AEGIS), "cluster", "up", "--nodes", "1", "--base-port", str(port)], directory)
+    yield f"tcp://127.0.0.1:{port + 101}"
+    run([str(AEGIS), "cluster", "down"], directory)
+
+
+@contextmanager
+def serving(command: str, directory: Path, **variables: str) -> Iterator[str]:
+    """Run a server, and return its URL. The socket listens already, so requests wait for it."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        number = listener.fileno()
+        bind = f"--fd {number}" if command.startswith("uvicorn") else f"--bind fd://{number}"
+        server = subprocess.Popen(
+            [sys.executable, "-m", *shlex.split(f"{command} {bind}")],
+            cwd=directory,
+            env=environment() | {"HOME": str(directory)} | variables,
+            pass_fds=[number],
+            start_new_session=True,
+        )
+        try:
+            yield f"http://127.0.0.1:{listener.getsockname()[1]}/orders"
+            server.terminate()
+            assert server.wait(120) == 0
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(server.pid, signal.SIGKILL)
+            server.wait()
+
+
+def order(url: str, item: str) -> object:
+    body, headers = json.dumps({"item": item}).encode(), {"Content-Type": "application/json"}
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with direct.open(urllib.request.Request(url, body, headers), timeout=120) as response:
+        return json.load(response)
+
+
+def test_fastapi_needs_no_node_while_it_is_developed(programs: Path) -> None:
+    with serving(RELOADING, programs) as url:
+        assert order(url, "tea") == {"offset": 0}
+    with StreamingEngine.open(programs / "shop-log") as engine:
+        assert [one.payload for one in engine.history("orders", 9)] == [{"item": "tea"}]
+
+
+@pytest.mark.parametrize("command", [ASYNC_WORKERS, FLASK, DJANGO])
+def test_several_workers_store_each_order_once(command: str, programs: Path, node: str) -> None:
+    items = [f"item-{number}" for number in range(8)]
+    with StreamingEngine.connect(node) as engine:
+        for topic in engine.list_topics():
+            engine.delete_topic(topic)
+        for topic in ("orders", "parcels"):
+            engine.create_topic(topic)
+        with serving(command, programs, AEGIS_BOOTSTRAP=node) as url, ThreadPoolExecutor() as pool:
+            list(pool.map(lambda item: order(url, item), items))
+            if command == ASYNC_WORKERS:
+                with engine.subscribe("parcels", start="earliest") as parcels:
+                    packed = set()
+                    while len(packed) < len(items) and (more := parcels.poll(timeout=120)):
+                        packed |= {one.payload for one in more}
+                assert sorted(packed) == items
+        assert sorted(one.payload["item"] for one in engine.history("orders", 99)) == items
