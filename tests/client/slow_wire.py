@@ -6,6 +6,8 @@ import asyncio
 from contextlib import asynccontextmanager
 
 STEP_S = 0.05
+FROZEN_S = 0.5
+"""A wire that stands still for so long looks like a dead node."""
 
 
 @asynccontextmanager
@@ -13,6 +15,7 @@ async def wire(endpoint: str, pass_on):
     """Forward both directions. `pass_on(data)` is awaited before each piece is forwarded."""
     host, port = endpoint.removeprefix("tcp://").split(":")
     tasks: set[asyncio.Task] = set()
+    writers: list[asyncio.StreamWriter] = []
 
     async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -25,8 +28,13 @@ async def wire(endpoint: str, pass_on):
         finally:
             writer.close()
 
-    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        tasks.add(asyncio.create_task(connect(reader, writer)))
+
+    async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         other_reader, other_writer = await asyncio.open_connection(host, int(port))
+        writers.append(other_writer)
         tasks.add(asyncio.create_task(carry(reader, other_writer)))
         tasks.add(asyncio.create_task(carry(other_reader, writer)))
 
@@ -38,6 +46,21 @@ async def wire(endpoint: str, pass_on):
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        for writer in writers:
+            writer.close()
+
+
+async def unless_frozen(attempt) -> None:
+    """Make an attempt again if it has failed while the machine let this event loop stand still."""
+    loop = asyncio.get_running_loop()
+    while True:
+        task, longest_s = asyncio.create_task(attempt()), 0.0
+        while not task.done():
+            began = loop.time()
+            await asyncio.wait([task], timeout=STEP_S)
+            longest_s = max(longest_s, loop.time() - began)
+        if task.exception() is None or longest_s < FROZEN_S:
+            return task.result()
 
 
 @asynccontextmanager

@@ -28,7 +28,7 @@ from aegis_cluster.network.zeromq import new_context
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.protocol import Api, Request, encode_reply
 from tests.client.fake_node import FakeNode, fake_node, mute, run_on_sockets, until
-from tests.client.slow_wire import slow_wire, stopped_later
+from tests.client.slow_wire import slow_wire, stopped_later, unless_frozen
 from tests.ports import free_endpoints
 from tests.waiting import PATIENCE_S
 
@@ -361,7 +361,7 @@ def test_a_large_answer_over_a_slow_link_arrives(monkeypatch) -> None:
             assert len(reply.parts[0]) == len(piece)
             assert node.count(Api.HELLO) == 1, "the link keeps its connection"
 
-    run_on_sockets(test())
+    run_on_sockets(unless_frozen(test))
 
 
 @pytest.mark.slow
