@@ -11,20 +11,19 @@ import pytest
 
 from aegis_cluster import Message, Offset, StreamingEngine, SubscribeConfig, TopicConfig
 from aegis_cluster.errors import OutcomeUnknown, Refused
-from aegis_cluster.node.free_ports import free_base_port
-from tests.cluster_directory import Directory
+from aegis_cluster.testing import simulated
+from tests.integration.cluster import cluster
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable
     from pathlib import Path
 
     from aegis_cluster import Subscriber
+    from aegis_cluster.testing.world import World
+    from tests.cluster_directory import Directory
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
-
-TIMEOUT_S = 0.5
-HANG_S = 60.0
-"""Only a call that ignores its own deadline takes this long, because the engine's is longer."""
+TIMEOUT_S = 0.2
 
 CALLS: dict[str, Callable[[StreamingEngine, Subscriber], Awaitable[Any]]] = {
     "create_topic": lambda e, _: e.create_topic("new", timeout=TIMEOUT_S),
@@ -46,61 +45,79 @@ CALLS: dict[str, Callable[[StreamingEngine, Subscriber], Awaitable[Any]]] = {
 }
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Directory]:
-    directory = Directory(tmp_path, free_base_port())
-    directory.up()
-    yield directory
-    directory.run("cluster", "down")
+class SimulatedNodes:
+    limit_s = TIMEOUT_S + 0.1
+
+    def __init__(self, world: World) -> None:
+        self.address = world.bootstrap.partition(",")[0]
+        self._nodes = world.nodes
+
+    async def do(self, what: str) -> None:
+        for node in self._nodes:
+            getattr(node, what)()
 
 
-async def ends_in_time(name: str, call: Awaitable[Any]) -> None:
+class RealNodes:
+    limit_s = PATIENCE_S
+    """Only a call that ignores its own deadline takes this long, because the engine's is longer."""
+
+    def __init__(self, running: Directory) -> None:
+        self.address = f"tcp://127.0.0.1:{running.base_port + 101}"
+        self._cluster = running
+
+    async def do(self, what: str) -> None:
+        if what == "start":
+            await asyncio.to_thread(self._cluster.up)
+            return
+        for name in ("node-1", "node-2", "node-3"):
+            if what == "kill":
+                await asyncio.to_thread(self._cluster.run, "cluster", "kill", name)
+                continue
+            for process in self._cluster.processes(name):
+                process.send_signal(signal.SIGSTOP if what == "pause" else signal.SIGCONT)
+
+
+async def ends_in_time(name: str, call: Awaitable[Any], limit_s: float) -> None:
     task = asyncio.ensure_future(call)
-    await asyncio.wait([task], timeout=HANG_S)
+    await asyncio.wait([task], timeout=limit_s)
     assert task.done(), f"{name} ignores its deadline"
     with pytest.raises((Refused, OutcomeUnknown)):
         await task
 
 
-async def stopped_for_a_while(
-    cluster: Directory, engine: StreamingEngine, subscriber: Subscriber
-) -> None:
-    """Stop all processes for a while. Connections stay open, and requests are handled later."""
-    processes = [p for number in (1, 2, 3) for p in cluster.processes(f"node-{number}")]
-    for process in processes:
-        process.send_signal(signal.SIGSTOP)
-    try:
-        for name, call in CALLS.items():
-            if name == "delete_topic":
-                continue  # the cluster would carry it out later
-            await ends_in_time(name, call(engine, subscriber))
-    finally:
-        for process in processes:
-            process.send_signal(signal.SIGCONT)
-    await engine.publish("t", Message(payload="between"), timeout=30)
-
-
-def test_every_call_ends_in_time_and_works_again_with_the_cluster(cluster: Directory) -> None:
-    address = f"tcp://127.0.0.1:{cluster.base_port + 101}"
-
-    async def work() -> None:
-        async with StreamingEngine.connect(address, request_timeout=200) as engine:
-            for name in ("t", "u"):
-                await engine.create_topic(name, TopicConfig(partitions=2))
-            await engine.publish("t", Message(payload="before"))
-            config = SubscribeConfig(start=Offset.EARLIEST)
-            async with engine.subscribe("t", config) as subscriber:
-                assert (await anext(subscriber)).payload == "before"
-                await stopped_for_a_while(cluster, engine, subscriber)
-                for number in (1, 2, 3):
-                    await asyncio.to_thread(cluster.run, "cluster", "kill", f"node-{number}")
+async def stop_and_kill(nodes: SimulatedNodes | RealNodes) -> None:
+    async with StreamingEngine.connect(nodes.address, request_timeout=2 * PATIENCE_S) as engine:
+        for name in ("t", "u"):
+            await engine.create_topic(name, TopicConfig(partitions=2))
+        await engine.publish("t", Message(payload="before"))
+        async with engine.subscribe("t", SubscribeConfig(start=Offset.EARLIEST)) as subscriber:
+            assert (await anext(subscriber)).payload == "before"
+            await nodes.do("pause")  # connections stay open, and requests are handled later
+            try:
                 for name, call in CALLS.items():
-                    await ends_in_time(name, call(engine, subscriber))
-                await asyncio.wait_for(subscriber.poll(timeout=0.2), HANG_S)
-                await asyncio.to_thread(cluster.up)
-                await engine.publish("t", Message(payload="after"))
-                last = None
-                while last != "after":  # messages with an unknown outcome may be stored, too
-                    last = (await anext(subscriber)).payload
+                    if name != "delete_topic":  # the cluster would carry it out later
+                        await ends_in_time(name, call(engine, subscriber), nodes.limit_s)
+            finally:
+                await nodes.do("resume")
+            await engine.publish("t", Message(payload="between"))
+            await nodes.do("kill")
+            for name, call in CALLS.items():
+                await ends_in_time(name, call(engine, subscriber), nodes.limit_s)
+            await asyncio.wait_for(subscriber.poll(timeout=0.2), nodes.limit_s)
+            await nodes.do("start")
+            await engine.publish("t", Message(payload="after"))
+            last = None
+            while last != "after":  # messages with an unknown outcome may be stored, too
+                last = (await anext(subscriber)).payload
 
-    asyncio.run(work())
+
+def test_every_call_ends_in_time_and_works_again_with_the_cluster() -> None:
+    with simulated() as world:
+        world.run(stop_and_kill(SimulatedNodes(world)))
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_every_call_ends_and_works_again_with_real_signals(tmp_path: Path) -> None:
+    with cluster(tmp_path) as running:
+        asyncio.run(stop_and_kill(RealNodes(running)))

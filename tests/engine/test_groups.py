@@ -125,6 +125,7 @@ def test_two_members_share_the_partitions_and_the_last_one_gets_all(
     engine_run(work)
 
 
+@in_simulated_time
 def test_a_group_description_has_commit_times_and_unacknowledged_messages(
     engine_run: Run, topic: str, group: str
 ) -> None:

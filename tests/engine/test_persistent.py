@@ -122,6 +122,7 @@ def test_messages_fetched_ahead_go_to_another_consumer_after_closing(
     engine_run(work)
 
 
+@in_simulated_time
 def test_a_cancelled_close_still_ends_the_consumer(engine_run: Run, topic: str) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)

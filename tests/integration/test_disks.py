@@ -321,8 +321,12 @@ def test_a_node_with_a_full_disk_falls_behind_and_recovers_when_there_is_room(
         assert asyncio.run(nodes.leader_of("kept")) != "node-2"
         nodes.run("cluster", "kill", "node-2")
         # The node must also start on a full disk; it still misses the records that had no room.
-        told = nodes.run("cluster", "restart", "node-2", "--timeout", "30s", code=1)
-        assert "node-2 serves, but has not caught up" in told
+        # The command waits for its whole timeout, which only a slow machine needs to be long.
+        assert any(
+            "node-2 serves, but has not caught up"
+            in nodes.run("cluster", "restart", "node-2", "--timeout", timeout, code=1)
+            for timeout in ("6s", "20s", "60s")
+        )
         ballast.unlink()
         wait_until(lambda: "has room again" in node_log(nodes, "node-2"), "it goes on", 30)
         wait_whole(nodes, "node-2", "kept")
