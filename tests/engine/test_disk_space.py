@@ -11,7 +11,9 @@ import pytest
 from aegis_cluster import StreamingEngine
 from aegis_cluster.errors import AegisError
 from aegis_cluster.limits import MIB
-from tests.integration.test_disks import small_disk
+from tests.needs import needs_root
+from tests.small_disk import small_disk
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -38,7 +40,7 @@ async def fill(engine: StreamingEngine, topic: str) -> None:
                 return
 
 
-@pytest.mark.slow
+@needs_root
 @pytest.mark.parametrize("way_out", ["delete", "retention"])
 def test_a_full_disk_still_accepts_deletions_and_commits(tmp_path: Path, way_out: str) -> None:
     async def use() -> None:
@@ -55,7 +57,7 @@ def test_a_full_disk_still_accepts_deletions_and_commits(tmp_path: Path, way_out
                 await engine.delete_topic("large")
             else:
                 await engine.alter_topic("large", retention="1s")
-            await engine.publish("small", 2, timeout=60)
+            await engine.publish("small", 2, timeout=PATIENCE_S)
             assert [message.payload for message in await engine.history("small", 9)] == [1, 2]
 
     with small_disk(tmp_path / "small", 64 * MIB):

@@ -11,7 +11,6 @@ import errno
 import os
 import shutil
 import subprocess
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -24,6 +23,7 @@ from aegis_cluster.storage.files.disk import RealDisk
 from tests.cluster_directory import ENVIRONMENT
 from tests.integration.cluster import RunningCluster, cluster, read_all, run
 from tests.needs import needs_gcc, needs_root
+from tests.small_disk import small_disk
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -261,19 +261,6 @@ def test_two_emptied_nodes_of_three_are_refused_and_no_record_is_lost(tmp_path: 
             path.rename(data_of(nodes, name))
         nodes.up()
         assert read(nodes, "kept") == payloads
-
-
-@contextmanager
-def small_disk(path: Path, size: int) -> Iterator[None]:
-    """Mount a file system of this size in memory."""
-    path.mkdir(parents=True, exist_ok=True)
-    options = ["-t", "tmpfs", "-o", f"size={size}", "none", str(path)]
-    if subprocess.run(["mount", *options], capture_output=True, check=False).returncode:
-        pytest.skip("file systems cannot be mounted here")
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "-l", str(path)], check=True)
 
 
 def fill_up(directory: Path) -> Path:
