@@ -142,6 +142,14 @@ class StreamingEngine(EarlierCalls):
         self._node: EmbeddedNode | None = None
         self._publisher: Producer | None = None
 
+    def __repr__(self) -> str:
+        where = (
+            f"at {','.join(self._bootstrap)}"
+            if self._directory is None
+            else f"in {self._directory}"
+        )
+        return f"<StreamingEngine {where}, {'open' if self.session.is_open else 'not open'}>"
+
     @classmethod
     def open(
         cls,
@@ -188,14 +196,14 @@ class StreamingEngine(EarlierCalls):
     @classmethod
     def connect(
         cls,
-        bootstrap: str,
+        bootstrap: str | Sequence[str],
         *,
         request_timeout: Seconds | None = None,
         config: StreamingConfig | None = None,
         keys: ClientKeys | None = None,
         cluster_id: str | None = None,
     ) -> StreamingEngine:
-        """An engine for the cluster at these addresses (`"tcp://host:port,tcp://…"`).
+        """An engine for the cluster at these addresses (`"tcp://host:port,tcp://…"`, or a list).
 
         request_timeout: the default of every call's `timeout`. config: defaults of topics and
         clients; None: from `./aegis.toml` and the environment.
@@ -752,6 +760,9 @@ class Channel:
     def __init__(self, engine: StreamingEngine, topic: str) -> None:
         self.topic = topic
         self._engine = engine
+
+    def __repr__(self) -> str:
+        return f"<Channel {self.topic}>"
 
     publish = _on_topic(StreamingEngine.publish)
     publish_many = _on_topic(StreamingEngine.publish_many)

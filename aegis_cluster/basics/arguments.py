@@ -44,15 +44,20 @@ def subclass(value: object, base: type[Any], what: str) -> None:
         raise Misuse(f"{what} is {_given(value)}; give a class derived from {base.__name__}.")
 
 
-def engine(value: T) -> T:
+def engine(value: T, taker: str, otherwise: str = "") -> T:
     """Return `value` if it is an engine of `aegis_cluster`, and not one of `aegis_cluster.sync`.
-    Raises `Misuse`."""
+    Raises `Misuse`. taker: the class that needs it. otherwise: what else it takes."""
     if isinstance(getattr(value, "is_embedded", None), bool):
         return value
-    raise Misuse(
-        f"engine is {_given(value)}; give a StreamingEngine of aegis_cluster. One of"
-        " aegis_cluster.sync goes with the classes of that module."
+    if type(value).__module__.startswith("aegis_cluster.sync"):
+        raise Misuse(
+            f"The engine is a blocking one, and this {taker} is for asyncio. Import {taker} from"
+            " aegis_cluster.sync, too."
+        )
+    what_to_do = (
+        "await it first" if isinstance(value, Awaitable) else f"give a StreamingEngine{otherwise}"
     )
+    raise Misuse(f"engine is {_given(value)}; {what_to_do}.")
 
 
 def name(value: str, what: str = "topic") -> str:

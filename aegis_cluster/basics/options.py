@@ -89,7 +89,7 @@ def given(kind: type[T], config: T | None, options: Mapping[str, Any]) -> T:
         for name in options:
             if name not in known:
                 close = difflib.get_close_matches(name, known, n=1)
-                guess = f"; did you mean {close[0]}?" if close else ""
+                guess = f"; did you mean {close[0]}?" if close else "."
                 raise Misuse(
                     f"{name} is not an option here{guess} Possible: {', '.join(known)}.", key=name
                 )

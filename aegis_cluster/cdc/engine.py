@@ -69,7 +69,7 @@ class CDCEngine:
         topic: TopicConfig | None = None,
         tables: Mapping[str, CDCConfig] | None = None,
     ) -> None:
-        self._engine = arguments.engine(engine)
+        self._engine = arguments.engine(engine, "CDCEngine")
         if not hasattr(source, "confirm"):
             raise Misuse(f"source is {source!r:.60}; give a SQLiteSource(…) or PostgresSource(…).")
         self._source = source
@@ -85,6 +85,9 @@ class CDCEngine:
         self._was_running = False
         self._failure: Exception | None = None
         self._news = asyncio.Event()
+
+    def __repr__(self) -> str:
+        return f"<CDCEngine of the feed {self.feed}>"
 
     @property
     def feed(self) -> str:

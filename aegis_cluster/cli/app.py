@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 import importlib
-import io
 import logging
 import os
 import sys
@@ -17,7 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster import versions
-from aegis_cluster.basics.printable import visible_lines
+from aegis_cluster.basics.printable import visible, visible_lines
+from aegis_cluster.cli.terminal import note, terminal_width, wrapped, write
 from aegis_cluster.errors import AegisError, ConfigError, InvariantBroken, Misuse
 
 if TYPE_CHECKING:
@@ -58,6 +58,8 @@ class LazyGroup(click.Group):
         module, variable = self.lazy[cmd_name][0].split(":")
         command = getattr(importlib.import_module(f"aegis_cluster.cli.{module}"), variable)
         assert isinstance(command, click.Command)
+        for inner in getattr(command, "commands", {}).values():
+            inner.short_help = inner.get_short_help_str(sys.maxsize)  # or click cuts the sentence
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -80,23 +82,24 @@ COMMANDS: Final = {
         "Start, stop and inspect the cluster of this directory.",
     ),
     "kafka": ("kafka_commands:kafka", "Run a broker for clients of Kafka in this directory."),
-    "node": ("node_commands:node", "Format, run and check single nodes."),
     "topic": ("topic_commands:topic", "Create, list, describe, alter and delete topics."),
-    "keys": ("keys_commands:keys", "Create and show key pairs of nodes and clients."),
-    "user": ("user_commands:user", "Add, remove and list users, for clients of Kafka."),
-    "group": ("group_commands:group", "List, describe, reset and delete consumer groups."),
-    "txn": ("txn_commands:txn", "List, describe and abort transactions."),
-    "explain": ("explain_commands:explain", "Explain why something makes no progress."),
-    "cdc": ("cdc_commands:cdc", "Capture the changes of databases into feeds."),
-    "subscription": ("subscription_commands:subscription", "Manage persistent subscriptions."),
     "publish": ("publish:publish", "Publish the rows of a file to a topic."),
     "consume": ("consume:consume", "Print the messages of a topic."),
-    "stream": ("stream_commands:stream", "Run stream processors."),
-    "bench": ("bench:bench", "Measure a cluster of three nodes on this machine."),
+    "group": ("group_commands:group", "List, describe, reset and delete consumer groups."),
+    "subscription": ("subscription_commands:subscription", "Manage persistent subscriptions."),
     "event": ("event_commands:event", "Append and load events, and build tables from them."),
+    "stream": ("stream_commands:stream", "Run stream processors."),
+    "cdc": ("cdc_commands:cdc", "Capture the changes of databases into feeds."),
+    "explain": ("explain_commands:explain", "Explain why something makes no progress."),
+    "txn": ("txn_commands:txn", "List, describe and abort transactions."),
+    "node": ("node_commands:node", "Format, run and check single nodes."),
+    "keys": ("keys_commands:keys", "Create and show key pairs of nodes and clients."),
+    "user": ("user_commands:user", "Add, remove and list users, for clients of Kafka."),
     "log": ("log_commands:log", "Inspect a node's files, and save damaged ones."),
+    "bench": ("bench:bench", "Measure a cluster of three nodes on this machine."),
     "completion": ("completion:completion", "Print a script that lets a shell complete commands."),
 }
+"""The commands of every day come first."""
 
 
 @click.group(
@@ -125,8 +128,11 @@ def app() -> None:
 class _Visible(logging.Formatter):
     """Escapes control characters in warnings, which may contain names that others chose."""
 
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        return "\n".join(wrapped(visible(record.message), terminal_width(err=True)))
+
     def format(self, record: logging.LogRecord) -> str:
-        return visible_lines(super().format(record))
+        return visible_lines(super().format(record))  # with the lines of a traceback
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -157,12 +163,30 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _refused(error: click.ClickException) -> int:
-    if isinstance(error, click.UsageError):
-        text = io.StringIO()
-        error.show(text)
-        click.echo(visible_lines(text.getvalue()), err=True, nl=False)
-        return WRONG_USAGE
-    return _failed(error, error.exit_code, error.message)
+    if isinstance(error, click.exceptions.NoArgsIsHelpError):
+        write(*error.message.split("\n"), err=True)
+    elif isinstance(error, click.UsageError):
+        if error.ctx is not None:
+            hint = f"Try '{error.ctx.command_path} --help' for help."
+            note(*error.ctx.get_usage().split("\n"), hint, "")
+        note(f"Error: {_wrong_words(error)}")
+    else:
+        return _failed(error, error.exit_code, error.message)
+    return WRONG_USAGE
+
+
+def _wrong_words(error: click.UsageError) -> str:
+    from aegis_cluster.cli.suggestions import meant
+
+    if isinstance(error, click.MissingParameter):
+        return " ".join(error.format_message().split())  # click lists choices in lines
+    word = getattr(error, "command_name", None)
+    if isinstance(error, click.NoSuchOption):
+        word = error.option_name
+    if word is None or error.ctx is None:
+        return error.format_message()
+    guesses = " or ".join(f"`{one}`" for one in meant(word, error.ctx))
+    return f"{error.message} Did you mean {guesses}?" if guesses else error.message
 
 
 def _system_failure(error: OSError) -> str:
@@ -187,13 +211,15 @@ _LISTERS: Final = {
 
 
 def _failed(error: BaseException, code: int, text: str) -> int:
-    """Print why a command has failed, and return its exit code."""
+    """Print why a command has failed, and return its exit code. The text is one line, whatever
+    names are in it; further lines are notes of the error."""
     if os.environ.get(DEBUG_VARIABLE):
         import traceback
 
-        traceback.print_exception(error)
+        write(*"".join(traceback.format_exception(error)).splitlines(), err=True)
     lister = _LISTERS.get(type(error).__name__)
     if lister is not None:
-        text += f" `aegis {lister} list` shows all that exist."
-    click.echo(visible_lines(f"aegis: {text}"), err=True)
+        text = f"{text.removesuffix('.')}. `aegis {lister} list` shows all that exist."
+    note(f"aegis: {text}")
+    write(*getattr(error, "__notes__", ()), err=True)  # lines of a log or a file
     return code

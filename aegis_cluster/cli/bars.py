@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any, Self
 
+from aegis_cluster.basics.printable import visible
+
 if TYPE_CHECKING:
     from rich.progress import Progress
 
@@ -51,7 +53,7 @@ class Bars:
         """Set the bar of this name."""
         if self._progress is not None:
             if name not in self._tasks:
-                self._tasks[name] = self._progress.add_task(name)
+                self._tasks[name] = self._progress.add_task(visible(name))
             self._progress.update(self._tasks[name], completed=done, total=total)
 
     def clear(self) -> None:

@@ -6,7 +6,6 @@ import asyncio
 import json
 import signal
 import tempfile
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -18,6 +17,7 @@ from aegis_cluster.bench.run import DURABILITIES, Plan, run
 from aegis_cluster.bench.scenarios import SCENARIOS
 from aegis_cluster.cli.connection import cluster_status, json_option
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.terminal import note, write
 from aegis_cluster.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -98,23 +98,22 @@ def bench(
     for name in durabilities:
         plan.scenarios(name)  # refuses unknown names before anything is started
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    tell = partial(click.echo, err=True)
     with tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=directory.absolute()) as place:
-        tell("measuring the machine")
+        note("measuring the machine")
         limits = measure(Path(place), min(seconds / 5, 2.0))
-        work = run(plan, limits, Path(place), probe=cluster_status, tell=tell)
+        work = run(plan, limits, Path(place), probe=cluster_status, tell=note)
         report = run_until_sigterm(work)
     output.mkdir(parents=True, exist_ok=True)
     lines = table(report)
     found = report.to_json()
     (output / "bench.json").write_text(json.dumps(found, indent=2) + "\n", encoding="utf-8")
     (output / "bench.md").write_text("\n".join(lines) + "\n", encoding="utf-8")
-    click.echo(json.dumps(found) if as_json else "\n".join(lines))
+    write(*([json.dumps(found)] if as_json else lines))
     try:
         plot(report, output / "bench.png")
     except ConfigError as error:
-        click.echo(str(error), err=True)
-    click.echo(f"Written to {output}/: bench.json, bench.md, bench.png", err=True)
+        note(str(error))
+    note(f"Written to {output}/: bench.json, bench.md, bench.png")
 
 
 def run_until_sigterm(work: Coroutine[None, None, Result]) -> Result:

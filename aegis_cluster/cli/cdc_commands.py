@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.basics.meanwhile import meanwhile
-from aegis_cluster.basics.printable import visible
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.bars import Bars
 from aegis_cluster.cli.connection import Found, on_cluster, until_stopped
+from aegis_cluster.cli.explain.findings import counted, seconds
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.tables import size
+from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.errors import RequestTimeout, SourceError
 
 if TYPE_CHECKING:
@@ -54,7 +56,7 @@ async def run(engine: StreamingEngine, config: ConnectorConfig) -> None:
       source = "sqlite:shop.db"       # or "postgresql://user@host/shop"
       name = "shop"                   # of the feed; default: the database's name
       tables = ["users", "orders"]    # default: all
-      [cdc.debezium]                  # also publish each table in Debezium's format
+      [cdc.debezium]                  # also publish in Debezium's format
 
     \b
     Example:
@@ -67,7 +69,7 @@ async def run(engine: StreamingEngine, config: ConnectorConfig) -> None:
     ) as capture:
         async with meanwhile(_report(capture), _publish(capture, config.debezium)):
             await until_stopped(capture.stopped(), by=(signal.SIGTERM,))
-        click.echo(f"feed {capture.feed}: stopped")
+        say(f"feed {capture.feed}: stopped")
 
 
 async def _publish(capture: CDCEngine, config: DebeziumConfig | None) -> None:
@@ -78,7 +80,7 @@ async def _publish(capture: CDCEngine, config: DebeziumConfig | None) -> None:
         async with capture.debezium(config) as publisher:
             await publisher.stopped()
     except Exception as error:  # noqa: BLE001 - it is reported
-        click.echo(f"feed {capture.feed}: publishing for Debezium has stopped: {error}", err=True)
+        note(f"feed {capture.feed}: publishing for Debezium has stopped: {error}")
 
 
 async def _report(capture: CDCEngine) -> None:
@@ -90,7 +92,7 @@ async def _report(capture: CDCEngine) -> None:
             if state is not None and (state.role, state.error) != last:
                 last = (state.role, state.error)
                 reason = f": {state.error}" if state.error else ""
-                click.echo(f"feed {capture.feed}: {state.role}{reason}")
+                say(f"feed {capture.feed}: {state.role}{reason}")
             progress = capture.progress()
             _show(bars, None if progress is None else progress._asdict())
             await asyncio.sleep(LOOK_S)
@@ -129,9 +131,9 @@ async def status(engine: StreamingEngine, feed: str | None) -> Found:
 
     def show() -> None:
         for one in found:
-            click.echo(visible(_described(one)))
+            say(_described(one))
         if not found:
-            click.echo("There is no change feed; 'aegis cdc run CONFIG' creates one.", err=True)
+            note("There is no change feed; `aegis cdc run CONFIG` creates one.")
 
     return found, show
 
@@ -151,19 +153,19 @@ def _described(one: dict[str, Any]) -> str:
     """A line for a person."""
     from aegis_cluster.cdc.commands import SILENT_S
 
-    parts = [f"{one['records']:,} records in {one['partitions']} partitions"]
+    parts = [f"{counted(one['records'], 'record')} in {counted(one['partitions'], 'partition')}"]
     role = one["role"]
     if role == "unknown":
         return f"{one['feed']}: no connector has run lately; {parts[0]}"
     if one["silent_s"] > SILENT_S and role != "stopped":
-        parts.append(f"nothing heard for {one['silent_s']:.0f} s")
+        parts.append(f"nothing heard for {seconds(round(one['silent_s'] * 1000))}")
     elif role == "running":
         parts.append("current" if one["is_current"] else "behind")
         if "lag_bytes" in one:
-            parts.append(f"{one['lag_seconds']:.1f} s behind")
-            size = f"{one['lag_bytes']:,} bytes of the server's log"
+            parts.append(f"{seconds(round(one['lag_seconds'] * 1000))} behind")
+            left = f"{size(one['lag_bytes'])} of the server's log"
             has_slot = "lag_kept_seconds" not in one
-            parts.append(f"its slot keeps {size}" if has_slot else f"{size} to read")
+            parts.append(f"its slot keeps {left}" if has_slot else f"{left} to read")
         snapshot = one["snapshot"]
         if snapshot is not None:
             of = "" if snapshot["estimate"] is None else f" of about {snapshot['estimate']:,}"

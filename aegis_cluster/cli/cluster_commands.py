@@ -20,6 +20,7 @@ from aegis_cluster.cli.connection import (
     timeout_option,
 )
 from aegis_cluster.cli.explain.findings import counted, listed
+from aegis_cluster.cli.terminal import note
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.local import LocalCluster
 from aegis_cluster.node.node_files import LocalNode, Wanted, bootstrap_of, load_nodes
@@ -36,9 +37,7 @@ def cluster() -> None:
 
 def local_cluster() -> LocalCluster:
     """The nodes of this directory; the user hears of each step."""
-    return LocalCluster(
-        Path.cwd(), probe=cluster_status, tell=lambda text: click.echo(text, err=True)
-    )
+    return LocalCluster(Path.cwd(), probe=cluster_status, tell=note)
 
 
 @contextmanager
@@ -47,7 +46,7 @@ def interruptible() -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        click.echo(f"aegis: interrupted; {_what_runs()}", err=True)
+        note(f"aegis: interrupted; {_what_runs()}")
         raise
 
 
@@ -72,7 +71,7 @@ def bring_up(wanted: Wanted, timeout_ms: int) -> list[LocalNode]:
         nodes = local_cluster().up(wanted, seconds=timeout_ms / 1000)
     configs = [node.config for node in nodes if node.config.has_keys]
     if any(one.http or (one.kafka and not one.kafka_users) for one in configs):
-        click.echo("The keys do not guard the gateways, which ask for no login.", err=True)
+        note("The keys do not guard the gateways, which ask for no login.")
     return nodes
 
 
@@ -141,7 +140,7 @@ def up(
     \b
     Examples:
       aegis cluster up --nodes 3
-      aegis cluster up --nodes 3 --base-port 8000     (a second cluster, in another directory)
+      aegis cluster up --base-port 8000     (a second one, in another directory)
       aegis cluster up --secure --http
     """
     wanted = Wanted(nodes, shards, base_port, secure, http=http, http_port=http_port)
@@ -151,17 +150,17 @@ def up(
         {"name": node.name, "endpoint": node.config.endpoint, "data": str(node.config.data)}
         for node in running
     ]
-    text = f"{counted(len(running), 'node', 'serve')}: {addresses}"
+    text = [f"{counted(len(running), 'node', 'serve')}: {addresses}"]
     urls = http_urls(running)
     if urls:
-        text += f"\nHTTP: {' '.join(urls)}"
+        text.append(f"HTTP: {' '.join(urls)}")
     return {"bootstrap": addresses, "nodes": listed, "http": urls}, text
 
 
 @cluster.command()
 @prints
 def down() -> Found:
-    """Stop all nodes. They hand over their leaderships first; one that hangs is killed.
+    """Stop all nodes. Their data stays; a node that hangs is killed.
 
     \b
     Example:
@@ -205,13 +204,19 @@ def restart(node: str, timeout_ms: int) -> Found:
 
 
 @cluster.command()
-@click.option("--all", "with_internal", is_flag=True, help="Show the cluster's own topics too.")
+@click.option("--all", "with_internal", is_flag=True, help="Also show internal topics.")
+@click.option("--partitions", is_flag=True, help="Show a row for each partition.")
 @on_cluster("5s", with_engine=False)
-async def status(with_internal: bool) -> Found:
-    """Say whether the cluster works; show its nodes, leases, topics and replicas.
+async def status(with_internal: bool, partitions: bool) -> Found:
+    """Say whether the cluster works; show its controller, nodes, leases and topics.
+
+    The size of a topic is that of one copy. The topics that the cluster, processors and connectors
+    keep for themselves are shown only if something is wrong with them.
 
     \b
-    Example:
+    Examples:
+      aegis cluster status
+      aegis cluster status --partitions --all
       aegis cluster status --json
     """
     view = await status_now()
@@ -221,7 +226,7 @@ async def status(with_internal: bool) -> Found:
     def show() -> None:
         from aegis_cluster.cli.status_report import print_status
 
-        print_status(view, expected, with_internal=with_internal)
+        print_status(view, expected, with_internal=with_internal, partitions=partitions)
 
     return view, show
 

@@ -12,6 +12,7 @@ import click
 from click.shell_completion import get_completion_class
 
 from aegis_cluster.cli.app import PROGRAM, CommandFailed
+from aegis_cluster.cli.terminal import write
 
 _VARIABLE: Final = f"_{PROGRAM.upper()}_COMPLETE"
 
@@ -34,4 +35,5 @@ def completion(shell: str) -> None:
     if shell == "bash" and shutil.which("bash") is None:
         raise CommandFailed("there is no bash on this machine, so its version cannot be checked")
     root = click.get_current_context().find_root().command
-    click.echo(kind(root, {}, PROGRAM, _VARIABLE).source())
+    script = kind(root, {}, PROGRAM, _VARIABLE).source()
+    write(*(tuple(line.split("\t")) for line in script.split("\n")))

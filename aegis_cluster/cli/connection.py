@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import json
 import os
 import signal
 from collections.abc import Callable
@@ -22,6 +21,7 @@ import click
 from aegis_cluster.basics.meanwhile import meanwhile
 from aegis_cluster.cli.explain.findings import listed
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.terminal import say, write_json
 from aegis_cluster.config import load_streaming_config, parse_duration
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.node.here import Here, cluster_here, embedded_engines
@@ -41,9 +41,9 @@ _SECURITY: Final = "aegis_cluster.security"
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 Result = TypeVar("Result")
-Found = tuple[Any, str | Callable[[], None]]
-"""The result of a command: a value for `--json`, and a text for people or a function that prints
-it."""
+Found = tuple[Any, str | list[str] | Callable[[], None]]
+"""The result of a command: a value for `--json`, and for people one line, several, or a function
+that prints them."""
 
 
 def prints(command: Callable[..., Found]) -> Callable[..., None]:
@@ -53,11 +53,11 @@ def prints(command: Callable[..., Found]) -> Callable[..., None]:
     def printing(*, as_json: bool, **arguments: Any) -> None:
         value, text = command(**arguments)
         if as_json:
-            click.echo(json.dumps(value, default=datetime.isoformat))
+            write_json(value, default=datetime.isoformat)
         elif callable(text):
             text()
-        elif text:
-            click.echo(text)
+        else:
+            say(*([text] if isinstance(text, str) else text))
 
     return json_option(printing)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import json
-import sys
 from datetime import UTC
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,9 +16,12 @@ import click
 from aegis_cluster.basics.printable import visible
 from aegis_cluster.cli.connection import on_cluster
 from aegis_cluster.cli.start import PLACE_HELP, both_readings, place
-from aegis_cluster.errors import OffsetOutOfRange
+from aegis_cluster.cli.terminal import note, write
+from aegis_cluster.errors import AegisError, OffsetOutOfRange
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from aegis_cluster import Offset, ReceivedMessage, StreamingEngine, Subscriber
 
 POLL_RECORDS: Final = 500
@@ -51,6 +53,7 @@ POLL_SECONDS: Final = 0.5
     default="text",
     help="text: partition, offset, key, payload; json: one object per line, with all fields.",
 )
+@click.option("--json", "is_json", is_flag=True, help="The same as --format json.")
 @on_cluster(with_json=False)
 async def consume(
     engine: StreamingEngine,
@@ -60,8 +63,11 @@ async def consume(
     count: int | None,
     to_end: bool,
     kind: str,
+    is_json: bool,
 ) -> None:
     """Print the messages of TOPIC until Ctrl-C, --count or --to-end.
+
+    Without --from, only messages that arrive from now on are printed.
 
     \b
     Examples:
@@ -71,23 +77,52 @@ async def consume(
     """
     from aegis_cluster import SubscribeConfig
 
-    render = as_json if kind == "json" else as_text
+    render: Callable[[ReceivedMessage], str | tuple[str, ...]]
+    render = as_json if is_json or kind == "json" else as_fields
     config = SubscribeConfig(start=start, group_id=group)
     with both_readings(start):
         async with engine.subscribe(topic, config) as subscriber:
             ends = await _ends(engine, topic, subscriber) if to_end else None
             others: dict[int, int] = {}
+            is_silent = True
             while count != 0 and not _reached(subscriber, others, ends):
                 polled = await subscriber.poll(POLL_RECORDS, POLL_SECONDS)
                 wanted = [message for message in polled if _within(message, ends)][:count]
-                for message in wanted:
-                    sys.stdout.write(render(message) + "\n")
-                sys.stdout.flush()
+                write(*(render(message) for message in wanted))
+                if is_silent and not (polled or to_end) and await _is_at_end(subscriber):
+                    note(f"Waiting for messages in {topic}; Ctrl-C stops.", *_hints(start, group))
+                    is_silent = False
+                is_silent = is_silent and not wanted
                 count = None if count is None else count - len(wanted)
                 if group is not None:
                     for message in wanted:
                         await message.ack()
                     others = await _positions(engine, group, topic) if not polled else others
+            if is_silent and ends is not None:
+                if any(ends.values()):
+                    note(f"There is nothing new in {topic}.", *_hints(start, group))
+                else:
+                    note(f"There are no messages in {topic}.")
+
+
+async def _is_at_end(subscriber: Subscriber) -> bool:
+    """Whether it has partitions and all of their messages; a poll may also be empty by chance."""
+    try:
+        lag = await subscriber.lag(timeout=POLL_SECONDS)
+    except AegisError:
+        return False
+    return bool(lag) and not any(lag.values())
+
+
+def _hints(start: Offset, group: str | None) -> list[str]:
+    """How to see the messages before the place at which the reader has started."""
+    from aegis_cluster import Offset
+
+    if start == Offset.EARLIEST and group is None:
+        return []
+    if group is None:
+        return ["`--from earliest` also prints the messages that it has already."]
+    return [f"`aegis group reset {group} --to earliest` lets the group read it again."]
 
 
 async def _positions(engine: StreamingEngine, group: str, topic: str) -> dict[int, int]:
@@ -129,14 +164,13 @@ def _within(message: ReceivedMessage, ends: dict[int, int] | None) -> bool:
     return ends is None or message.offset < ends.get(message.partition, message.offset)
 
 
-def as_text(message: ReceivedMessage) -> str:
-    """Partition and offset, key, payload in one line; strings as they are, other values as JSON.
+def as_fields(message: ReceivedMessage) -> tuple[str, ...]:
+    """Partition and offset, key, payload; strings as they are, other values as JSON.
 
-    Control characters are escaped, except tabs in the payload, which is the last field.
+    The payload is last, so its tabs may stay.
     """
-    key = "-" if message.key is None else visible(_text(message.key))
-    payload = "\t".join(map(visible, _text(message.payload).split("\t")))
-    return f"{message.partition}/{message.offset}\t{key}\t{payload}"
+    key = "-" if message.key is None else _text(message.key)
+    return f"{message.partition}/{message.offset}", key, *_text(message.payload).split("\t")
 
 
 def _text(value: Any) -> str:

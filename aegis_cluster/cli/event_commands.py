@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from aegis_cluster.basics.printable import visible
 from aegis_cluster.cli.bars import Bars
 from aegis_cluster.cli.connection import Found, json_option, on_cluster, until_stopped
 from aegis_cluster.cli.event_rows import events_of, row_of, shown
+from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.loading import load_variable, users_code
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.terminal import note, write, write_json
 from aegis_cluster.event import (
     TOPIC,
     Event,
@@ -113,7 +114,7 @@ async def append(
 
     \b
     Example:
-      aegis event append account-123 --type MoneyDeposited --data '{"amount": 100}'
+      aegis event append account-123 --type Deposited --data '{"amount": 100}'
     """
     if (event_type is None) == (events is None):
         raise click.UsageError("Give one event with --type, or a file of events with --file.")
@@ -121,7 +122,9 @@ async def append(
         events = [Event(event_type or "", data, metadata, event_id)]
     done = await EventStore(engine, topic).append(stream, events, expected_version=expected)
     versions = f"versions {done.first_version} to {done.version}"
-    return asdict(done), f"Appended {len(events)} events to {stream}: {versions}."
+    if len(events) == 1:
+        versions = f"version {done.version}"
+    return asdict(done), f"Appended {counted(len(events), 'event')} to {stream}: {versions}."
 
 
 @event.command()
@@ -152,11 +155,15 @@ async def load(
         stream, from_version=from_version, backwards=backwards, limit=limit
     )
     if as_json:
-        click.echo(json.dumps([row_of(one) for one in found], ensure_ascii=False))
+        write_json([row_of(one) for one in found], ensure_ascii=False)
         return
     for one in found:
-        data = visible(json.dumps(shown(one.data), ensure_ascii=False))
-        click.echo(f"{one.version}\t{visible(one.event_type)}\t{data}")
+        write((str(one.version), one.event_type, json.dumps(shown(one.data), ensure_ascii=False)))
+    if not found and limit != 0:
+        where = (
+            f"in the topic {topic}" if from_version is None else f"from version {from_version} on"
+        )
+        note(f"The stream {stream} has no events {where}.")
 
 
 class Projections(NamedTuple):
@@ -210,7 +217,7 @@ async def project(
     with users_code(f"{projections.target} on {path}"), Bars("events") as bars:
         runners = {one.name: ProjectionRunner(store, one, path) for one in projections.listed}
         applied = await _project(runners, bars, rebuild=rebuild, follow=follow)
-    return applied, "\n".join(f"{name}: {n} events applied." for name, n in applied.items())
+    return applied, [f"{name}: {counted(n, 'event')} applied." for name, n in applied.items()]
 
 
 async def _project(

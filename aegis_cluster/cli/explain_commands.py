@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from aegis_cluster.basics.printable import visible
 from aegis_cluster.cli.connection import Found, duration, on_cluster, status_now
 from aegis_cluster.cli.explain import gather
 
@@ -104,7 +103,7 @@ async def txn(engine: StreamingEngine, name: str) -> Found:
 def _found(found: Explanation) -> Found:
     lines = []
     for finding in found.findings:
-        lines.append(visible(finding.what))
+        lines.append(finding.what)
         if finding.do:
-            lines.append(f"  What to do: {visible(finding.do)}")
-    return found.as_json(), "\n".join(lines)
+            lines.append(f"  What to do: {finding.do}")
+    return found.as_json(), lines

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.printable import visible
 from aegis_cluster.cli.connection import Found, on_cluster
+from aegis_cluster.cli.lags import LAG_S, total_lags
 from aegis_cluster.cli.start import both_readings, place_option, positions_found
-from aegis_cluster.cli.tables import red, show
+from aegis_cluster.cli.tables import Red, amount, show
+from aegis_cluster.cli.terminal import say
 
 if TYPE_CHECKING:
     from aegis_cluster import GroupDescription, Offset, StreamingEngine, TopicPartition
@@ -28,15 +29,20 @@ def group() -> None:
 @group.command("list")
 @on_cluster()
 async def list_command(engine: StreamingEngine) -> Found:
-    """List all consumer groups.
+    """List all consumer groups, each with the number of messages that it has not read.
 
     \b
     Example:
       aegis group list --json
     """
     found = await engine.list_groups()
-    rows = [(one.name, one.state, str(one.members)) for one in found]
-    return [asdict(one) for one in found], partial(show, ("group", "state", "members"), rows)
+    limit = min(LAG_S, engine.request_timeout)
+    lags = await total_lags({one.name: engine.group(one.name).lag(timeout=limit) for one in found})
+    pairs = list(zip(found, lags, strict=True))
+    rows = [(one.name, one.state, str(one.members), amount(lag)) for one, lag in pairs]
+    columns, empty = ("group", "state", "members", "lag"), "There are no consumer groups."
+    values = [asdict(one) | {"lag": lag} for one, lag in pairs]
+    return values, partial(show, columns, rows, empty=empty)
 
 
 @group.command()
@@ -84,7 +90,7 @@ async def delete(engine: StreamingEngine, name: str) -> Found:
       aegis group delete order-processor
     """
     await engine.group(name).delete()
-    return {"deleted": name}, f"deleted {visible(name)}"
+    return {"deleted": name}, f"deleted {name}"
 
 
 def _as_json(found: GroupDescription, lag: dict[TopicPartition, int]) -> dict[str, Any]:
@@ -102,24 +108,24 @@ def _as_json(found: GroupDescription, lag: dict[TopicPartition, int]) -> dict[st
 
 
 def _show(found: GroupDescription, lag: dict[TopicPartition, int]) -> None:
-    click.echo(
-        f"{visible(found.name)}: {found.state}, epoch {found.epoch}, coordinator"
-        f" {visible(found.coordinator)}"
-    )
+    say(f"{found.name}: {found.state}, epoch {found.epoch}, coordinator {found.coordinator}")
     members = [
         (
             member.member_id if member.static else member.member_id[:MEMBER_CHARS],
             member.client,
             ", ".join(map(str, member.assigned)) or "-",
             ", ".join(map(str, member.revoking)) or "-",
-            "yes" if member.connected else red("no"),
+            "yes" if member.connected else Red("no"),
         )
         for member in found.members
     ]
-    if members:
-        show(("member", "client", "reads", "gives up", "heard"), members)
+    show(("member", "client", "reads", "gives up", "connected"), members)
     positions = [
-        (one.topic, str(one.partition), str(offset), str(lag.get(one, "-")))
+        (one.topic, str(one.partition), str(offset), amount(lag.get(one)))
         for one, offset in found.positions.items()
     ]
-    show(("topic", "partition", "position", "lag"), positions)
+    show(
+        ("topic", "partition", "position", "lag"),
+        positions,
+        empty="It has committed no position yet.",
+    )

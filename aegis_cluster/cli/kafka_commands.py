@@ -72,7 +72,7 @@ def up(
     if urls := http_urls(running):
         lines.append(f"HTTP: {' '.join(urls)}")
     lines.append(f"Try it: kcat -b {_served_at(running)[0]} -L")
-    return {"bootstrap": addresses, "started": not ran_before, "http": urls}, "\n".join(lines)
+    return {"bootstrap": addresses, "started": not ran_before, "http": urls}, lines
 
 
 @kafka.command()
@@ -115,7 +115,7 @@ def status() -> Found:
             else "The nodes of this directory do not serve clients of Kafka; `aegis kafka up`"
             " makes them brokers."
         )
-    text = "\n".join(f"{address} answers" for address in answers)
+    text = [f"{address} answers" for address in answers]
     return {"brokers": list(answers)}, text
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import click
 
 from aegis_cluster.cli.connection import Found, prints
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.terminal import write
 from aegis_cluster.security.keys import load_pair, new_pair, write_new_pair
 
 
@@ -40,10 +42,10 @@ def new(name: str, out: Path) -> Found:
     pair = new_pair(name)
     secret, public = write_new_pair(pair, out)
     found = {"name": name, "public": pair.public, "key": str(secret), "pub": str(public)}
-    return found, (
-        f"{secret}  the secret key of {name}; keep it here\n"
-        f"{public}  the public key; copy it to everyone who shall accept {name}"
-    )
+    return found, [
+        f"{secret}  the secret key of {name}; keep it here",
+        f"{public}  the public key; copy it to everyone who shall accept {name}",
+    ]
 
 
 @keys.command()
@@ -57,4 +59,6 @@ def show(key_file: Path) -> Found:
       aegis keys show node-1.key > node-1.pub
     """
     pair = load_pair(key_file)
-    return {"name": pair.name, "public": pair.public}, pair.public_file().removesuffix("\n")
+    return {"name": pair.name, "public": pair.public}, partial(
+        write, *pair.public_file().splitlines()
+    )

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from aegis_cluster.basics.blame import place_of
 from aegis_cluster.cli.app import DEBUG_VARIABLE, CommandFailed
 from aegis_cluster.errors import AegisError
 
@@ -49,5 +50,6 @@ def users_code(name: str) -> Iterator[None]:
         if isinstance(found, AegisError):
             raise found from None
         raise CommandFailed(
-            f"{name} failed with {type(found).__name__}: {found} ({DEBUG_VARIABLE}=1 shows where)"
+            f"{name} failed with {type(found).__name__}: {found}{place_of(found)}."
+            f" {DEBUG_VARIABLE}=1 shows the traceback."
         ) from error

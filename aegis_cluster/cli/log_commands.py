@@ -7,7 +7,6 @@ directory that a node uses.
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
@@ -19,8 +18,10 @@ import click
 
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Found, json_option, prints, timeout_option
+from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.log_report import print_report
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.terminal import say, write_json
 from aegis_cluster.errors import Corruption
 from aegis_cluster.node import log_files
 from aegis_cluster.node.log_files import Loss, Target
@@ -116,7 +117,8 @@ def salvage(
     \b
     Examples:
       aegis log salvage orders/0 --output orders-0.jsonl
-      aegis log salvage ./data/node-1/partitions/orders-0-g5 --into ./rescued --topic orders
+      aegis log salvage ./data/node-1/partitions/orders-0-g5 \\
+          --into ./rescued --topic orders
     """
     if into is not None and output is not None:
         raise click.UsageError(
@@ -271,13 +273,13 @@ async def _publish(
 def _print_tally(tally: _Tally, *, as_json: bool, on_stderr: bool) -> None:
     if as_json:
         found = asdict(tally) | {"lost": [loss._asdict() for loss in tally.lost]}
-        click.echo(json.dumps(found), err=on_stderr)
+        write_json(found, err=on_stderr)
         return
-    lines = [f"saved {tally.records:,} records of {tally.topic}/{tally.partition}"]
+    lines = [f"saved {counted(tally.records, 'record')} of {tally.topic}/{tally.partition}"]
     if tally.undecodable:
         lines.append(f"{tally.undecodable:,} of them cannot be decoded and were saved as bytes")
     lost = [*map(_lost, tally.lost), *tally.bad_batches]
-    click.echo("\n".join([*lines, *(lost or ["no records are lost"])]), err=on_stderr)
+    say(*lines, *(lost or ["no records are lost"]), err=on_stderr)
 
 
 def _lost(loss: Loss) -> str:

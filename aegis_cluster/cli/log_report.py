@@ -5,7 +5,9 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
-from aegis_cluster.cli.tables import number, say
+from aegis_cluster.cli.explain.findings import counted
+from aegis_cluster.cli.tables import number
+from aegis_cluster.cli.terminal import say
 
 _BAD = {"damaged": "red", "torn tail": "yellow", "mendable": "yellow"}
 
@@ -23,7 +25,7 @@ def print_report(report: dict[str, Any]) -> None:
         text = f"cluster {who['cluster_id']}, node {who['node']}, incarnation {who['incarnation']}"
         say(text)
     for problem in report.get("problems", []):
-        say(problem, style="red")
+        say(problem, colour="red")
     for shard in report.get("shards", []):
         _shard(shard)
     for partition in report["partitions"]:
@@ -31,17 +33,17 @@ def print_report(report: dict[str, Any]) -> None:
 
 
 def _shard(shard: dict[str, Any]) -> None:
-    say(f"\nshard {shard['shard']}", style="bold")
+    say("", f"shard {shard['shard']}", colour="bold")
     for slot in shard["checkpoints"]:
         text = ", ".join(f"{name} {slot[name]}" for name in _SLOT if name in slot)
-        say(f"  {slot['file']}: {slot['state']}  {text}", _BAD.get(slot["state"]))
+        say(f"  {slot['file']}: {slot['state']}  {text}", colour=_BAD.get(slot["state"]))
     for journal in shard["journals"]:
         text = f"generation {journal['generation']}, rounds {journal['first_round']} to"
         text += f" {journal['last_round']}, {journal['rounds_to_replay']} to replay"
         bad = journal["unreadable_rounds"]
         say(f"  {journal['file']}: {text}" + (f", {bad} unreadable" if bad else ""))
     for problem in shard["problems"]:
-        say(f"  {problem}", style="red")
+        say(f"  {problem}", colour="red")
 
 
 _SLOT = ("sequence", "generation", "round", "groups", "reason")
@@ -49,20 +51,20 @@ _SLOT = ("sequence", "generation", "round", "groups", "reason")
 
 def _partition(report: dict[str, Any]) -> None:
     name = f"{report['topic']}/{report['partition']}"
-    say(f"\n{name}  {report['state']}", _BAD.get(report["state"], "bold"))
+    say("", f"{name}  {report['state']}", colour=_BAD.get(report["state"], "bold"))
     say(f"  {report['directory']}")
     offsets = _offsets(report["start_offset"], report["end_offset"])
     indexes = f"index {number(report['first_index'])} to {number(report['last_index'])}"
     durable = f"synced up to index {report['durable_index']}"
-    say(f"  {report['records']} records, {offsets}; {indexes}, {durable}")
+    say(f"  {counted(report['records'], 'record')}, {offsets}; {indexes}, {durable}")
     journal = report["journal"]
     if journal["frames"]:
         span = f"index {journal['first_index']} to {journal['last_index']}"
-        say(f"  the journal holds {journal['frames']} frames more or again: {span}")
+        say(f"  the journal holds {counted(journal['frames'], 'frame')} more or again: {span}")
     if report["snapshot"]:
         say(f"  snapshot at index {report['snapshot']['index']}")
     for problem in report["problems"]:
-        say(f"  {problem}", style="red")
+        say(f"  {problem}", colour="red")
     _segments(report["segments"])
 
 
@@ -71,7 +73,7 @@ def _segments(segments: list[dict[str, Any]]) -> None:
         index = f"index {number(one['first_index'])} to {number(one['last_index'])}"
         offsets = _offsets(one["base_offset"], one["end_offset"])
         terms = "terms " + (" ".join(map(str, one["terms"])) or "-")
-        counts = f"{one['bytes']} bytes, {one['frames']} frames, {one['records']} records"
+        counts = ", ".join(counted(one[f"{what}s"], what) for what in ("byte", "frame", "record"))
         if one.get("compactions"):
             counts += f", {one['rewritten']} of them compacted"
         times = f"{_time(one['first_time_ms'])} to {_time(one['last_time_ms'])}"
@@ -80,7 +82,7 @@ def _segments(segments: list[dict[str, Any]]) -> None:
     for one in segments:
         for problem in one["problems"]:
             place = f"  {one['file']}, byte {problem['position']}, {problem['bytes']} bytes"
-            say(f"{place}: {problem['reason']}", style="red")
+            say(f"{place}: {problem['reason']}", colour="red")
         if one["leftover_bytes"]:
             text = f"{one['leftover_bytes']} bytes from before a truncation follow the end"
             say(f"  {one['file']}: {text}")

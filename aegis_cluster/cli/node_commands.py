@@ -12,6 +12,7 @@ from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Found, prints, step_down, timeout_option
 from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.config import load_node_config
 from aegis_cluster.ids import ShardId
 from aegis_cluster.node.formatting import format_files
@@ -39,7 +40,7 @@ def run(config_file: Path) -> None:
     config_file = config_file.absolute()
     config = load_node_config(config_file)
     log = config.data / LOG_NAME
-    click.echo(f"{config.name} starts; its log is {log}", err=True)
+    note(f"{config.name} starts; its log is {log}")
     if not run_node(config_file, step_down=step_down):
         raise CommandFailed(f"{config.name} cannot run as it is; {log} says why")
 
@@ -73,7 +74,7 @@ def health(config_file: Path, timeout_ms: int) -> None:
                 cluster_id=cluster_id_in(config.data),
             )
         )
-    click.echo(f"{config.name} serves with {counted(config.shards, 'shard')}")
+    say(f"{config.name} serves with {counted(config.shards, 'shard')}")
 
 
 @node.command("format")
@@ -117,4 +118,4 @@ def format_command(config_files: tuple[Path, ...], join: str | None) -> Found:
         lines.append(
             f"{config.name}: cluster {one.cluster_id}, incarnation {one.incarnation} ({role})"
         )
-    return values, "\n".join(lines)
+    return values, lines

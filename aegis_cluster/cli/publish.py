@@ -29,6 +29,7 @@ from aegis_cluster.cli.records import (
     read_rows,
 )
 from aegis_cluster.cli.tally import Tally
+from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.errors import AegisError, ConfigError
 
 if TYPE_CHECKING:
@@ -147,7 +148,7 @@ def publish(
     except AegisError as error:
         raise CommandFailed(f"{error} ({tally.after_failure(error)})") from error
     except KeyboardInterrupt as error:
-        click.echo(f"aegis: stopped; {tally.after_failure(error)}", err=True)
+        note(f"aegis: stopped; {tally.after_failure(error)}")
         raise
     found = {
         "topic": topic,
@@ -162,9 +163,9 @@ def publish(
     }
 
     def show() -> None:
-        click.echo(f"{tally.summary(topic)}, read as {source.read_as}")
+        say(f"{tally.summary(topic)}, read as {source.read_as}")
         for what, (count, line) in source.remarks.items():
-            click.echo(f"{what}: {count:,}, the first on line {line}", err=True)
+            note(f"{what}: {count:,}, the first on line {line}")
 
     return found, show
 

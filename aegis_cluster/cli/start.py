@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from aegis_cluster.cli.app import CommandFailed
+from aegis_cluster.cli.terminal import write
 from aegis_cluster.errors import OffsetOutOfRange
 
 if TYPE_CHECKING:
@@ -47,7 +49,7 @@ def positions_found(positions: Mapping[TopicPartition, int]) -> Found:
     """The new positions of a group or a subscription, for `prints`."""
     rows = sorted(positions.items())
     value = [{**place._asdict(), "offset": offset} for place, offset in rows]
-    return value, "\n".join(f"{place}\t{offset}" for place, offset in rows)
+    return value, partial(write, *((str(place), str(offset)) for place, offset in rows))
 
 
 @contextmanager

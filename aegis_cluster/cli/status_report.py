@@ -7,32 +7,54 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.wall_clock import clock_problem
 from aegis_cluster.cli.explain.findings import counted, listed, seconds
-from aegis_cluster.cli.tables import red, say, show, topic_table
-from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.cli.tables import Red, show, size
+from aegis_cluster.cli.terminal import say
+from aegis_cluster.cli.topic_report import (
+    is_behind,
+    is_internal,
+    note_hidden,
+    show_partitions,
+    show_topics,
+    trouble_of,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 
-def print_status(view: dict[str, Any], expected: Sequence[str], *, with_internal: bool) -> None:
+def print_status(
+    view: dict[str, Any], expected: Sequence[str], *, with_internal: bool, partitions: bool
+) -> None:
     """Print a `status`. expected: names of nodes that should be in it. with_internal: also the
-    partitions of the cluster's own topics."""
-    troubles = list(problems(view, expected))
-    say(f"Needs attention: {'; '.join(troubles)}." if troubles else f"All is well: {_whole(view)}.")
-    for sentence in _details(view["nodes"]):
-        say(sentence, "red")
+    internal topics that are well. partitions: a row for each."""
+    topics = [
+        one for one in view["topics"] if with_internal or trouble_of(one) or not is_internal(one)
+    ]
+    troubles = "; ".join(problems(view, expected))
+    say(f"Needs attention: {troubles}." if troubles else f"All is well: {_whole(view, topics)}.")
+    say(*_details(view["nodes"]), colour="red")
+    if not view["nodes"]:
+        return
+    say(_controller(view))
     way_back = view.get("release", {}).get("way_back")
     if way_back:
         say(f"Nodes may go back to release {way_back} until `aegis cluster finalize`.")
-    if not view["nodes"]:
-        return
     say("")
     _show_nodes(view["nodes"])
     _show_leases(view.get("view", {}))
-    topics = [one for one in view["topics"] if with_internal or not is_internal_topic(one["name"])]
     if topics:
         say("")
-        topic_table(topics)
+        (show_partitions if partitions else show_topics)(topics)
+    note_hidden(len(view["topics"]) - len(topics))
+
+
+def _controller(view: dict[str, Any]) -> str:
+    name = view.get("controller")
+    if name is None:
+        return "There is no controller now."
+    if any(node["name"] == name and node["alive"] for node in view["nodes"]):
+        return f"The controller is {name}."
+    return f"The last controller was {name}, which does not answer."
 
 
 def _partitions(view: dict[str, Any]) -> dict[str, dict[str, Any]]:
@@ -51,11 +73,7 @@ def problems(view: dict[str, Any], expected: Sequence[str] = ()) -> Iterator[str
     absent = [name for name in expected if name not in known]
     silent = [node["name"] for node in view["nodes"] if not node["alive"]]
     leaderless = [name for name, one in partitions.items() if one["leader"] is None]
-    behind = [
-        name
-        for name, one in partitions.items()
-        if one["leader"] is not None and set(one["replicas"]) - set(one["in_sync"])
-    ]
+    behind = list(filter(is_behind, partitions.values()))
     if silent:
         yield f"{listed(silent)} {'does' if len(silent) == 1 else 'do'} not answer"
     if absent:
@@ -70,9 +88,9 @@ def problems(view: dict[str, Any], expected: Sequence[str] = ()) -> Iterator[str
         yield "see below"
 
 
-def _whole(view: dict[str, Any]) -> str:
+def _whole(view: dict[str, Any], shown: list[dict[str, Any]]) -> str:
     serving = counted(len(view["nodes"]), "node", "serve")
-    count = len(_partitions(view))
+    count = sum(len(topic["partitions"]) for topic in shown)
     return f"{serving}, {counted(count, 'partition')} in sync" if count else serving
 
 
@@ -101,10 +119,10 @@ def _show_nodes(nodes: list[dict[str, Any]]) -> None:
         figures = (
             _age(node.get("since_ms"), node.get("clock_ahead_ms") or 0),
             f"{sum(each['cpu_percent'] for each in loads):.0f} %" if loads else "-",
-            _size(sum(each["memory_bytes"] for each in loads) if loads else None),
-            _size(free),
+            size(sum(each["memory_bytes"] for each in loads) if loads else None),
+            size(free),
         )
-        rows.append((*row, *figures) if node["alive"] else (*row, red("no answer")))
+        rows.append((*row, *figures) if node["alive"] else (*row, Red("no answer")))
     show(
         ("node", "address", "version", "shards", "up for", "cpu", "memory", "disk free"),
         rows,
@@ -113,7 +131,7 @@ def _show_nodes(nodes: list[dict[str, Any]]) -> None:
 
 def _show_leases(view: dict[str, Any]) -> None:
     if view.get("state") == "down":
-        say(f"Load figures and leases are not available now: {view['why']}", "yellow")
+        say(f"Load figures and leases are not available now: {view['why']}", colour="yellow")
     if view.get("leases"):
         say("")
         rows = [
@@ -127,9 +145,3 @@ def _age(since_ms: int | None, clock_ahead_ms: int) -> str:
     if since_ms is None:
         return "-"
     return seconds(max(0, round(time.time() * 1000) - since_ms + clock_ahead_ms))
-
-
-def _size(size: int | None) -> str:
-    from rich.filesize import decimal
-
-    return "-" if size is None else decimal(size)

@@ -18,8 +18,10 @@ from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.bars import Bars
 from aegis_cluster.cli.connection import on_cluster, until_stopped
 from aegis_cluster.cli.loading import load_variable, users_code
+from aegis_cluster.cli.terminal import note, say, write
 
 if TYPE_CHECKING:
+    import logging
     from collections.abc import Callable
 
     from aegis_cluster import StreamingEngine
@@ -91,16 +93,25 @@ async def run(engine: StreamingEngine, make: Any) -> None:
     Example, with `processor = StreamProcessor(None, "metrics")` in metrics.py:
       aegis stream run metrics:processor --workers 2
     """
+    from aegis_cluster.stream.worker import LOG
+
     processor = make(engine)
+    LOG.addFilter(_is_news)
+    click.get_current_context().call_on_close(lambda: LOG.removeFilter(_is_news))
     with Bars("records") as bars:
         running = await processor.start(
             engine, on_restore=lambda name, at: bars.show(f"restoring {name}", at.done, at.total)
         )
-    click.echo(f"{processor.application_id} is running; Ctrl-C stops it.", err=True)
+    note(f"{processor.application_id} is running; Ctrl-C stops it.")
     try:
         await until_stopped(running.wait())
     finally:
         await running.stop()
+
+
+def _is_news(record: logging.LogRecord) -> bool:
+    """False for the error that stops the processor, because the command ends with it."""
+    return not getattr(record, "is_raised", False)
 
 
 @stream.command()
@@ -113,7 +124,8 @@ def describe(make: Any, mermaid: bool) -> None:
     Example:
       aegis stream describe metrics:processor --mermaid
     """
-    click.echo(make(None).describe("mermaid" if mermaid else "text"))
+    lines = make(None).describe("mermaid" if mermaid else "text").split("\n")
+    (write if mermaid else say)(*lines)
 
 
 def _run_several(workers: int) -> None:

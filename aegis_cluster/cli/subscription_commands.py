@@ -9,19 +9,29 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.cli.connection import Found, json_option, on_cluster
 from aegis_cluster.cli.consume import as_json as message_as_json
+from aegis_cluster.cli.explain.findings import are, counted
+from aegis_cluster.cli.lags import LAG_S, total_lags
 from aegis_cluster.cli.start import both_readings, place_option, positions_found
-from aegis_cluster.cli.tables import show
+from aegis_cluster.cli.tables import amount, show
+from aegis_cluster.cli.terminal import note, say, write, write_json
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Mapping
 
-    from aegis_cluster import Offset, ParkedMessage, StreamingEngine, SubscriptionDescription
+    from aegis_cluster import (
+        Offset,
+        ParkedMessage,
+        StreamingEngine,
+        SubscriptionDescription,
+        SubscriptionListing,
+        TopicPartition,
+    )
 
 
-_PARKED_ROW: Final = "{:<9}  {:<10}  {:<10}  {:<30}  {}"
+_PARKED_ROW: Final = "{:<9}  {:<10}  {:<10}  {}"
 
 
 @click.group()
@@ -33,16 +43,29 @@ def subscription() -> None:
 @click.option("--topic", help="Only subscriptions of this topic.")
 @on_cluster()
 async def list_command(engine: StreamingEngine, topic: str | None) -> Found:
-    """List persistent subscriptions.
+    """List persistent subscriptions, each with the number of messages that are not done (lag).
 
     \b
     Examples:
       aegis subscription list
       aegis subscription list --topic orders --json
     """
-    found = [asdict(one) for one in await engine.list_subscriptions(topic)]
-    names = ("topic", "name", "consumers", "unsettled", "parked")
-    return found, partial(show, names, [[str(one[name]) for name in names] for one in found])
+    limit = min(LAG_S, engine.request_timeout)
+
+    async def lag_of(one: SubscriptionListing) -> Mapping[TopicPartition, int]:
+        return (
+            await engine.persistent_subscription(one.topic, one.name).describe(timeout=limit)
+        ).lag
+
+    listed = await engine.list_subscriptions(topic)
+    lags = await total_lags({f"{one.topic}/{one.name}": lag_of(one) for one in listed})
+    found: list[dict[str, Any]] = [
+        asdict(one) | {"lag": lag} for one, lag in zip(listed, lags, strict=True)
+    ]
+    counts = ("consumers", "lag", "unsettled", "parked")
+    rows = [[one["topic"], one["name"], *(amount(one[name]) for name in counts)] for one in found]
+    empty = f"There are no persistent subscriptions{f' of {topic}' if topic else ''}."
+    return found, partial(show, ("topic", "name", *counts), rows, empty=empty)
 
 
 @subscription.command()
@@ -82,18 +105,20 @@ async def parked(
 
 async def print_parked(found: AsyncIterator[ParkedMessage], *, as_json: bool) -> None:
     """Print each as it comes: there may be a hundred thousand. JSON is one list."""
-    if as_json:
-        before = "["
-        async for one in found:
-            click.echo(before + json.dumps(_parked_as_json(one)), nl=False)
-            before = ", "
-        click.echo("[]" if before == "[" else "]")
-        return
-    click.echo(_PARKED_ROW.format("partition", "offset", "deliveries", "reason", "message"))
+    count = 0
     async for one in found:
-        shown = "no longer kept" if one.message is None else message_as_json(one.message)
-        numbers = one.partition, one.offset, one.delivery_count
-        click.echo(_PARKED_ROW.format(*numbers, visible(one.reason), shown))
+        if as_json:
+            write_json(_parked_as_json(one), before=", " if count else "[", end="")
+        else:
+            if not count:
+                say(_PARKED_ROW.format("partition", "offset", "deliveries", "reason"))
+            say(_PARKED_ROW.format(one.partition, one.offset, one.delivery_count, one.reason))
+            say(f"  {'no longer kept' if one.message is None else message_as_json(one.message)}")
+        count += 1
+    if as_json:
+        write("]" if count else "[]")
+    elif not count:
+        note("No message is parked.")
 
 
 def _places(
@@ -174,30 +199,46 @@ async def delete(engine: StreamingEngine, topic: str, name: str) -> Found:
       aegis subscription delete orders billing
     """
     await engine.persistent_subscription(topic, name).delete()
-    return {"deleted": name}, f"deleted {visible(name)}"
+    return {"deleted": name}, f"deleted {name}"
 
 
 def _show(found: SubscriptionDescription) -> None:
     config = found.config
-    tries = config.max_deliveries or "any number of"
-    order = "in the order of each key" if config.ordered else "in no order"
-    then = f"written to {config.dead_letter}" if config.dead_letter else "parked"
-    click.echo(
-        f"{visible(found.name)} of {found.topic}: {config.strategy}, {order}; {tries} deliveries of"
-        f" {config.ack_timeout} each, then {then}; coordinator {found.coordinator}"
+    turn = (
+        "All messages of a key go to one consumer"
+        if config.strategy == "pinned"
+        else "Consumers get messages in turn"
     )
-    click.echo(
-        f"unsettled {found.unsettled} (held {found.held}, delayed {found.delayed}, to bury"
-        f" {found.to_bury}), parked {found.parked}"
+    order = ", and those of a key one after the other" if config.ordered else ""
+    again = f"A message that is not acknowledged within {duration_text(config.ack_timeout_ms)}"
+    if config.max_deliveries is None:
+        again += " comes again, without a limit."
+    else:
+        then = f"goes to the topic {config.dead_letter}" if config.dead_letter else "is parked"
+        tries = f" comes again; after {config.max_deliveries} deliveries it"
+        again += f"{tries if config.max_deliveries > 1 else ''} {then}."
+    counts = (
+        (found.held, "with consumers"),
+        (found.delayed, "put off by nack"),
+        (found.to_bury, "on the way to the dead letters"),
+        (found.parked, "parked"),
+    )
+    lag = sum(found.lag.values())
+    some = "".join(f"; {count:,} {are(count)} {where}" for count, where in counts if count)
+    say(
+        f"{found.name} of {found.topic}, coordinator {found.coordinator}",
+        f"{turn}{order}.",
+        again,
+        f"{counted(lag, 'message')} {are(lag)} not done{some}.",
+        "",
     )
     consumers = [
         (one.name[:8], one.client, str(one.holds), ", ".join(map(str, one.scouts)) or "-")
         for one in found.consumers
     ]
-    if consumers:
-        show(("consumer", "client", "holds", "reads ahead"), consumers)
+    show(("consumer", "client", "holds", "reads ahead in"), consumers)
     rows = [
-        (str(place.partition), str(position), str(found.lag.get(place, "-")))
+        (str(place.partition), str(position), amount(found.lag.get(place)))
         for place, position in found.positions.items()
     ]
     show(("partition", "position", "lag"), rows)

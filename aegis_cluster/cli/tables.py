@@ -1,89 +1,112 @@
 """Tables for people; scripts use `--json`.
 
-Names and reasons are shown whole, whatever characters are in them. Control characters are escaped.
+The rule it protects: no name or number is cut. A table that is too wide for the terminal first
+breaks its cells between words, then gives long names of the first column lines of their own, and at
+last becomes a list.
 """
 
 from __future__ import annotations
 
-import re
-import sys
-from typing import TYPE_CHECKING, Any, Final
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.printable import visible, visible_lines
-from aegis_cluster.cli.app import OutputClosed
+from aegis_cluster.basics.printable import visible
+from aegis_cluster.cli.terminal import note, say, terminal_width, width_of, wrapped, write_row
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from rich.text import Text
-
-FILE_COLUMNS: Final = 10_000
-"""The width of output that is not a terminal, so large that no cell is wrapped."""
+_GAP: Final = 2
 
 
-def red(text: str) -> Text:
+class Red(str):
     """A cell that needs attention."""
-    from rich.text import Text
 
-    return Text(text, "red")
-
-
-def say(text: str, style: str | None = None) -> None:
-    """Print a sentence as it is."""
-    _console(soft_wrap=True).print(visible_lines(text), style=style, markup=False, highlight=False)
+    __slots__ = ()
 
 
-def show(columns: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> None:
-    """Print a table."""
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(box=None, pad_edge=False)
-    for column in columns:
-        table.add_column(column, overflow="fold")
-    for row in rows:
-        table.add_row(*(Text(visible(cell)) if isinstance(cell, str) else cell for cell in row))
-    _console(width=None if sys.stdout.isatty() else FILE_COLUMNS).print(table)
-
-
-def _console(**settings: Any) -> Any:
-    from rich.console import Console
-
-    class Output(Console):
-        def on_broken_pipe(self) -> None:
-            raise OutputClosed  # rich would exit with a failure
-
-    return Output(**settings)
+def show(columns: Sequence[str], rows: Iterable[Sequence[str]], *, empty: str = "") -> None:
+    """Print a table. empty: a sentence that stands for a table without rows."""
+    table = [list(columns), *([type(cell)(visible(cell)) for cell in row] for row in rows)]
+    if len(table) == 1:
+        if empty:
+            note(empty)
+        return
+    widths = _widths(table, terminal_width())
+    if widths is None:
+        _show_as_list(table)
+        return
+    for row in table:
+        _show_row(row, widths)
 
 
-def topic_table(topics: list[dict[str, Any]]) -> None:
-    """Print the partitions of a `status`."""
-    rows = []
-    for topic in topics:
-        for one in topic["partitions"]:
-            replicas, in_sync = one["replicas"], one["in_sync"]
-            held = f"{len(in_sync)} of {len(replicas)}"
-            row = (
-                f"{topic['name']}/{one['partition']}",
-                one["leader"] or red("none"),
-                _names(replicas),
-                red(held) if set(replicas) - set(in_sync) else held,
-                number(one["log_start"]),
-                number(one["high_watermark"]),
+def _widths(table: list[list[str]], room: int | None) -> list[int] | None:
+    """The width of each column, or None if they cannot stand side by side."""
+    columns = list(zip_longest(*table, fillvalue=""))
+    widths = [max(map(width_of, column)) for column in columns]
+    if room is None:
+        return widths
+    least = [max(map(width_of, " ".join(column).split(" "))) for column in columns]
+    room -= _GAP * (len(columns) - 1)
+    if sum(least) > room:
+        # The first column gives way, so the others need not.
+        for others in (widths[1:], least[1:]):
+            if room - sum(others) >= width_of(table[0][0]):
+                return [room - sum(others), *others]
+        return None
+    while sum(widths) > room:
+        widths[max(range(len(widths)), key=lambda at: widths[at] - least[at])] -= 1
+    return widths
+
+
+def _show_row(row: list[str], widths: list[int]) -> None:
+    colours = ["red" if isinstance(cell, Red) else None for cell in row]
+    cells = [wrapped(cell, width) for cell, width in zip(row, widths, strict=False)]
+    if max(map(width_of, cells[0])) > widths[0]:
+        say(row[0], colour=colours[0])
+        cells[0] = []
+    for parts in zip_longest(*cells, fillvalue=""):
+        gaps = [width + _GAP - width_of(part) for part, width in zip(parts, widths, strict=False)]
+        write_row(
+            [
+                (part + " " * gap, colour)
+                for part, gap, colour in zip(parts, gaps, colours, strict=True)
+            ]
+        )
+
+
+def _show_as_list(table: list[list[str]]) -> None:
+    for row in table[1:]:
+        for at, (name, cell) in enumerate(zip(table[0], row, strict=False)):
+            say(
+                f"{'  ' if at else ''}{name}: {cell}",
+                colour="red" if isinstance(cell, Red) else None,
             )
-            rows.append(row)
-    show(("partition", "leader", "replicas", "in sync", "from offset", "to"), rows)
-
-
-def _names(nodes: list[str | None]) -> str:
-    """Names of nodes; "node-1,2,3" if only their numbers differ."""
-    names = [name or "?" for name in nodes]
-    parts = [re.fullmatch(r"(.*?)(\d+)", name) for name in names]
-    if all(parts) and len({part[1] for part in parts if part}) == 1:
-        return names[0] + "".join(f",{part[2]}" for part in parts[1:] if part)
-    return ", ".join(names)
 
 
 def number(value: int | None) -> str:
-    """A number, or a dash if it is unknown."""
+    """An offset or an index, as options take it, or a dash if it is unknown."""
     return "-" if value is None else str(value)
+
+
+def amount(value: int | None) -> str:
+    """A count with commas, or a dash if it is unknown."""
+    return "-" if value is None else f"{value:,}"
+
+
+def size(value: int | None) -> str:
+    """A number of bytes, roughly, in the units of the settings: 1 KB is 1,024 bytes."""
+    if value is None:
+        return "-"
+    power = next((power for power in range(4) if value < 1000 * 1024**power), 4)
+    figure = value / 1024**power
+    return (
+        f"{figure:.{1 if power and figure < 99.95 else 0}f} {('B', 'KB', 'MB', 'GB', 'TB')[power]}"
+    )
+
+
+def offsets(start: int | None, end: int | None) -> str:
+    """The first and the last offset of a log. end: the one after the last."""
+    if start is None or end is None:
+        return "-"
+    return "none" if start >= end else f"{start} to {end - 1}"

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from aegis_cluster.cli.records import Row
 
 LINES_SHOWN: Final = 5
+RATE_RECORDS_MIN: Final = 1_000
+"""With fewer records, a rate would only tell how long it took to connect."""
 
 
 def records(count: int) -> str:
@@ -55,10 +57,9 @@ class Tally:
     def summary(self, topic: str) -> str:
         """One sentence for a person."""
         rate = self.published / self.seconds
-        return (
-            f"published {records(self.published)} to {topic} in {self.seconds:.1f} s "
-            f"({rate:,.0f} records/s)"
-        )
+        text = f"published {records(self.published)} to {topic} in {self.seconds:.1f} s"
+        is_telling = self.published >= RATE_RECORDS_MIN and rate >= 2
+        return f"{text} ({rate:,.0f} records/s)" if is_telling else text
 
     def after_failure(self, error: BaseException) -> str:
         """Describe what is known about every line after this error, and how to continue."""

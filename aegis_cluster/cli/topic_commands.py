@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from aegis_cluster.basics.printable import visible
 from aegis_cluster.cli.connection import Found, on_cluster, status_now
 from aegis_cluster.cli.explain.topics import settings_in_words
-from aegis_cluster.cli.tables import topic_table
+from aegis_cluster.cli.terminal import say
+from aegis_cluster.cli.topic_report import is_internal, note_hidden, show_partitions, show_topics
 from aegis_cluster.errors import NotReady
 
 if TYPE_CHECKING:
@@ -94,16 +96,37 @@ async def create(engine: StreamingEngine, name: str, if_not_exists: bool, **sett
 
 
 @topic.command("list")
+@click.option("--all", "with_internal", is_flag=True, help="Also show internal topics.")
 @on_cluster()
-async def list_command(engine: StreamingEngine) -> Found:
-    """List the names of all topics.
+async def list_command(engine: StreamingEngine, with_internal: bool) -> Found:
+    """List the topics, with their partitions, messages and sizes.
+
+    Messages are counted by offsets, so the ends of transactions count, too. A size is that of one
+    copy. The table leaves out the topics that the cluster, processors and connectors keep for
+    themselves. --json prints only names, of all but the cluster's own topics.
 
     \b
-    Example:
+    Examples:
+      aegis topic list
       aegis topic list --json
     """
     names = await engine.list_topics()
-    return names, "\n".join(names)
+    if click.get_current_context().params["as_json"]:
+        return names, []
+    topics = await _reported(engine)
+    shown = [one for one in topics if with_internal or not is_internal(one)]
+
+    def show() -> None:
+        show_topics(shown, empty="There are no topics; `aegis topic create NAME` creates one.")
+        note_hidden(len(topics) - len(shown))
+
+    return names, show
+
+
+async def _reported(engine: StreamingEngine) -> list[dict[str, Any]]:
+    from aegis_cluster.client.connection.status import topics_status
+
+    return await topics_status(engine.cluster, engine.deadline(None))
 
 
 @topic.command()
@@ -126,8 +149,8 @@ async def describe(engine: StreamingEngine, name: str) -> Found:
 
     def show() -> None:
         words = ", ".join(f"{key} {value}" for key, value in settings_in_words(settings).items())
-        click.echo(f"{name}: {words}\n")
-        topic_table([found])
+        say(f"{name}: {words}", "")
+        show_partitions([found], with_names=False)
 
     return {**found, "settings": asdict(settings)}, show
 
@@ -163,7 +186,8 @@ async def alter(engine: StreamingEngine, name: str, **settings: Any) -> Found:
 
 def _confirm(context: click.Context, _option: click.Parameter, yes: bool) -> None:
     if not yes and sys.stdin.isatty() and not context.resilient_parsing:
-        click.confirm(f"Delete {context.params['name']} and all of its messages?", abort=True)
+        name = visible(context.params["name"])
+        click.confirm(f"Delete {name} and all of its messages?", abort=True)
 
 
 @topic.command()

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from aegis_cluster.basics.printable import visible
 from aegis_cluster.cli.connection import Found, on_cluster
+from aegis_cluster.cli.explain.findings import seconds
 from aegis_cluster.cli.tables import show
+from aegis_cluster.cli.terminal import say
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -38,10 +39,11 @@ async def list_command(engine: StreamingEngine, only_open: bool) -> Found:
         found = [one for one in found if one.state != "idle"]
     rows = []
     for one in found:
-        since = f"{one.open_seconds:.1f} s" if one.state != "idle" else ""
+        since = seconds(round(one.open_seconds * 1000)) if one.state != "idle" else "-"
         rows.append((one.transactional_id, one.state, since, str(one.partitions), one.client))
     columns = ("transactional id", "state", "open for", "partitions", "client")
-    return [asdict(one) for one in found], partial(show, columns, rows)
+    empty = "No transaction is open." if only_open else "There are no transactional ids."
+    return [asdict(one) for one in found], partial(show, columns, rows, empty=empty)
 
 
 @txn.command()
@@ -73,24 +75,24 @@ async def abort(engine: StreamingEngine, transactional_id: str) -> Found:
     """
     await engine.abort_transaction(transactional_id)
     found = {"transactional_id": transactional_id, "aborted": True}
-    return found, f"The transaction of {visible(transactional_id)} is aborted."
+    return found, f"The transaction of {transactional_id} is aborted."
 
 
 def _show(found: TransactionDescription) -> None:
-    click.echo(
-        f"{visible(found.transactional_id)}: {found.state}, producer {found.producer_id}, epoch"
-        f" {found.epoch}, client {visible(found.client)}, coordinator node {found.coordinator}"
+    say(
+        f"{found.transactional_id}: {found.state}, producer {found.producer_id}, epoch"
+        f" {found.epoch}, client {found.client}, coordinator node {found.coordinator}"
     )
     if found.partitions:
-        click.echo(
-            f"open for {found.open_seconds:.1f} s of at most {found.timeout_seconds:g} s, with"
+        say(
+            f"open for {seconds(round(found.open_seconds * 1000))} of at most"
+            f" {seconds(round(found.timeout_seconds * 1000))}, with"
             f" {', '.join(map(str, found.partitions))}"
         )
     if found.waiting:
-        click.echo(f"decided, but not yet applied in {', '.join(map(str, found.waiting))}")
+        say(f"decided, but not yet applied in {', '.join(map(str, found.waiting))}")
     rows = []
     for one in found.outcomes:
         how = "committed" if one.committed else "aborted"
         rows.append((one.decided_at.isoformat(timespec="milliseconds"), how, one.reason))
-    if rows:
-        show(("ended", "how", "why"), rows)
+    show(("ended", "how", "why"), rows)

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.printable import visible
 from aegis_cluster.cli.connection import Found, on_cluster
+from aegis_cluster.cli.terminal import note
 from aegis_cluster.limits import PASSWORD_BYTES_MAX, USER_NAME_CHARS_MAX
 from aegis_cluster.security.passwords import new_user
 
@@ -105,4 +105,5 @@ async def list_command(engine: StreamingEngine) -> Found:
       aegis user list
     """
     found = await engine.cluster.users(None, engine.deadline(None))
-    return [{"user": one.name} for one in found], "\n".join(visible(one.name) for one in found)
+    empty = functools.partial(note, "There are no users; `aegis user add NAME` adds one.")
+    return [{"user": one.name} for one in found], [one.name for one in found] or empty

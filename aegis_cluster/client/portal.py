@@ -108,6 +108,9 @@ class Blocking(Generic[Inner]):
         self._portal = portal
         self._inner = inner
 
+    def __repr__(self) -> str:
+        return f"<blocking {repr(self._inner).removeprefix('<').removesuffix('>')}>"
+
 
 class Entered(Blocking[Inner]):
     """The blocking form of an async context manager."""

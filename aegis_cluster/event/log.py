@@ -59,7 +59,7 @@ class EventLog:
             if iscoroutinefunction(upcaster):
                 raise Misuse(f"The upcaster of {kind!r} is async; write a plain function.")
         self._keys = subject_keys
-        self._engine = arguments.engine(engine)
+        self._engine = arguments.engine(engine, "EventStore")
         self._topic = topic
         self._partitions = partitions
 

@@ -104,6 +104,9 @@ class EventStore(EventLog):
         )
         self._snapshot_every = snapshot_every
 
+    def __repr__(self) -> str:
+        return f"<EventStore in the topic {self._topic}>"
+
     # ---- appending
 
     async def append(

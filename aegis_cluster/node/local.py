@@ -442,22 +442,24 @@ def _check_alive(node: LocalNode, started: _Started | None) -> None:
     """Raise `Unavailable` with the end of the log if the node has ended."""
     if started is None:
         if running_mark(node.config.data) is None:
-            raise Unavailable(
-                f"{node.name} has ended{_indented(last_lines(node.config.data, _LOG_LINES))}"
-            )
+            raise _with_log(f"{node.name} has ended", last_lines(node.config.data, _LOG_LINES))
         return
     code = started.exit_code()
     if code is not None:
-        output = _indented(started.last_output())
-        raise Unavailable(f"{node.name} ended while starting, with code {code}{output}", code=code)
+        text = f"{node.name} ended while starting, with code {code}"
+        raise _with_log(text, started.last_output(), code=code)
 
 
 def _too_late(waiting: list[LocalNode], reason: str, unready: LocalNode) -> Unavailable:
     """unready: the node whose log the error shows."""
     names = ", ".join(node.name for node in waiting)
-    output = _indented(last_lines(unready.config.data, _LOG_LINES))
-    return Unavailable(f"{names} did not serve in time: {reason}{output}", nodes=names)
+    lines = last_lines(unready.config.data, _LOG_LINES)
+    return _with_log(f"{names} did not serve in time: {reason}", lines, nodes=names)
 
 
-def _indented(lines: list[str]) -> str:
-    return "".join([":", *(f"\n  {line}" for line in lines)]) if lines else ""
+def _with_log(text: str, lines: list[str], **details: Any) -> Unavailable:
+    """Return an error that has lines of a log as its notes."""
+    error = Unavailable(f"{text}:" if lines else text, **details)
+    for line in lines:
+        error.add_note(f"  {line}")
+    return error

@@ -87,9 +87,11 @@ def _write_client_file(directory: Path) -> None:
     if not file.exists():
         file.write_text(_CLIENT_KEYS, encoding="utf-8")
     elif load_streaming_config(file).security.key is None:
-        raise ConfigError(
-            f"{file} names no keys, and the cluster is to have some. Add these lines:\n\n"
-            f"{_CLIENT_KEYS}",
+        error = ConfigError(
+            f"{file} names no keys, and the cluster is to have some. Add these lines:",
             file=str(file),
             key="streaming.security",
         )
+        for line in _CLIENT_KEYS.splitlines():
+            error.add_note(line)
+        raise error

@@ -5,6 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.printable import visible
+from aegis_cluster.basics.quantities import duration_text, parse_duration
+from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.topology import (
     Branch,
     Call,
@@ -15,9 +18,13 @@ from aegis_cluster.stream.topology import (
     StreamJoin,
     WindowAggregate,
 )
+from aegis_cluster.stream.windows import Hopping, Sliding, Tumbling
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from aegis_cluster.stream.topology import Node, Port, Topology
+    from aegis_cluster.stream.windows import WindowKind
 
 
 _ENTITIES: Final = str.maketrans(
@@ -43,7 +50,7 @@ def _text(topology: Topology) -> str:
         lines += [f"    {_line(topology, node, node in roots)}" for node in topology.steps(topic)]
         if topology.stateful(topic):
             lines.append(f"    state: {topology.changelog_topic(topic)}")
-    return "\n".join(lines)
+    return "\n".join(map(visible, lines))
 
 
 def _line(topology: Topology, node: Node, is_root: bool) -> str:
@@ -77,10 +84,44 @@ def _what(topology: Topology, node: Node) -> str:
     if isinstance(spec, Repartition):
         return f"[{topology.repartition_topic(node)}]"
     if isinstance(spec, WindowAggregate | StreamJoin | RunningAggregate):
-        return f"({node.shape})"
+        return f"({_in_words(spec)})"
     if isinstance(spec, Call) and spec.is_sink:
         return f"({getattr(spec.function, '__name__', 'function')})"
     return ""
+
+
+def _in_words(spec: WindowAggregate | StreamJoin | RunningAggregate) -> str:
+    """Return what a step with state computes, with durations as options take them."""
+    if isinstance(spec, RunningAggregate):
+        kept = "" if spec.ttl_ms is None else f", kept for {duration_text(spec.ttl_ms)}"
+        return f"running {spec.aggregate.form}{kept}"
+    grace = f", grace {duration_text(spec.grace_ms)}" if spec.grace_ms else ""
+    if isinstance(spec, StreamJoin):
+        return f"{spec.how} join within {duration_text(spec.within_ms)}{grace}"
+    aggregate = spec.aggregate
+    what = (
+        aggregate.form
+        if isinstance(aggregate, Aggregator)
+        else getattr(aggregate, "__name__", "function")
+    )
+    return f"{what} in {_windows(spec.window)}{grace}"
+
+
+def _windows(kind: WindowKind) -> str:
+    if isinstance(kind, Tumbling):
+        offset = f", offset {_span(kind.offset)}" if kind.offset else ""
+        return (
+            f"tumbling windows of {_span(kind.size)}{offset}{f', {kind.zone}' if kind.zone else ''}"
+        )
+    if isinstance(kind, Hopping):
+        return f"hopping windows of {_span(kind.size)}, every {_span(kind.every)}"
+    if isinstance(kind, Sliding):
+        return f"sliding windows of {_span(kind.size)}"
+    return f"sessions with a gap of {_span(kind.gap)}"
+
+
+def _span(length: timedelta) -> str:
+    return duration_text(parse_duration(length))
 
 
 def _mermaid(topology: Topology) -> str:
@@ -94,7 +135,7 @@ def _mermaid(topology: Topology) -> str:
             text = _output(topology.nodes[port.node], port.output).strip(" ()")
             arrow = f"-->|{text}|" if text else "-->"
             lines.append(f"    n{port.node} {arrow} n{node.number}")
-    return "\n".join(lines)
+    return "\n".join(map(visible, lines))
 
 
 def _brackets(node: Node) -> tuple[str, str]:

@@ -24,6 +24,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.blame import keep_place
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.errors import Misuse
 
@@ -137,8 +138,11 @@ def _sendable(error: Exception) -> Exception:
     try:
         pickle.loads(pickle.dumps(error))
     except Exception:  # noqa: BLE001 - some exceptions cannot be made from their arguments
-        return RuntimeError(f"{type(error).__name__}: {error}")
-    return error
+        sent: Exception = RuntimeError(f"{type(error).__name__}: {error}")
+    else:
+        sent = error
+    keep_place(error, sent)
+    return sent
 
 
 @cache

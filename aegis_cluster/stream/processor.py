@@ -55,13 +55,16 @@ class StreamProcessor:
     def __init__(
         self, engine: StreamingEngine | None, application_id: str, **settings: Any
     ) -> None:
-        if not (engine is None or isinstance(getattr(engine, "is_embedded", None), bool)):
-            raise Misuse(f"engine = {engine!r:.60}: give a StreamingEngine, or None to test.")
+        if engine is not None:
+            arguments.engine(engine, "StreamProcessor", ", or None to test")
         _check_name("application_id", application_id)
         self.engine = engine
         self.application_id = application_id
         self.settings = ProcessorSettings.of(settings)
         self._nodes: list[Node] = []
+
+    def __repr__(self) -> str:
+        return f"<StreamProcessor {self.application_id}>"
 
     @property
     def topology(self) -> Topology:
@@ -135,6 +138,7 @@ class StreamProcessor:
         chosen = self.engine if engine is None else engine
         if chosen is None:
             raise Misuse("This processor has no engine: StreamProcessor(engine, application_id).")
+        arguments.engine(chosen, "StreamProcessor")
         return await start(self.topology, self.settings, chosen, on_restore)
 
     def _one_time_for(self, topics: tuple[str, ...], timestamp: object) -> None:

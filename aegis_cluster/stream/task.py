@@ -24,6 +24,7 @@ from collections import Counter
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
+from aegis_cluster.basics.blame import place_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.stream import topology as spec
 from aegis_cluster.stream.columns import Columns
@@ -33,6 +34,7 @@ from aegis_cluster.stream.event_time import (
     TIME_MS_MAX,
     TIME_MS_MIN,
     message_time,
+    moment_of,
     time_reader,
     times_in,
 )
@@ -391,7 +393,8 @@ class Task:
         if self._on_error == "stop":
             where = f"the record at offset {origin} of {self.name}"
             if window is not None:
-                where = f"the window of key {window[0]!r:.80} that begins at {window[1]} ms"
+                begin = moment_of(window[1]).isoformat()
+                where = f"the window of key {window[0]!r:.80} that begins at {begin}"
             raise ProcessingFailed(
                 f"{node.name} failed at {where}: {_described(error)}. Correct the step, or choose"
                 " on_error='skip' or 'dead_letter'.",
@@ -555,4 +558,4 @@ def _delay_after(step: Step, output: int) -> int:
 
 def _described(error: Exception) -> str:
     text = str(error) if isinstance(error, AegisError) else f"{type(error).__name__}: {error}"
-    return text.rstrip(": .")
+    return text.rstrip(": .") + place_of(error)

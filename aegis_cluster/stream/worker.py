@@ -293,7 +293,7 @@ class Worker:
                 self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
-        LOG.error("%s has stopped: %s", self._group, error)
+        LOG.error("%s has stopped: %s", self._group, error, extra={"is_raised": True})
         self._failure = error
         self._stopping = True
         self._started.set()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import (
@@ -16,7 +17,7 @@ from aegis_cluster import (
     TopicDescription,
 )
 from aegis_cluster.client.message import to_ms
-from aegis_cluster.errors import TopicExists, TopicNotFound
+from aegis_cluster.errors import RequestTimeout, TopicExists, TopicNotFound
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -29,12 +30,16 @@ TIME = datetime(2026, 1, 31, 12, tzinfo=UTC)
 class FakeEngine:
     """An engine whose topics have two partitions; a key's first letter chooses the partition."""
 
+    request_timeout = 30.0
+
     def __init__(self) -> None:
         self.topics: dict[str, list[list[ReceivedMessage]]] = {}
         self.configs: dict[str, TopicConfig] = {}
         self.committed: dict[int, int] = {}
         """The committed positions of every group, by partition."""
         self.groups: list[GroupListing] = []
+        self.lags: dict[str, dict[int, int]] = {}
+        """By group and partition. The lag of other groups is unknown."""
         self.chunks: list[int] = []
         self.fail_at: int | None = None
         """The number of the chunk whose publication fails, counted from 0."""
@@ -71,6 +76,14 @@ class FakeEngine:
 
     async def list_groups(self) -> list[GroupListing]:
         return self.groups
+
+    def group(self, name: str) -> Any:
+        async def lag(timeout: float) -> dict[int, int]:
+            if name not in self.lags:
+                raise RequestTimeout("orders/0 has no leader.")
+            return self.lags[name]
+
+        return SimpleNamespace(lag=lag)
 
     async def list_topics(self) -> list[str]:
         return sorted(self.topics)
@@ -135,6 +148,9 @@ class FakeSubscriber:
     async def __aexit__(self, *_: object) -> None:
         pass
 
+    async def lag(self, timeout: float) -> dict[int, int]:
+        return {n: len(self._partitions[n]) - at for n, at in self.positions.items()}
+
     async def poll(self, max_records: int, timeout: float) -> list[ReceivedMessage]:
         for number, partition in enumerate(self._partitions):
             position = self.positions[number]
@@ -154,12 +170,14 @@ def status(*topics: str) -> dict[str, Any]:
         "in_sync": ["node-1", "node-2"],
         "log_start": 0,
         "high_watermark": 42,
+        "bytes": 1536,
     }
     nodes = [
         {"name": f"node-{n}", "endpoint": f"tcp://127.0.0.1:7{n}01", "alive": n < 3, "shards": [{}]}
         for n in (1, 2, 3)
     ]
     return {
+        "controller": "node-2",
         "nodes": nodes,
         "topics": [{"name": name, "partitions": [partition]} for name in topics],
     }

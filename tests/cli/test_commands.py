@@ -75,7 +75,10 @@ def test_the_help_imports_no_command_and_fits_a_terminal() -> None:
         "print(*[name for name in sys.modules if name.startswith('aegis_cluster.cli.')])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
-    assert done.stdout.splitlines()[-1] == "aegis_cluster.cli.app"
+    assert done.stdout.splitlines()[-1].split() == [
+        "aegis_cluster.cli.terminal",
+        "aegis_cluster.cli.app",
+    ]
     for name in app.COMMANDS:
         assert any(line.startswith(f"  {name} ") for line in done.stdout.splitlines())
     assert max(map(len, done.stdout.splitlines())) <= 80
@@ -85,12 +88,12 @@ def test_a_mistyped_command_is_answered_with_the_similar_one(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert run(["toppic", "list"]) == 2
-    assert "'topic'" in capsys.readouterr().err
+    assert "`topic`" in capsys.readouterr().err
 
 
 NOT_FOR_SCRIPTS = {
     *("cdc run", "node run", "stream run"),  # they run until they are stopped
-    *("consume", "stream describe", "completion"),  # they have formats of their own
+    *("stream describe", "completion"),  # they have formats of their own
     "node health",  # its exit code is the answer
 }
 
@@ -128,7 +131,7 @@ class TestErrors:
         assert run(["topic", "delete", "none", "--yes"]) == 1
         printed = capsys.readouterr()
         hint = "`aegis topic list` shows all that exist."
-        assert printed.err == f"aegis: there is no topic none {hint}\n"
+        assert printed.err == f"aegis: there is no topic none. {hint}\n"
         assert printed.out == ""
 
     @pytest.mark.slow
@@ -290,8 +293,8 @@ class TestTopics:
         assert run(["topic", "list", "--json"]) == 0
         assert json.loads(capsys.readouterr().out) == ["flights"]
         assert run(["topic", "delete", "flights"]) == 0
-        assert run(["topic", "list"]) == 0
-        assert capsys.readouterr().out == "deleted flights\n"
+        assert run(["topic", "list", "--json"]) == 0
+        assert capsys.readouterr().out == "deleted flights\n[]\n"
 
     def test_alter(self, flights: FakeEngine, capsys: pytest.CaptureFixture[str]) -> None:
         wanted = ["--retention", "1d", "--partitions", "12"]
@@ -337,12 +340,13 @@ class TestTopics:
 
 
 def tell(monkeypatch: pytest.MonkeyPatch, view: dict[str, Any]) -> None:
-    """Let the cluster report this status."""
+    """Let the cluster at some address report this status."""
 
     async def status_of(*_: object) -> dict[str, Any]:
         return view
 
     monkeypatch.setattr(connection, "_ask", status_of)
+    monkeypatch.setenv("AEGIS_BOOTSTRAP", "tcp://127.0.0.1:7101")
 
 
 class TestStatus:
@@ -357,9 +361,7 @@ class TestStatus:
         assert printed.startswith("Needs attention: node-3 does not answer; replicas out of sync")
         assert "127.0.0.1:7301" in printed
         assert "42" in printed
-        assert "__groups" not in printed
-        assert run(["cluster", "status", "--all"]) == 0
-        assert "__groups" in capsys.readouterr().out
+        assert "__groups" in printed, "an internal topic is shown if it is not well"
 
     def test_nodes_that_have_not_joined_are_a_problem(
         self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
@@ -374,6 +376,7 @@ class TestStatus:
             ([], "node-1, node-2 and node-3 have not joined the cluster yet"),
         ):
             tell(monkeypatch, {"nodes": nodes, "topics": []})
+            monkeypatch.delenv("AEGIS_BOOTSTRAP")
             assert run(["cluster", "status"]) == 0
             assert capsys.readouterr().out.startswith(f"Needs attention: {answer}.\n")
         assert run(["cluster", "status", "--bootstrap", "tcp://127.0.0.1:7101"]) == 0
@@ -587,7 +590,7 @@ class TestConsume:
         def closed(_message: object) -> str:
             raise BrokenPipeError
 
-        monkeypatch.setattr(consume, "as_text", closed)
+        monkeypatch.setattr(consume, "as_fields", closed)
         monkeypatch.setattr(os, "dup2", lambda *_: None)
         assert run(["consume", "flights", "--from", "earliest", "--to-end"]) == 0
 

@@ -39,7 +39,8 @@ def test_each_parked_message_is_printed_before_the_next_is_requested(
     if as_json:
         assert [one["offset"] for one in json.loads("".join(printed))] == [7, 8]
     else:
-        assert [line.split()[1] for line in "".join(printed).splitlines()] == ["offset", "7", "8"]
+        rows = "".join(printed).splitlines()
+        assert [line.split()[1] for line in rows if line[0] != " "] == ["offset", "7", "8"]
 
 
 def test_no_parked_messages_are_an_empty_json_list(capsys: pytest.CaptureFixture[str]) -> None:

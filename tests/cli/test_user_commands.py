@@ -37,7 +37,7 @@ def test_users_are_added_replaced_and_removed_and_no_password_is_stored(user, tm
     assert b"open sesame" not in stored
     assert user("remove", "ann") == (0, "removed ann\n")
     assert user("remove", "ann")[0] == 1
-    assert user("list") == (0, "")
+    assert user("list") == (0, "There are no users; `aegis user add NAME` adds one.\n")
 
 
 @pytest.mark.parametrize(

@@ -133,7 +133,7 @@ def test_a_stream_processor_works_without_asyncio(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("kind", [EventStore, partial(CDCEngine, source=SQLiteSource("x"))])
 def test_an_engine_of_the_other_kind_is_refused(kind: Any) -> None:
-    with pytest.raises(Misuse, match=r"One of aegis_cluster\.sync goes with"):
+    with pytest.raises(Misuse, match=r"Import \w+ from aegis_cluster\.sync"):
         kind(sync.StreamingEngine.open("x"))
     twin: Any
     for twin in (sync.EventStore, partial(sync.StreamProcessor, application_id="x")):

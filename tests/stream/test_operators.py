@@ -544,7 +544,7 @@ def test_describe_shows_the_steps_of_a_processor() -> None:
         "    keys-1 <- key_by-1 [app.keys-1.repartition]",
         "  One task for each partition of app.keys-1.repartition:",
         "    keys-1 [app.keys-1.repartition]",
-        "    window-3 <- keys-1 (WindowAggregate tumbling 0:01:00 grace 60000 ms of Count)",
+        "    window-3 <- keys-1 (Count in tumbling windows of 1m, grace 1m)",
         "    sink-4 <- window-3 (late) [too-late]",
         "    sink-5 <- window-3 [out]",
         "    state: app.keys-1.repartition.changelog",

@@ -66,7 +66,12 @@ def counted(count: int, what: str, verb: str = "") -> str:
     """Write a count as in "1 message waits" and "2 messages wait"."""
     if count == 1:
         return f"1 {what} {verb}s" if verb else f"1 {what}"
-    return f"{count} {what}s {verb}" if verb else f"{count} {what}s"
+    return f"{count:,} {what}s {verb}" if verb else f"{count:,} {what}s"
+
+
+def are(count: int) -> str:
+    """The verb for a count."""
+    return "is" if count == 1 else "are"
 
 
 def seconds(ms: int) -> str:

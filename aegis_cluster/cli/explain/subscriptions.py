@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from aegis_cluster.cli.explain.findings import Finding, blocking, counted, listed, seconds
+from aegis_cluster.cli.explain.findings import Finding, are, blocking, counted, listed, seconds
 from aegis_cluster.cli.explain.partitions import behind_transaction, without_leader
 
 if TYPE_CHECKING:
@@ -59,8 +59,8 @@ def _well(facts: SubscriptionFacts) -> Finding:
         return Finding("keeps_up", f"The {facts.label} keeps up: {consumers}, and nothing waits.")
     return Finding(
         "moves",
-        f"The {facts.label} has {consumers}; {counted(facts.lag, 'message')} are not settled yet,"
-        f" of which consumers hold {facts.found.held}.",
+        f"The {facts.label} has {consumers}; {counted(facts.lag, 'message')} {are(facts.lag)}"
+        f" not settled yet, of which consumers hold {facts.found.held}.",
     )
 
 
@@ -108,6 +108,7 @@ def _waiting(found: SubscriptionDescription) -> Iterator[Finding]:
     if found.parked:
         yield Finding(
             "parked",
-            f"{counted(found.parked, 'message')} are parked, and not delivered until a replay.",
+            f"{counted(found.parked, 'message')} {are(found.parked)} parked, and not delivered"
+            " until a replay.",
             f"`aegis subscription replay {found.topic} {found.name}` delivers them again.",
         )

@@ -515,14 +515,16 @@ class ClusterClient:
         return (await self._ask_any(InitProducer(), deadline)).producer_id
 
 
-def addresses_of(bootstrap: str) -> list[str]:
-    """The addresses in a list with commas, with or without `tcp://`. Raises `ConfigError`."""
-    listed = bootstrap.split(",") if isinstance(bootstrap, str) else []
+def addresses_of(bootstrap: str | Sequence[str]) -> list[str]:
+    """The addresses in a list, or in a text with commas, with or without `tcp://`. Raises
+    `ConfigError`."""
+    parts: Sequence[Any] = bootstrap if isinstance(bootstrap, list | tuple) else [bootstrap]
+    listed = ",".join(parts).split(",") if all(isinstance(one, str) for one in parts) else []
     given = [address.strip() for address in listed if address.strip()]
     addresses = [one if "://" in one else f"tcp://{one}" for one in given]
     if not addresses or not all(map(_ADDRESS.fullmatch, addresses)):
         raise ConfigError(
-            f"{bootstrap!r} is not a list of addresses; write"
+            f"{bootstrap!r} does not name nodes by host and port; write"
             " 'tcp://127.0.0.1:7101,tcp://127.0.0.1:7201'."
         )
     for address in addresses:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections import defaultdict
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
@@ -87,6 +88,14 @@ async def cluster_status(
         }
         _add_view(status, {info.node: view.result() for info, view in views.items()})
         return status
+
+
+async def topics_status(cluster: ClusterClient, deadline: float) -> list[dict[str, Any]]:
+    """The `topics` of a status, for a client that is connected and has fresh metadata."""
+    infos = list(cluster.metadata.nodes.values())
+    soon = min(deadline, cluster.now() + SHARD_S)
+    answers = await asyncio.gather(*(ask_node(cluster, info, soon) for info in infos))
+    return _topics(cluster, dict(zip(infos, answers, strict=True)))
 
 
 async def shard_status(endpoint: str, timeout: float, **access: Unpack[Access]) -> ShardStatus:
@@ -254,11 +263,21 @@ def _topic_status(
                 ],
                 **{
                     name: found[name]
-                    for name in ("log_start", "high_watermark", "last_stable", "compaction")
+                    for name in (
+                        "log_start",
+                        "high_watermark",
+                        "last_stable",
+                        "compaction",
+                        "bytes",
+                    )
                 },
             }
         )
-    return {"name": topic.name, "partitions": partitions}
+    return {
+        "name": topic.name,
+        "partitions": partitions,
+        "settings": dataclasses.asdict(topic.settings),
+    }
 
 
 def _name(cluster: ClusterClient, node: Any) -> str | None:

@@ -214,6 +214,9 @@ class Producer(LoopPosting, EarlierCalls):
         self._lanes: Lanes | None = None
         self._closed = False
 
+    def __repr__(self) -> str:
+        return f"<Producer{', closed' if self._closed else ''}>"
+
     async def __aenter__(self) -> Self:
         """Connect. Raises `Unavailable`. With a transactional id, the producer becomes its owner,
         and aborts the open transaction of the last owner. This raises `RequestTimeout` or

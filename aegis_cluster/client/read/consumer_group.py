@@ -86,6 +86,9 @@ class ConsumerGroup:
         self._session = engine
         self.name = name
 
+    def __repr__(self) -> str:
+        return f"<ConsumerGroup {self.name}>"
+
     async def describe(self, *, timeout: Timeout = None) -> GroupDescription:
         """The members, their partitions and the committed positions at this moment.
 

@@ -49,6 +49,9 @@ class MessageBatch:
         self._keys = keys
         self._columns = RecordColumns.of(()) if columns is None else columns
 
+    def __repr__(self) -> str:
+        return f"<MessageBatch of {len(self)} from {self.topic}/{self.partition}>"
+
     def __len__(self) -> int:
         return len(self.values)
 

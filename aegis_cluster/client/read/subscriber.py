@@ -168,6 +168,9 @@ class Subscriber(EarlierCalls):
         self._filled: TopicPartition | None = None
         """The partition whose records were fetched last."""
 
+    def __repr__(self) -> str:
+        return f"<Subscriber of {', '.join([*self._names, *self._patterns])}>"
+
     async def __aenter__(self) -> Self:
         try:
             await self._start()

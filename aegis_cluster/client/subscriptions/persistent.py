@@ -297,6 +297,9 @@ class PersistentSubscription:
         self._starting = asyncio.Lock()
         self._closed = False
 
+    def __repr__(self) -> str:
+        return f"<PersistentSubscription {self.name} of {self.topic}>"
+
     # ---- consuming
 
     async def __aenter__(self) -> Self:

@@ -1,0 +1,64 @@
+"""Guesses what was meant by a command or an option that does not exist."""
+
+from __future__ import annotations
+
+from difflib import get_close_matches
+from typing import TYPE_CHECKING, Final
+
+import click
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_SAME: Final = (
+    ("publish", "produce", "send", "pub", "put", "write"),
+    ("consume", "read", "subscribe", "sub", "tail", "cat"),
+    ("subscription", "queue", "queues"),
+    ("txn", "transaction", "transactions"),
+    ("up", "run", "start", "serve"),
+    ("down", "stop"),
+    ("list", "ls"),
+    ("describe", "status", "show", "info"),
+    ("create", "add", "new"),
+    ("delete", "remove", "rm", "drop"),
+    ("alter", "update", "edit"),
+    ("load", "read"),
+    ("--json", "--format", "--output"),
+    ("--count", "--limit", "--max-messages", "-n"),
+    ("--from", "--from-beginning", "--offset", "--since", "--start"),
+    ("--bootstrap", "--bootstrap-server", "--brokers", "-b"),
+    ("--replication-factor", "--replicas"),
+    ("--yes", "--force", "-y"),
+    ("--help", "help"),
+    ("--version", "version"),
+)
+"""Words for the same thing, here and in other programs."""
+_SIMILAR: Final = 0.7
+"""The least share of common letters in a mistyped word."""
+
+
+def meant(word: str, context: click.Context) -> list[str]:
+    """What to type instead of a word that the command of this context does not know."""
+    options = [name for one in context.command.get_params(context) for name in one.opts]
+    commands = list(getattr(context.command, "commands", ()))
+    known = [*commands, *(name for name in options if name.startswith("--"))]
+    same = [other for words in _SAME if word in words for other in words]
+    if found := [name for name in known if name in same]:
+        return found
+    if context.parent is None:
+        inner = list(_inner_commands(context))
+        for words in ([word], same):
+            if found := [f"aegis {group} {name}" for group, name in inner if name in words]:
+                return found
+    # Dashes would make all short options look alike.
+    bare = {name.lstrip("-"): name for name in reversed(known)}
+    return [bare[one] for one in get_close_matches(word.lstrip("-"), bare, cutoff=_SIMILAR)]
+
+
+def _inner_commands(context: click.Context) -> Iterator[tuple[str, str]]:
+    """The names of all groups, each with the name of a command in it."""
+    root = context.command
+    assert isinstance(root, click.Group)
+    for group in root.list_commands(context):
+        for name in getattr(root.get_command(context, group), "commands", ()):
+            yield group, name

@@ -1,0 +1,105 @@
+"""The only way in which commands print.
+
+The rule it protects: text of users cannot control the terminal or begin a line. Each argument is
+one line, and passes `visible`. On a terminal, sentences are broken between words; in a pipe or a
+file they stay whole, so that `grep` finds them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from typing import Any, Final
+
+import click
+
+from aegis_cluster.basics.printable import visible
+
+_COLUMNS: Final = 80
+"""The width of a terminal that does not tell its own."""
+_WORDS: Final = re.compile(r" *[^ ]+")
+_PHRASES: Final = re.compile(r" *(?:`[^`]*`|[^ ])+")
+"""Words, of which a command in backquotes is one."""
+
+
+def say(*lines: str, colour: str | None = None, err: bool = False) -> None:
+    """Print sentences for people. err: to standard error."""
+    columns = terminal_width(err=err)
+    for line in lines:
+        for part in wrapped(visible(line), columns):
+            click.echo(coloured(part, colour), err=err)
+
+
+def note(*lines: str) -> None:
+    """Print a hint, a step or an error; they go to standard error."""
+    say(*lines, err=True)
+
+
+def write(*records: str | tuple[str, ...], err: bool = False) -> None:
+    """Print lines that programs read, too, so they are never broken. A tuple has fields, which
+    tabs separate."""
+    stream = sys.stderr if err else sys.stdout
+    for record in records:
+        line = visible(record) if isinstance(record, str) else "\t".join(map(visible, record))
+        stream.write(f"{line}\n")
+    stream.flush()
+
+
+def write_json(
+    value: object, *, err: bool = False, before: str = "", end: str = "\n", **options: Any
+) -> None:
+    """Print a value as JSON, or an element of a list between `before` and `end`."""
+    click.echo(visible(before + json.dumps(value, **options)) + end, err=err, nl=False)
+
+
+def write_row(cells: list[tuple[str, str | None]]) -> None:
+    """Print a line of a table, from pieces of text with their colours."""
+    click.echo("".join(coloured(visible(text), colour) for text, colour in cells).rstrip(" "))
+
+
+def coloured(text: str, colour: str | None) -> str:
+    """Text in a colour, or "bold". Only a terminal gets it."""
+    if colour is None or os.environ.get("NO_COLOR"):
+        return text
+    return click.style(text, bold=True) if colour == "bold" else click.style(text, fg=colour)
+
+
+def terminal_width(*, err: bool = False) -> int | None:
+    """The number of columns of the terminal; None if the output goes elsewhere."""
+    stream = sys.stderr if err else sys.stdout
+    if not stream.isatty():
+        return None
+    if (given := os.environ.get("COLUMNS", "")).isdecimal() and int(given):
+        return int(given)
+    try:
+        return os.get_terminal_size(stream.fileno()).columns or _COLUMNS
+    except OSError:
+        return _COLUMNS
+
+
+def width_of(text: str) -> int:
+    """The number of columns that a text takes."""
+    if text.isascii():
+        return len(text)
+    from rich.cells import cell_len
+
+    return cell_len(text)
+
+
+def wrapped(line: str, columns: int | None) -> list[str]:
+    """Break a line at spaces, so that its parts fit. A longer word stays whole, and so does a
+    command in backquotes if it fits. An indented line goes on a little further in."""
+    if columns is None or width_of(line) <= columns:
+        return [line]
+    indent = " " * (len(line) - len(line.lstrip(" ")) + 2) if line.startswith(" ") else ""
+    parts = [""]
+    for phrase in _PHRASES.findall(line):
+        fits = width_of(indent + phrase.lstrip(" ")) <= columns
+        for word in [phrase] if fits else _WORDS.findall(phrase):
+            if parts[-1] and width_of(parts[-1] + word) > columns:
+                parts.append(indent + word.lstrip(" "))
+            else:
+                parts[-1] += word
+    return parts

@@ -1,0 +1,110 @@
+"""Prints the topics of a `status` for people: a row for each topic, or for each partition."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from aegis_cluster.cli.explain.findings import counted
+from aegis_cluster.cli.tables import Red, amount, offsets, show, size
+from aegis_cluster.cli.terminal import note
+from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.limits import MESSAGE_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+Topic: TypeAlias = dict[str, Any]
+Partition: TypeAlias = dict[str, Any]
+
+_HELPERS: Final = ("aegis.cdc", "_schemas")
+"""The topics of the commands to connectors, and of the schema registry."""
+_OF_PROCESSORS: Final = (
+    (re.compile(r".+\.(repartition|changelog(-\d+)?)"), "max_message_bytes", MESSAGE_BYTES_MAX),
+    (re.compile(r".+\.(progress|questions)"), "retention_ms", 3_600_000),
+)
+"""The names of the topics that `stream.layout` creates, each with a setting that tells them from
+a user's `game.progress`."""
+
+
+def is_internal(topic: Topic) -> bool:
+    """Whether the cluster, a processor or a connector keeps this topic for itself."""
+    name, settings = topic["name"], topic.get("settings", {})
+    return (
+        is_internal_topic(name)
+        or name in _HELPERS
+        or any(
+            form.fullmatch(name) and settings.get(key) == value
+            for form, key, value in _OF_PROCESSORS
+        )
+    )
+
+
+def is_behind(partition: Partition) -> bool:
+    """Whether it has a leader, and replicas that are not in sync with it."""
+    return partition["leader"] is not None and bool(
+        {*partition["replicas"]} - {*partition["in_sync"]}
+    )
+
+
+def trouble_of(topic: Topic) -> str:
+    """What is wrong with the partitions of a topic; empty if nothing is."""
+    leaderless = sum(one["leader"] is None for one in topic["partitions"])
+    behind = sum(map(is_behind, topic["partitions"]))
+    found = ((leaderless, "without leader"), (behind, "out of sync"))
+    return ", ".join(f"{count} {what}" for count, what in found if count)
+
+
+def note_hidden(count: int) -> None:
+    """Say that a table leaves out so many topics."""
+    if count:
+        note(f"--all also shows {counted(count, 'internal topic')}.")
+
+
+def show_topics(topics: Sequence[Topic], *, empty: str = "") -> None:
+    """Print a row for each topic. Its size is that of one copy."""
+    rows = [
+        (
+            topic["name"],
+            str(len(topic["partitions"])),
+            str(max((len(one["replicas"]) for one in topic["partitions"]), default=0)),
+            _messages(topic),
+            size(_total(topic, "bytes")),
+            Red(trouble_of(topic)) or "in sync",
+        )
+        for topic in topics
+    ]
+    show(("topic", "partitions", "replicas", "messages", "size", "state"), rows, empty=empty)
+
+
+def _total(topic: Topic, field: str) -> int | None:
+    """The sum over all partitions; None if one has not reported."""
+    values = [one.get(field) for one in topic["partitions"]]
+    return None if None in values else sum(values)
+
+
+def _messages(topic: Topic) -> str:
+    """The number of offsets. In a compacted topic, some of them have no message any more."""
+    start, end = _total(topic, "log_start"), _total(topic, "high_watermark")
+    if start is None or end is None:
+        return "-"
+    compacts = "compact" in topic.get("settings", {}).get("cleanup", "")
+    return f"{'up to ' if compacts and end > start else ''}{amount(end - start)}"
+
+
+def show_partitions(topics: Sequence[Topic], *, with_names: bool = True) -> None:
+    """Print a row for each partition. with_names: with that of its topic."""
+    rows = []
+    for topic in topics:
+        for one in topic["partitions"]:
+            held = f"{len(one['in_sync'])} of {len(one['replicas'])}"
+            row = (
+                f"{topic['name']}/{one['partition']}" if with_names else str(one["partition"]),
+                one["leader"] or Red("none"),
+                " ".join(sorted(name or "?" for name in one["replicas"])),
+                Red(held) if one["leader"] is None or is_behind(one) else held,
+                offsets(one["log_start"], one["high_watermark"]),
+                size(one.get("bytes")),
+            )
+            rows.append(row)
+    show(("partition", "leader", "replicas", "in sync", "offsets", "size"), rows)
