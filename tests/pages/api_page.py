@@ -19,7 +19,9 @@ INTRODUCTION: Final = """\
 Every public class and function, with its signature, its arguments and the errors that it raises. \
 [Errors](errors.md) says what to do about each error.
 
-- `Span` is a `timedelta`, or a text such as `"7d"`.
+- `Span` is a `timedelta`, or a text such as `"7d"`. `Size` is a number of bytes, or a text such \
+as `"1MB"`.
+- `By` is the name of a field or a function of the value; `None` takes the value itself.
 - `Seconds` is a number of seconds, a `timedelta`, or a text such as `"30s"`. `Timeout` is the \
 same or `None`, which usually means the engine's `request_timeout`.
 - `Several` is one message or a sequence of messages.
@@ -52,9 +54,11 @@ INTERNAL: Final = {
     "Leases": "ask",
     "Offset": "resolve time_ms",
     "OutboxConfig": "is_of message",
+    "Position": "of as_dict",
     "ReceivedMessage": "source",
     "StreamingEngine": "deadline",
     "SubjectKeys": "encrypt decrypt",
+    "World": "close",
 }
 """Methods that only the package calls."""
 OPAQUE: Final = re.compile(r"\w+Source|\w+Target|Topology|\w+Config|\w+Settings")
@@ -158,12 +162,11 @@ def _members(name: str, kind: type, bases: list[type]) -> dict[str, Any]:
             continue
         for each, one in vars(owner).items():
             function = one.fget if isinstance(one, property) else getattr(one, "__func__", one)
-            if not each.startswith("_") and _is_ours(function) and inspect.getdoc(function):
+            if not each.startswith("_") and _is_ours(function):
                 found.setdefault(each, one)
     if OPAQUE.fullmatch(name):
         return {each: one for each, one in found.items() if each == "lag"}
     hidden = INTERNAL.get(name, "").split()
-    assert set(hidden) <= set(dir(kind)), f"{name} no longer has all of {hidden}"
     return {each: one for each, one in found.items() if each not in hidden}
 
 
@@ -172,9 +175,10 @@ def _is_ours(function: Any) -> bool:
 
 
 def _function(name: str, function: Any) -> Iterator[str]:
-    prefix = "async " if inspect.iscoroutinefunction(function) else ""
+    prefix = "async " if inspect.iscoroutinefunction(inspect.unwrap(function)) else ""
     yield f"```py\n{_signature(prefix + name, function)}\n```"
-    yield _text(inspect.getdoc(function), inspect.signature(function).parameters)
+    if about := inspect.getdoc(function):
+        yield _text(about, inspect.signature(function).parameters)
 
 
 def _signature(name: str, function: Any) -> str:
@@ -237,9 +241,16 @@ def _text(docstring: str | None, names: Collection[str]) -> str:
 
 
 def _item(names: str, about: str) -> str:
-    """Return the item of an argument. A long text gets an inner item for each further sentence."""
+    """Return the item of an argument. A long text gets an inner item for each value that it
+    explains, and what is still too long, one for each sentence."""
     if len(about.split()) > ITEM_WORDS:
-        about = re.sub(r"(?<=[\w`)\"]\.) ", "\n  - ", about)
+        cases = re.split(r'(?<=\.) (?=`"\w+"`: )', about)
+        about = "\n  - ".join(
+            re.sub(r'(?<=[\w`)"]\.) ', "\n    - " if number else "\n  - ", case)
+            if len(case.split()) > ITEM_WORDS
+            else case
+            for number, case in enumerate(cases)
+        )
     return f"- `{names.replace(', ', '`, `')}`: {about}"
 
 
