@@ -38,7 +38,7 @@ from aegis_cluster.broker.network.violations import ViolationLog
 from aegis_cluster.broker.raft_messages import RaftMessages
 from aegis_cluster.broker.reconcile import members, repair, replicas
 from aegis_cluster.broker.reconcile.snapshot_transfer import SnapshotCopies, SnapshotServer
-from aegis_cluster.broker.records import admin
+from aegis_cluster.broker.records import admin, elections
 from aegis_cluster.broker.records.elections import Elections
 from aegis_cluster.broker.records.fetch import Fetches
 from aegis_cluster.broker.records.offsets import Offsets
@@ -299,6 +299,7 @@ class Shard:
             (members.EVERY_MS, self.membership.tick),
             (replicas.LOOK_EVERY_MS, self.backend.look_for_removed),
             (retention.EVERY_MS, self.retention.tick),
+            (elections.EVERY_MS, self.elections.tick),
             (SCRUB_EVERY_MS, self.scrub.tick),
             (compaction.EVERY_MS, self.compaction.tick),
         )

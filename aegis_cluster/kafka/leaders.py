@@ -117,7 +117,7 @@ class Leaders:
     def doubt(self, route: Route, error: AegisError) -> None:
         """Look again before the next request, if a refusal may mean that our knowledge is old."""
         if isinstance(error, NotLeader | Unavailable):
-            self._cluster.metadata.topics.pop(route.topic.name, None)
+            self._cluster.metadata.doubt(route.topic.name)
 
     def lane(self, endpoint: str, peer: Peer) -> Link:
         """Return this client's link to a shard, which may not be ready."""

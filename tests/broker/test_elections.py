@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from aegis_cluster.broker.records.elections import WAIT_MS
+from aegis_cluster.broker.records.elections import EVERY_MS, WAIT_MS
 from aegis_cluster.errors import NotLeader
+from aegis_cluster.ids import GroupId
 from aegis_cluster.limits import RAFT_TICK_MS
 from tests.broker.harness import Client, Cluster, batch
 
@@ -61,3 +62,13 @@ def test_a_partition_that_finds_no_leader_delays_writes_only_at_first() -> None:
     number = client.produce(group, batch(b"2"))
     cluster.settle()
     assert isinstance(client.outcome(number), NotLeader)
+
+
+def test_the_election_of_a_deleted_partition_is_forgotten() -> None:
+    cluster = Cluster()
+    group = cluster.topic().partitions[0].group
+    elections = cluster.elect(group).shard.elections
+    gone = GroupId(group + 1_000)
+    elections._until_ms |= {group: 0, gone: 0}
+    cluster.tick(EVERY_MS // RAFT_TICK_MS + 1)
+    assert list(elections._until_ms) == [group]

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import GroupId
 
 WAIT_MS: Final = 200
+EVERY_MS: Final = 1_000
 
 
 class Elections:
@@ -52,9 +53,14 @@ class Elections:
         for group in ended:
             for write in self._waiting.pop(group):
                 write()
-            if group not in self._env.partitions:
-                del self._until_ms[group]
         return bool(ended)
+
+    def tick(self) -> None:
+        """Forget the elections of partitions that have left this shard."""
+        partitions = self._env.partitions
+        for group in [one for one in self._until_ms if one not in partitions]:
+            if group not in self._waiting:
+                del self._until_ms[group]
 
     def _has_ended(self, group: GroupId) -> bool:
         partition = self._env.partitions.get(group)

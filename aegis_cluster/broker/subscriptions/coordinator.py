@@ -72,7 +72,8 @@ PARKS_OF_A_BATCH: Final = 2_000
 DRIFT_MS: Final = 10_000
 """Delays are written again if the log's clock and ours have drifted apart by this much."""
 STALL_MS: Final = 250
-"""If this process was suspended for longer, the additional time is added to every lock."""
+"""If this process was suspended for longer, the additional time is added to every lock, but
+to no delay."""
 
 Logs = dict[GroupId, int]
 """The logs of a topic with their partition numbers."""
@@ -414,7 +415,10 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         """Handle expired locks, delays and polls."""
         slept_ms = now_ms - self._clock_ms - STALL_MS
         self._clock_ms = now_ms
-        self._slept_ms += max(0, slept_ms)
+        if slept_ms > 0:
+            self._slept_ms += slept_ms
+            for live in self._live.values():
+                live.dispatcher.shorten_delays(slept_ms)
         for key, index in list(self._ending.items()):
             if index <= self.partition.applied:
                 del self._ending[key]

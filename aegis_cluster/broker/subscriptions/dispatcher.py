@@ -360,6 +360,10 @@ class Dispatcher:
             if self.state.of(log).open[offset].at_ms
         ]
 
+    def shorten_delays(self, ms: int) -> None:
+        """Count time that has passed while the coordinator's own clock stood still."""
+        self._delayed = [(due_ms - ms, log, offset) for due_ms, log, offset in self._delayed]
+
     def expire(self, now_ms: int, log_ms: int) -> list[Later | Park]:
         """Handle expired locks and delays, and return what has to be recorded."""
         while self._delayed and self._delayed[0][0] <= now_ms:

@@ -88,6 +88,10 @@ class Metadata:
     nodes: dict[NodeId, NodeInfo] = field(default_factory=dict)
     topics: dict[str, TopicInfo] = field(default_factory=dict)
     leaders: dict[GroupId, NodeId] = field(default_factory=dict)
+    deletions: int = 0
+    """Rises whenever a topic turns out to be deleted."""
+    _doubted: set[str] = field(default_factory=set)
+    """Topics that have left `topics` only because their description is outdated."""
     _asked: dict[GroupId, NodeId] = field(default_factory=dict)
     """The node that `address_of` has returned last, for groups whose leader was not forgotten since
     then."""
@@ -118,17 +122,40 @@ class Metadata:
             for partition, leader in zip(info.partitions, one.leaders, strict=False):
                 if leader:
                     self.leaders[partition.group] = NodeId(leader)
-        gone = set(self.topics if asked is None else asked) - set(found)
-        for name in gone:
-            self.topics.pop(name, None)
+        has_lost = False
+        for name in {*self.topics, *self._doubted} if asked is None else asked:
+            old, new = self.topics.get(name), found.get(name)
+            if new is None:
+                has_lost |= self.topics.pop(name, None) is not None or name in self._doubted
+            elif old is not None:  # it may have been created again
+                has_lost |= old.partitions[0].group != new.partitions[0].group
+            self._doubted.discard(name)
         self.topics.update(found)
+        if has_lost:
+            self.deletions += 1
+            self._forget_unknown_groups()
+
+    def _forget_unknown_groups(self) -> None:
+        known = {placed.group for info in self.topics.values() for placed in info.partitions}
+        for nodes in (self.leaders, self._asked, self._failed):
+            for group in nodes.keys() - known:
+                del nodes[group]
 
     def require(self, index: LogIndex, changed: Sequence[str]) -> None:
         """Ignore metadata older than `index` from now on, and forget the topics that have
         changed."""
         self.index = max(self.index, index)
         for name in changed:
-            self.topics.pop(name, None)
+            self.doubt(name)
+
+    def doubt(self, name: str) -> None:
+        """Forget the description of a topic, so that the next call requests it."""
+        if self.topics.pop(name, None) is not None:
+            self._doubted.add(name)
+
+    def is_deleted(self, name: str) -> bool:
+        """Whether a node has said that a topic which was known here no longer exists."""
+        return name not in self.topics and name not in self._doubted
 
     def topic(self, name: str) -> TopicInfo:
         """The description of a topic. Raises `TopicNotFound`."""

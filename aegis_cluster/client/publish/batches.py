@@ -78,6 +78,8 @@ QUICK_RETRIES: Final = 3
 """After a leader has ended, a batch may fail once at each replica before it finds the new one."""
 RETRY_S: Final = 0.02
 RETRY_S_MAX: Final = 0.25
+RAISES_MAX: Final = 20
+"""The pause is at its limit long before, and a power of thousands of failures would overflow."""
 FOLLOW_S: Final = 0.05
 """Seconds after a change of the node in which a further change has to wait for the next retry."""
 EXPIRY_STEP_S: Final = 0.05
@@ -221,6 +223,8 @@ class Producer:
         self._cluster = cluster
         self._options = options
         self._lanes: dict[tuple[str, int], _Lane] = {}
+        self._deletions = cluster.metadata.deletions
+        """The deletions of topics whose lanes are dropped."""
         self._busy: dict[int, _Lane] = {}
         """Lanes with batches that are open, waiting or in flight. The keys are groups, because a
         topic that was deleted and created again may have old and new lanes here."""
@@ -617,6 +621,7 @@ class Producer:
             lane is None
             or lane.info.partitions[partition].group != info.partitions[partition].group
         ):
+            self._drop_deleted()
             lane = _Lane(info, partition)
             lane.queue.producer_id = -1 if self._producer_id is None else self._producer_id
             lane.queue.epoch = self._first_epoch
@@ -625,6 +630,16 @@ class Producer:
             self._lanes[info.name, partition] = lane
         lane.learn(info)
         return lane
+
+    def _drop_deleted(self) -> None:
+        """Forget the lanes of deleted topics. Any other lane must stay: a new one would begin its
+        sequence again, and the leader would take its batches for repeats."""
+        metadata = self._cluster.metadata
+        if self._deletions != metadata.deletions:
+            self._deletions = metadata.deletions
+            for place in [place for place in self._lanes if metadata.is_deleted(place[0])]:
+                del self._lanes[place]
+                self._sticky.pop(place[0], None)
 
     def _open_batch(self, lane: _Lane, size: int, deadline: float) -> _Open:
         opened = lane.open
@@ -921,7 +936,7 @@ class Producer:
 
     def _retry(self, lane: _Lane, batch: PendingBatch, *, unanswered: bool) -> None:
         lane.failures += 1
-        pause = min(RETRY_S * 1.3**lane.failures, RETRY_S_MAX)
+        pause = min(RETRY_S * 1.3 ** min(lane.failures, RAISES_MAX), RETRY_S_MAX)
         if lane.failures <= QUICK_RETRIES:
             pause = FIRST_RETRY_S
         lane.queue.retry(batch, unanswered=unanswered, at=self.loop.time() + pause)

@@ -63,6 +63,8 @@ DECODE_BYTES: Final = 512 * KIB
 """The approximate size of the frames, or of their decompressed records, to decode at one time."""
 RETRY_S: Final = 0.02
 RETRY_S_MAX: Final = 0.5
+RAISES_MAX: Final = 20
+"""The pause is at its limit long before, and a power of thousands of failures would overflow."""
 
 
 @dataclass(slots=True, eq=False)
@@ -446,7 +448,7 @@ class Fetcher:
 
     def _pause(self, cursor: _Cursor) -> None:
         cursor.failures += 1
-        pause = min(RETRY_S * 1.5**cursor.failures, RETRY_S_MAX)
+        pause = min(RETRY_S * 1.5 ** min(cursor.failures, RAISES_MAX), RETRY_S_MAX)
         cursor.retry_at = asyncio.get_running_loop().time() + pause
 
     def _fail(self, error: AegisError) -> None:

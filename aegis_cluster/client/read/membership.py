@@ -457,6 +457,7 @@ class Membership:
         group = self._config.group
         patience = self._cluster.now() + PENDING_S if self._in_transactions else deadline
         until = min(deadline, patience)
+        self._forget_deleted()
         await self._look_up(sorted(new), logs, deadline)
         found = await positions_of(self._cluster, group, new, until, stable=True)
         positions = {place: one.offset for place, one in found.items() if one.offset >= 0}
@@ -485,6 +486,14 @@ class Membership:
         await self._call(self._on_assigned, new)
         here = [place for place in positions if self._is_still(place)]
         self._reading._begin({place: self._handled[place].position for place in here})
+
+    def _forget_deleted(self) -> None:
+        """Forget the partitions that were given up, and whose topic no longer exists."""
+        for place in self._logs.keys() - self._handled.keys():
+            if self._cluster.metadata.is_deleted(place.topic):
+                del self._logs[place]
+                self._revoked.discard(place)
+                self._sought.pop(place, None)
 
     async def _look_up(
         self, places: Iterable[TopicPartition], logs: Mapping[str, int], deadline: float
@@ -652,7 +661,7 @@ class Membership:
             held = {place: self._handled.get(place) for place in positions}
         while True:
             for place, handled in held.items():
-                if self._handled.get(place) is not handled:
+                if self._handled.get(place) is not handled or place not in self._logs:
                     raise MemberFenced(
                         f"{place} was revoked. Uncommitted messages are delivered again.",
                         partition=str(place),
