@@ -62,6 +62,8 @@ class Leaders:
         self._cluster = gateway.cluster
         self._known: dict[GroupId, Lead] = {}
         """The latest term that any shard has named."""
+        self._deletions = 0
+        """The deletions of topics whose terms are forgotten."""
         self._routes: dict[tuple[str, int], Route] = {}
         """The routes that were used since the last news of any leader."""
 
@@ -197,7 +199,7 @@ class Leaders:
         return leads
 
     def _forget_deleted(self) -> None:
-        topics = self._cluster.metadata.topics.values()
-        if len(self._known) > 1_000 + 2 * sum(len(info.partitions) for info in topics):
-            logs = {one.group for info in topics for one in info.partitions}
+        metadata = self._cluster.metadata
+        if self._deletions != metadata.deletions:
+            self._deletions, logs = metadata.deletions, metadata.groups()
             self._known = {log: lead for log, lead in self._known.items() if log in logs}

@@ -90,7 +90,7 @@ class Metadata:
     leaders: dict[GroupId, NodeId] = field(default_factory=dict)
     deletions: int = 0
     """Rises whenever a topic turns out to be deleted."""
-    _doubted: set[str] = field(default_factory=set)
+    _doubted: dict[str, TopicInfo] = field(default_factory=dict)
     """Topics that have left `topics` only because their description is outdated."""
     _asked: dict[GroupId, NodeId] = field(default_factory=dict)
     """The node that `address_of` has returned last, for groups whose leader was not forgotten since
@@ -124,22 +124,24 @@ class Metadata:
                     self.leaders[partition.group] = NodeId(leader)
         has_lost = False
         for name in {*self.topics, *self._doubted} if asked is None else asked:
-            old, new = self.topics.get(name), found.get(name)
+            doubted = self._doubted.pop(name, None)
+            old, new = self.topics.get(name, doubted), found.get(name)
             if new is None:
-                has_lost |= self.topics.pop(name, None) is not None or name in self._doubted
-            elif old is not None:  # it may have been created again
-                has_lost |= old.partitions[0].group != new.partitions[0].group
-            self._doubted.discard(name)
+                self.topics.pop(name, None)
+            if old is not None:  # a topic that was created again has other groups
+                has_lost |= new is None or old.partitions[0].group != new.partitions[0].group
         self.topics.update(found)
         if has_lost:
             self.deletions += 1
-            self._forget_unknown_groups()
+            known = self.groups()
+            for nodes in (self.leaders, self._asked, self._failed):
+                for group in nodes.keys() - known:
+                    del nodes[group]
 
-    def _forget_unknown_groups(self) -> None:
-        known = {placed.group for info in self.topics.values() for placed in info.partitions}
-        for nodes in (self.leaders, self._asked, self._failed):
-            for group in nodes.keys() - known:
-                del nodes[group]
+    def groups(self) -> set[GroupId]:
+        """The Raft groups of all topics that are not known to be deleted."""
+        infos = (*self.topics.values(), *self._doubted.values())
+        return {placed.group for info in infos for placed in info.partitions}
 
     def require(self, index: LogIndex, changed: Sequence[str]) -> None:
         """Ignore metadata older than `index` from now on, and forget the topics that have
@@ -150,8 +152,8 @@ class Metadata:
 
     def doubt(self, name: str) -> None:
         """Forget the description of a topic, so that the next call requests it."""
-        if self.topics.pop(name, None) is not None:
-            self._doubted.add(name)
+        if name in self.topics:
+            self._doubted[name] = self.topics.pop(name)
 
     def is_deleted(self, name: str) -> bool:
         """Whether a node has said that a topic which was known here no longer exists."""
