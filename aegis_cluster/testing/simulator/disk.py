@@ -445,6 +445,12 @@ class SimulatedDisk:
         self.locks.add(path)
         return _SimulatedLock(self, path)
 
+    def directories(self, path: str = "") -> list[str]:
+        """The paths of all directories below this one."""
+        names = self._directory(path).names
+        found = [f"{path}/{name}" for name in names if isinstance(names[name], _Directory)]
+        return found + [below for one in found for below in self.directories(one)]
+
     def files(self) -> dict[str, bytes]:
         """The content of every file, as readers see it."""
         return {path: bytes(inode.content) for path, inode in self._walk()}

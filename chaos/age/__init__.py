@@ -1,0 +1,9 @@
+"""Old age: a simulated cluster and its users live for months, in bursts of some seconds.
+
+    ./tools/soak --old-age --seeds 100
+
+`run` lets the months pass, by a `plan`. `residents` read and work all the time, `visitors` come and
+go, `absences` leave messages unsettled for weeks, and `troubles` are outages and full disks.
+`census` and `memory` measure what every process holds, `growth` judges these figures, and
+`findings` knows which faults the program has today.
+"""

@@ -1,0 +1,113 @@
+"""Messages that stay unsettled for weeks, while nobody reads them.
+
+The rule it protects: such a message comes back, or somebody is told that it cannot: by an error of
+the call that puts it off, by an error of the reader that returns, or by a dead letter.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+from aegis_cluster.errors import AegisError, OffsetOutOfRange
+
+if TYPE_CHECKING:
+    from aegis_cluster.engine import StreamingEngine
+
+DAY_S: Final = 86_400
+WAIT_S: Final = 3
+"""The time for which a reader that has returned waits for its message."""
+
+
+class Absence:
+    """By default, a job is published while its queue has no worker."""
+
+    topic: ClassVar[str] = "unread"
+    what: ClassVar[str] = "the job that no worker has seen"
+    retention: ClassVar[str] = "7d"
+    is_kept: ClassVar[bool] = False
+    """Whether the retention is longer than the absence, so that the message has to come back."""
+
+    def __init__(self) -> None:
+        self._was_refused = False
+
+    async def leave(self, engine: StreamingEngine) -> None:
+        """Leave a message unsettled. The process is killed afterwards."""
+        await engine.create_topic(self.topic, retention=self.retention)
+        await self._leave(engine)
+
+    async def _leave(self, engine: StreamingEngine) -> None:
+        async with self._reader(engine):
+            pass
+        await engine.publish(self.topic, "job")
+
+    def _reader(self, engine: StreamingEngine) -> Any:
+        return engine.persistent_subscription(self.topic, "workers", dead_letter=self._dead)
+
+    @property
+    def _dead(self) -> str:
+        return f"{self.topic}.dead"
+
+    async def come_back(self, engine: StreamingEngine) -> str | None:
+        """Look for the message, and remove all traces. Returns what is wrong, if anything."""
+        has_come, was_told = False, self._was_refused
+        try:
+            async with self._reader(engine) as reader:
+                has_come = bool(await reader.poll(timeout=WAIT_S))
+        except OffsetOutOfRange:
+            was_told = True
+        was_told |= await self._clean_up(engine)
+        await engine.delete_topic(self.topic)
+        if self.is_kept:
+            return None if has_come else f"{self.what} does not come back"
+        return None if has_come or was_told else f"{self.what} is gone, and nobody was told"
+
+    async def _clean_up(self, engine: StreamingEngine) -> bool:
+        """Delete what has read the topic. Returns whether it has left a dead letter."""
+        letters = await engine.history(self._dead, 1)
+        await self._reader(engine).delete()
+        await engine.delete_topic(self._dead)
+        return bool(letters)
+
+    async def _take(self, engine: StreamingEngine) -> Any:
+        await engine.publish(self.topic, "job")
+        return await anext(await self._reader(engine).__aenter__())
+
+
+class Held(Absence):
+    topic, what = "held", "the job of a worker that has died"
+
+    async def _leave(self, engine: StreamingEngine) -> None:
+        await self._take(engine)
+
+
+class PutOff(Absence):
+    topic, what = "put-off", "the job that was put off beyond its retention"
+
+    async def _leave(self, engine: StreamingEngine) -> None:
+        job = await self._take(engine)
+        try:
+            await job.nack(delay=10 * DAY_S)
+        except AegisError:
+            self._was_refused = True
+
+
+class PutOffAndKept(PutOff):
+    topic, what = "kept", "the job that was put off within its retention"
+    retention, is_kept = "60d", True
+
+
+class GroupAway(Absence):
+    topic, what = "missed", "the message of a group without members"
+
+    async def _leave(self, engine: StreamingEngine) -> None:
+        await engine.publish(self.topic, "read")
+        async with self._reader(engine) as messages:
+            await anext(messages)
+        await engine.publish(self.topic, "missed")
+
+    def _reader(self, engine: StreamingEngine) -> Any:
+        return engine.subscribe(self.topic, group=self.topic, start="earliest")
+
+    async def _clean_up(self, engine: StreamingEngine) -> bool:
+        await engine.group(self.topic).delete()
+        return False

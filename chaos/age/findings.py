@@ -1,0 +1,70 @@
+"""What a run of old age has found, and which of that are known faults of today's program.
+
+The rule it protects: a known fault is described so narrowly that no other one passes for it. The
+tests expect each of them strictly, so mending one fails its test until it is taken off the list.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from aegis_cluster.testing.simulation import Verdict
+
+CHECKERS: Final = {
+    "alive": Verdict.LIVENESS,
+    "vanished": Verdict.SAFETY,
+    "disk": Verdict.RUNAWAY,
+    "files": Verdict.RUNAWAY,
+    "descriptors": Verdict.RUNAWAY,
+    "memory": Verdict.RUNAWAY,
+    "tasks": Verdict.RUNAWAY,
+}
+"""The checkers, each with the verdict of a run in which it finds something."""
+
+
+class Finding(NamedTuple):
+    """A sentence of one checker."""
+
+    checker: str
+    text: str
+
+    def __str__(self) -> str:
+        return f"{self.checker}: {self.text}"
+
+    @property
+    def known_as(self) -> str | None:
+        """The known fault that this shows; None if it is new."""
+        return next((fault for fault, says in KNOWN.items() if re.match(says, str(self))), None)
+
+
+_COMPACTED: Final = r"(prices|tally\.readings\.changelog|aegis\.cdc)"
+
+KNOWN: Final = {
+    "retention takes a job that was put off, and nobody is told": (
+        r"vanished: the job that was put off beyond its retention is gone, and nobody was told"
+    ),
+    "retention takes a job whose worker has died, and nobody is told": (
+        r"vanished: the job of a worker that has died is gone, and nobody was told"
+    ),
+    "a node dies in a loop on a disk without a free byte": (
+        r"alive: node \d dies in a loop, in no_free_byte: StorageFailed: .*No space left on device"
+    ),
+    "a node dies in a loop when its descriptors run out": (
+        r"alive: node \d dies in a loop, in few_descriptors: StorageFailed: .*Too many open files"
+    ),
+    "a worker of a queue dies in a long outage": (
+        r"alive: worker has ended, in [\w ]+: (OutcomeUnknown|RequestTimeout): The leader of"
+        r" __subscriptions/\d+ (did not answer|could not be reached) in time"
+    ),
+    "a compacted topic grows with every write": (
+        rf"(disk|files): node \d: (bytes of )?(segments|indexes) of {_COMPACTED} grow"
+        rf"|memory: node \d: log of {_COMPACTED}, "
+        r"(PartitionLog\.segments|Landmarks\.terms|Segment\.\w+|RaftLog\._run_(starts|terms)) grow"
+    ),
+    "a group keeps what it knew of deleted topics": (
+        r"memory: node \d: (Group.first_seen|Group.logs|Positions\.\w+) grow"
+        r"|disk: node \d: bytes of snapshots of __groups grow"
+    ),
+}
+"""Each known fault, with a pattern for the findings that show it."""

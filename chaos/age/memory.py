@@ -1,0 +1,107 @@
+"""Measures what one simulated process holds in memory, by the attribute that holds it.
+
+The idea: all simulated processes share one real one, whose size says nothing about any of them. So
+this follows the references from a process's roots, and stops at the simulator, through which it
+would reach the others. The unit is one reference, or 64 bytes of text or data. The fields of the
+product's objects cost nothing, so that a leak is named by the container that has them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import sys
+from array import array
+from collections import Counter, deque
+from contextlib import suppress
+from functools import cache
+from types import CodeType, FunctionType, MemberDescriptorType, ModuleType
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+UNIT_BYTES: Final = 64
+_PLAIN: Final = frozenset({int, float, bool, type(None)})
+_DATA: Final = (str, bytes, bytearray, array)
+_CONTAINERS: Final = (dict, list, set, deque)
+_NOT_SHARED: Final = ("__", "_SENDING")
+"""Python's own names, and a set that a real process takes with it when it is killed."""
+
+
+def held(
+    roots: Iterable[tuple[str, object]], part_of: Callable[[object], str] = lambda _: ""
+) -> Counter[str]:
+    """The memory behind the named roots, by the nearest attribute of one of the product's classes.
+
+    part_of: names an object under which to list all that is reached through it; "" for others.
+    """
+    found: Counter[str] = Counter()
+    waiting = deque(("", holder, root) for holder, root in roots)
+    seen: dict[int, object] = {}
+    while waiting:
+        part, holder, one = waiting.popleft()
+        kind: type = type(one)
+        if kind in _PLAIN or id(one) in seen or _is_outside(kind):
+            continue
+        seen[id(one)] = one
+        if isinstance(one, _DATA):
+            found[part + holder] += len(one) // UNIT_BYTES
+        elif _is_ours(kind.__module__) and not isinstance(one, (tuple, *_CONTAINERS)):
+            found[part + holder] += 1
+            part = part_of(one) or part
+            waiting += ((part, f"{kind.__name__}.{name}", value) for name, value in _fields(one))
+        else:
+            referents = _referents(one)
+            found[part + holder] += len(referents)
+            waiting += ((part, holder, value) for value in referents)
+    return found
+
+
+def shared_roots() -> Iterator[tuple[str, object]]:
+    """The containers in the product's modules and classes, which all processes share here."""
+    for name, module in sorted(sys.modules.items()):
+        if _is_ours(name):
+            own = [x for x in vars(module).values() if type(x) is type and x.__module__ == name]
+            places: list[ModuleType | type] = [module, *own]
+            for place in places:
+                for attribute, value in vars(place).items():
+                    if isinstance(value, _CONTAINERS) and not attribute.startswith(_NOT_SHARED):
+                        yield f"{place.__name__}.{attribute}", value
+
+
+def _is_ours(module: str) -> bool:
+    return module.startswith("aegis_cluster") and not module.startswith("aegis_cluster.testing")
+
+
+@cache
+def _is_outside(kind: type) -> bool:
+    """Whether such objects belong to the interpreter, the simulator or the scenario."""
+    if issubclass(kind, type | ModuleType | CodeType | logging.Logger):
+        return True
+    is_simulated = kind.__module__.startswith(("aegis_cluster.testing", "chaos"))
+    return is_simulated and not issubclass(kind, asyncio.Task)
+
+
+def _referents(one: object) -> list[Any]:
+    if isinstance(one, FunctionType):  # not its globals
+        return [one.__closure__, one.__defaults__]
+    return gc.get_referents(one)
+
+
+def _fields(one: object) -> Iterator[tuple[str, object]]:
+    yield from getattr(one, "__dict__", {}).items()
+    for name in _slots(type(one)):  # type: ignore[arg-type]
+        with suppress(AttributeError):  # it is not set
+            yield name, getattr(one, name)
+
+
+@cache
+def _slots(kind: type) -> list[str]:
+    return [
+        name
+        for base in kind.__mro__
+        for name, value in vars(base).items()
+        if isinstance(value, MemberDescriptorType)
+    ]

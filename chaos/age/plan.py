@@ -1,0 +1,141 @@
+"""What a seed decides before a run of old age starts, and the limits that such a run lowers."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster import limits
+from aegis_cluster.broker.api import listeners
+from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.replica import partition, producers
+from aegis_cluster.broker.subscriptions import table as subscription_table
+from aegis_cluster.broker.transactions import table as transaction_table
+from aegis_cluster.client.publish import partition_queue
+from aegis_cluster.client.subscriptions import record_reader
+from aegis_cluster.cluster import controller
+from aegis_cluster.kafka import leaders
+from aegis_cluster.kafka.groups import membership
+from aegis_cluster.raft import log as raft_log
+from aegis_cluster.testing.simulation import replaced
+from chaos.age import absences, kafka_users, residents, troubles, visitors
+from chaos.age.growth import CENSUSES_MIN
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+    from contextlib import AbstractContextManager
+
+    from aegis_cluster.engine import StreamingEngine
+    from chaos.age.life import Life
+
+    Visitor = Callable[[StreamingEngine, str, str], Coroutine[Any, Any, None]]
+    Trouble = Callable[[Life], None]
+
+YOUTH: Final = 4
+"""The bursts in which caches and tables fill up, so that nothing is measured."""
+KINDS: Final = ("usual", "calm", "stormy", "usual", "usual", "usual", "usual", "long")
+"""What the seeds are, in turn.
+
+usual: three nodes, and each trouble once.
+calm: one node, which never frees memory by giving up a leadership, so the smallest leak shows.
+stormy: one node, and an outage before every burst, which shows what outages leave behind.
+long: three times as many censuses, which shows slower growth, and an outage without skips.
+"""
+
+RESIDENTS: Final = (
+    residents.Resident,
+    residents.Member,
+    residents.Table,
+    residents.Teller,
+    residents.Worker,
+    residents.Processor,
+    residents.Follower,
+    residents.Projector,
+    residents.Connector,
+    kafka_users.KafkaMember,
+)
+VISITORS: Final = (
+    visitors.topic,
+    visitors.producer,
+    visitors.group,
+    visitors.queue,
+    kafka_users.kafka_producer,
+    kafka_users.kafka_group,
+)
+ABSENCES: Final = (
+    absences.Absence,
+    absences.Held,
+    absences.PutOff,
+    absences.PutOffAndKept,
+    absences.GroupAway,
+)
+TROUBLES: Final = (
+    troubles.no_majority,
+    troubles.no_network,
+    troubles.node_away,
+    troubles.full_disks,
+    troubles.no_free_byte,
+    troubles.few_descriptors,
+)
+
+
+@dataclass(slots=True)
+class Plan:
+    """The settings of one run; by default, with nobody in it."""
+
+    nodes: int = 3
+    bursts: int = YOUTH + CENSUSES_MIN
+    residents: tuple[type[residents.Resident], ...] = ()
+    visitors: tuple[Visitor, ...] = ()
+    absences: tuple[type[absences.Absence], ...] = ()
+    troubles: dict[int, Trouble] = field(default_factory=dict)
+    """By the burst that they come before."""
+
+
+def draw_plan(seed: int) -> Plan:
+    """Everybody takes part. The seed chooses the kind of the run, and when its troubles come."""
+    rng, kind = random.Random(f"old age {seed}"), KINDS[seed % len(KINDS)]
+    plan = Plan(residents=RESIDENTS, visitors=VISITORS, absences=ABSENCES)
+    later: list[Trouble] = [*TROUBLES]
+    if kind == "calm":
+        plan.nodes, later = 1, [troubles.full_disks]
+    elif kind == "stormy":
+        plan.nodes, later = 1, []
+        plan.troubles = dict.fromkeys(range(plan.bursts), troubles.no_network)
+    elif kind == "long":
+        plan.bursts += 2 * CENSUSES_MIN
+        later += [*TROUBLES, troubles.lived_outage]
+    plan.troubles.update(zip(rng.sample(range(YOUTH, plan.bursts), len(later)), later, strict=True))
+    plan.troubles[0] = troubles.power_cut
+    return plan
+
+
+def can_lower_limits() -> bool:
+    """False with compiled modules, which have their constants built in."""
+    return all(str(module.__file__).endswith(".py") for module in (raft_log, partition, producers))
+
+
+def small_limits(plan: Plan) -> AbstractContextManager[None]:
+    """Lower the limits of tables that keep their newest entries, so that they are full in the youth
+    of a run, as they are after months of real load. No limit of time is changed."""
+    streams = {**(EventFold.__init__.__kwdefaults__ or {}), "remembered": 4}
+    return replaced(
+        [
+            (controller, "INTERNAL_PARTITIONS", 3),
+            (partition, "SNAPSHOT_FRAMES", 8),
+            (producers, "PRODUCERS_MAX", 2),
+            (producers, "PRODUCER_WINDOW_BATCHES", 5),
+            (partition_queue, "PRODUCER_WINDOW_BATCHES", 5),
+            (transaction_table, "OUTCOMES_KEPT", 4),
+            (transaction_table, "TOKENS_KEPT", 2),
+            (subscription_table, "SUBSCRIPTION_SESSIONS_KEPT", 2),
+            (limits, "CONNECTIONS_MAX", 12 + 2 * len(plan.residents)),
+            (raft_log, "TAIL_ENTRIES_MIN", 8),
+            (record_reader, "REMEMBERED_BYTES_MAX", 1_000),
+            (leaders, "LANES", 2),
+            (membership, "NAMES_KEPT", 2),
+            (listeners, "PEERS_MAX", 3),
+            (EventFold.__init__, "__kwdefaults__", streams),
+        ]
+    )

@@ -1,0 +1,168 @@
+"""Lets the months of one seed pass, and reports what the checkers have found.
+
+The idea: a run is a row of bursts, with more than a week between them. In each, residents work and
+visitors come and go, sometimes after a trouble. After each rest, all that has a retention has
+expired, so the live data is always the same, and a census counts what every process holds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+import traceback
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.errors import InvariantBroken
+from aegis_cluster.testing.simulation import Report, Verdict
+from aegis_cluster.testing.simulator.gateways import SimulatedGateway
+from aegis_cluster.testing.simulator.scheduler import Runaway
+from aegis_cluster.testing.world import simulated
+from chaos.age import visitors
+from chaos.age.census import Census
+from chaos.age.findings import CHECKERS, Finding
+from chaos.age.growth import growing
+from chaos.age.life import DAY_S, Life, Stuck
+from chaos.age.plan import YOUTH, draw_plan, small_limits
+
+if TYPE_CHECKING:
+    from aegis_cluster.engine import StreamingEngine
+    from chaos.age.absences import Absence
+    from chaos.age.plan import Plan, Trouble
+
+ABSENCES: Final = {0: 2, 2: YOUTH}
+"""The bursts before which readers leave, and those before which they return, 15 days later or more.
+The first absence has a power cut. During the second, the coordinators stay the same."""
+
+
+@dataclass(slots=True)
+class AgeReport(Report):
+    """The result of a run. Known faults are among the findings, but do not fail it."""
+
+    findings: list[Finding] = field(default_factory=list)
+    censuses: list[Census] = field(default_factory=list)
+
+    @property
+    def known(self) -> list[str]:
+        """The known faults that the run has shown."""
+        return sorted({one.known_as for one in self.findings if one.known_as})
+
+
+def run_seed(seed: int, plan: Plan | None = None) -> AgeReport:
+    """Run one seed to its end. Errors of the cluster are reported, not raised."""
+    plan, report = plan or draw_plan(seed), AgeReport(seed)
+    with (
+        tempfile.TemporaryDirectory(prefix="aegis-age-") as directory,
+        small_limits(plan),
+        simulated(seed, nodes=plan.nodes) as world,
+        world.scheduler.surroundings,
+    ):
+        life = Life(world)
+        try:
+            _Months(life, plan, Path(directory), report.censuses).run()
+        except Stuck as error:
+            life.find("the run cannot go on", error)
+        except (Runaway, MemoryError) as error:
+            report.fail(Verdict.RUNAWAY, [f"{type(error).__name__}: {error}"])
+        except (InvariantBroken, Exception):  # noqa: BLE001 - each is a finding of this run
+            report.fail(Verdict.CRASH, traceback.format_exc(limit=-8).splitlines())
+        life.begin("the end")
+        report.findings, report.acts = list(life.findings), life.acts
+        report.trace, report.events = world.trace, world.scheduler.events
+        report.counts = {"days": int(world.now / DAY_S), "lived_s": int(life.lived_s)}
+    for finding in report.findings:
+        if finding.known_as is None:
+            report.fail(CHECKERS[finding.checker], [str(finding)])
+    return report
+
+
+class _Months:
+    """The course of one run."""
+
+    def __init__(self, life: Life, plan: Plan, directory: Path, censuses: list[Census]) -> None:
+        self._life = life
+        self._plan = plan
+        self._directory = directory
+        self._censuses = censuses
+        self._absences: list[Absence] = []
+        life.begin("the start")
+        self._host = life.connect("host")
+        """Its engine is used by one visitor of each kind in every burst."""
+
+    def run(self) -> None:
+        life, plan = self._life, self._plan
+        self._settle()
+        for burst in range(plan.bursts):
+            if burst in ABSENCES.values():
+                self._come_back()
+            if burst in ABSENCES:
+                self._leave()
+            if burst in plan.troubles:
+                self._suffer(plan.troubles[burst])
+            life.begin("a burst")
+            life.work()
+            self._visit(burst)
+            life.begin("a rest")
+            life.rest()
+            if burst >= YOUTH:
+                self._censuses.append(self._count())
+        life.begin("the last burst")
+        life.work()
+        life.findings += growing(self._censuses)
+
+    def _settle(self) -> None:
+        life = self._life
+        residents = [kind(self._directory, life.world.kafka) for kind in self._plan.residents]
+        life.do(lambda engine: engine.create_topic(visitors.TOPIC))
+        life.do_all(resident.prepare for resident in residents)
+        for resident in residents:
+            life.move_in(resident)
+
+    def _leave(self) -> None:
+        self._life.begin("readers leave")
+        self._absences = [kind() for kind in self._plan.absences]
+        self._life.do_all(absence.leave for absence in self._absences)
+
+    def _suffer(self, trouble: Trouble) -> None:
+        self._life.begin(trouble.__name__)
+        trouble(self._life)
+        self._life.work()
+
+    def _come_back(self) -> None:
+        self._life.begin("readers return")
+        wrong = self._life.do_all(absence.come_back for absence in self._absences)
+        self._life.findings += [Finding("vanished", text) for text in wrong if text]
+
+    def _visit(self, burst: int) -> None:
+        """Let each kind of visitor come twice: to the host, and in a new process."""
+        life, host = self._life, self._host
+
+        async def visits(engine: StreamingEngine) -> None:
+            number = f"{burst:03}{int(engine is host.engine)}"
+            await asyncio.gather(
+                *(
+                    visit(engine, f"visit-{visit.__name__}-{number}", life.world.kafka)
+                    for visit in self._plan.visitors
+                )
+            )
+
+        hosted = host.program.start(visits(host.engine))
+        life.do(visits)
+        life.results([hosted])
+
+    def _count(self) -> Census:
+        life, census = self._life, Census()
+        for node in life.world.nodes:
+            census.count_disk(node)
+        census.count_shards(life.elder)
+        for gateway in life.elder.gateways:
+            if isinstance(gateway, SimulatedGateway) and gateway.program is not None:
+                census.count_program("gateway", gateway.program, gateway._server.factory)
+        for client in life.clients:
+            if client.is_counted:
+                census.count_program(client.program.name, client.program, client.engine)
+        census.count_directory(self._directory)
+        census.count_modules()
+        life.do(census.count_records)
+        return census

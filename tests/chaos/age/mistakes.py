@@ -1,0 +1,98 @@
+"""Mistakes that show only with age. Each function patches the product during one test."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+
+from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
+from aegis_cluster.broker.transactions import coordinator
+from aegis_cluster.broker.upkeep.compaction import Compaction
+from aegis_cluster.broker.upkeep.retention import Retention
+from aegis_cluster.client.publish.batches import Producer
+from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.subscriptions.read_ahead import Scout
+from aegis_cluster.errors import Unavailable
+from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.storage.log.segment import HandleCache
+from aegis_cluster.storage.store import ShardStore
+
+
+def _after(patch, kind, name, also):
+    """Call `also` with the same arguments after each call of a method."""
+    original = getattr(kind, name)
+
+    def both(*arguments, **options):
+        result = original(*arguments, **options)
+        also(*arguments, **options)
+        return result
+
+    patch.setattr(kind, name, both)
+
+
+def a_reader_gives_up_after_an_hour(patch):
+    since = {}
+
+    def give_up(self, cursor):
+        now = asyncio.get_running_loop().time()
+        if cursor.failures == 1:
+            since[cursor] = now
+        elif now - since[cursor] > 3_600:
+            self._fail(Unavailable("No leader for an hour."))
+
+    _after(patch, Fetcher, "_pause", give_up)
+
+
+def a_queue_skips_lost_jobs_unasked(patch):
+    _after(patch, Scout, "__init__", lambda self, *_, **__: setattr(self, "_skip_lost", True))
+
+
+def delays_stand_still_with_their_coordinator(patch):
+    patch.setattr(Dispatcher, "shorten_delays", lambda *_: None)
+
+
+def expired_segments_stay_on_the_disk(patch):
+    patch.setattr(Retention, "_carry_out", lambda *_: None)
+
+
+def tombstones_never_expire(patch):
+    patch.setattr(Compaction, "_held_by_all", lambda *_: 0)
+
+
+def the_files_of_deleted_topics_stay(patch):
+    _after(patch, ShardStore, "remove_group", lambda self, _: self._removed.pop())
+
+
+def removed_segments_stay_open(patch):
+    handles = []
+    _after(patch, HandleCache, "pin", lambda _, segment: handles.append(segment.handle))
+    _after(patch, HandleCache, "touch", lambda _, segment: handles.append(segment.handle))
+
+
+def each_reader_leaves_a_connection(patch):
+    lanes = itertools.count(1)
+
+    def connect(self, cluster, *_, **__):
+        cluster.link(cluster.metadata.control_endpoints()[0], next(lanes))
+
+    _after(patch, Fetcher, "__init__", connect)
+
+
+def transactional_ids_are_never_forgotten(patch):
+    patch.setattr(coordinator, "FORGET_EVERY_MS", 10**15)
+
+
+def a_producer_keeps_the_lanes_of_deleted_topics(patch):
+    patch.setattr(Producer, "_drop_deleted", lambda _: None)
+
+
+def a_gateway_keeps_the_leaders_of_deleted_topics(patch):
+    patch.setattr(Leaders, "_forget_deleted", lambda _: None)
+
+
+def each_reader_leaves_a_task(patch):
+    async def look_for_partitions():
+        while True:  # noqa: ASYNC110 - the mistake
+            await asyncio.sleep(3_600)
+
+    _after(patch, Fetcher, "__init__", lambda *_, **__: asyncio.create_task(look_for_partitions()))

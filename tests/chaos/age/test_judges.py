@@ -1,0 +1,100 @@
+"""What counts as growth, as memory and as a known fault, and what the command says of it."""
+
+from __future__ import annotations
+
+import logging
+import resource
+import sys
+
+import pytest
+
+from aegis_cluster.client.connection.metadata import Metadata
+from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.testing.simulator.scheduler import Scheduler
+from chaos import __main__ as command
+from chaos import soak
+from chaos.age.findings import Finding
+from chaos.age.growth import growing, keeps_rising
+from chaos.age.memory import held
+from chaos.age.run import AgeReport
+
+
+@pytest.mark.parametrize(
+    ("series", "rises"),
+    [
+        ([1000, 1001, 1002, 1003, 1004, 1005, 1006, 1007, 1008], True),
+        ([0, 1, 1, 2, 3, 3, 4, 5, 6], True),
+        ([10, 20, 19, 40, 50, 48, 70, 80, 90], True),
+        ([5, 5, 5, 5, 5, 5, 5, 5, 5], False),
+        ([1, 2, 3, 4, 5, 6, 7, 7, 7], False),
+        ([1, 1, 1, 5, 5, 5, 9, 9, 9], False),
+        ([1, 4, 7, 2, 5, 8, 3, 6, 9], False),
+    ],
+)
+def test_only_a_steady_rise_is_growth(series, rises):
+    assert keeps_rising(series) is rises
+
+
+def test_too_few_censuses_are_not_judged_harmless():
+    with pytest.raises(ValueError, match="no trend"):
+        list(growing([]))
+
+
+def test_memory_is_named_by_the_attribute_that_holds_it():
+    metadata = Metadata()
+    before = held([("root", metadata)])
+    metadata.leaders |= {7: 1, 8: bytes(640)}
+    assert held([("root", metadata)]) - before == {"Metadata.leaders": 4 + 10}
+
+
+def test_memory_is_found_in_closures_and_not_behind_the_simulator():
+    kept, scheduler = [], Scheduler()
+    roots = [("root", lambda: (kept, scheduler))]
+    before = held(roots)
+    scheduler.after(1, print)
+    assert held(roots) == before
+    kept.append(1)
+    assert held(roots) - before == {"root": 1}
+
+
+@pytest.mark.parametrize(
+    "finding",
+    [
+        Finding("alive", "member has ended, in power_cut: OutcomeUnknown: The leader of x in time"),
+        Finding("alive", "worker has ended, in power_cut: TopicNotFound: There is no topic"),
+        Finding("alive", "node 1 dies in a loop, in full_disks: StorageFailed: No space left"),
+        Finding("disk", "node 1: bytes of segments of orders grow: [1]"),
+        Finding("disk", "cluster: records of prices grow: [1]"),
+        Finding("descriptors", "node 1: segments of prices grow: [1]"),
+        Finding("memory", "node 1: log of prices, ProducerTable._table grow: [1]"),
+        Finding("memory", "node 1: GroupTable.groups grow: [1]"),
+    ],
+)
+def test_the_siblings_of_known_faults_are_new(finding):
+    assert finding.known_as is None
+
+
+def test_the_command_names_known_faults_and_fails_on_others(monkeypatch, capsys):
+    def run_seed(seed):
+        known = Finding("disk", "node 1: bytes of segments of prices grow: [1]")
+        report = AgeReport(seed, findings=[known])
+        if seed == 2:
+            report.fail(Verdict.RUNAWAY, ["memory: it grows"])
+        return report
+
+    def run(seeds):
+        monkeypatch.setattr(sys, "argv", ["soak", "--old-age", "--seeds", seeds])
+        try:
+            return command.main(), capsys.readouterr().out
+        finally:
+            logging.disable(logging.NOTSET)
+
+    monkeypatch.setattr(resource, "setrlimit", lambda *_: None)
+    monkeypatch.setattr(soak.old_age, "run_seed", run_seed)
+    code, said = run("2")
+    assert code == 0
+    assert "known, in 2 of 2 seeds: a compacted topic grows with every write" in said
+    code, said = run("5")
+    assert code == 126
+    assert "replay: ./tools/soak --old-age --seed 2" in said
+    assert "memory: it grows" in said

@@ -1,0 +1,76 @@
+"""Each checker of old age finds the mistakes that are planted for it."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from chaos.age import absences, kafka_users, residents, troubles, visitors
+from chaos.age.findings import CHECKERS
+from chaos.age.plan import Plan
+from chaos.age.run import run_seed
+from tests.chaos.age import mistakes as planted
+from tests.planted import find
+
+pytestmark = [pytest.mark.mistakes, pytest.mark.usefixtures("quiet")]
+
+READER = Plan(nodes=1, residents=(residents.Resident,))
+TOPICS = Plan(nodes=1, visitors=(visitors.topic,))
+
+MISTAKES = [
+    (
+        planted.a_reader_gives_up_after_an_hour,
+        Plan(nodes=1, residents=(residents.Resident,), troubles={5: troubles.no_network}),
+        "alive: reader has ended, in no_network: Unavailable: No leader for an hour",
+    ),
+    (
+        planted.a_queue_skips_lost_jobs_unasked,
+        Plan(nodes=1, absences=(absences.Absence,)),
+        "vanished: the job that no worker has seen is gone",
+    ),
+    (
+        planted.delays_stand_still_with_their_coordinator,
+        Plan(nodes=1, absences=(absences.PutOffAndKept,)),
+        "vanished: the job that was put off within its retention does not come back",
+    ),
+    (planted.expired_segments_stay_on_the_disk, READER, "disk: node 1: bytes of segments of news"),
+    (
+        planted.tombstones_never_expire,
+        Plan(nodes=1, residents=(residents.Table,)),
+        "disk: cluster: records of prices",
+    ),
+    (planted.the_files_of_deleted_topics_stay, TOPICS, "files: node 1: .*/removed/"),
+    (planted.removed_segments_stay_open, READER, "descriptors: node 1: segments of news"),
+    (planted.each_reader_leaves_a_connection, TOPICS, "descriptors: host: sockets"),
+    (
+        planted.transactional_ids_are_never_forgotten,
+        Plan(nodes=1, visitors=(visitors.producer,)),
+        "memory: node 1: TransactionTable.transactions",
+    ),
+    (planted.a_producer_keeps_the_lanes_of_deleted_topics, TOPICS, "memory: host: Producer._lanes"),
+    (
+        planted.a_gateway_keeps_the_leaders_of_deleted_topics,
+        Plan(nodes=1, visitors=(kafka_users.kafka_producer,)),
+        "memory: gateway: Leaders._known",
+    ),
+    (planted.each_reader_leaves_a_task, TOPICS, "tasks: host: .*look_for_partitions"),
+]
+
+
+@pytest.mark.parametrize(
+    ("mistake", "plan", "says"), MISTAKES, ids=[row[0].__name__ for row in MISTAKES]
+)
+def test_a_planted_mistake_is_found(mistake, plan, says, monkeypatch):
+    mistake(monkeypatch)
+
+    def is_found(seed):
+        report = run_seed(seed, plan)
+        is_named = any(re.match(says, problem) for problem in report.problems)
+        return is_named and report.verdict is CHECKERS[says.partition(":")[0]]
+
+    find(mistake, is_found, seeds=3)
+
+
+def test_every_checker_has_a_mistake():
+    assert {says.partition(":")[0] for _, _, says in MISTAKES} == set(CHECKERS)
