@@ -95,7 +95,7 @@ def test_producers_with_fewer_acks_are_not_idempotent(directory: Path) -> None:
 
 @pytest.mark.parametrize("bootstrap", ["", "127.0.0.1", "udp://127.0.0.1:1", " , "])
 def test_an_invalid_list_of_addresses_is_refused(bootstrap: str) -> None:
-    with pytest.raises(ConfigError, match="not a list of addresses"):
+    with pytest.raises(ConfigError, match="does not name nodes by host and port"):
         StreamingEngine.connect(bootstrap)
 
 
