@@ -400,8 +400,8 @@ def test_a_processor_that_cannot_start_says_why(run: Run, tmp_path: Path) -> Non
 
 def test_topics_whose_state_would_share_a_changelog_are_refused(run: Run, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
-        processor = StreamProcessor(engine, state_dir=tmp_path / "state")
-        for topic in ("in", "more.in"):
+        processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
+        for topic in ("in", "app.in"):
             await engine.create_topic(topic, exist_ok=True)
             processor.source(topic).aggregate(Count()).sink(print)
         with pytest.raises(ConfigError, match="do not share"):
