@@ -340,7 +340,7 @@ def main() -> int:
         say("demo: interrupted; its nodes are stopped.")
         return 130
     except (AegisError, BadInput, ComparisonFailed) as error:
-        say(f"demo: FAILED: {error}")
+        say("\n".join([f"demo: FAILED: {error}", *getattr(error, "__notes__", ())]))
         return 1
     return 0
 

@@ -218,7 +218,7 @@ def test_events_are_appended_loaded_and_projected_at_the_command_line(
     nodes: RunningCluster,
 ) -> None:
     out = nodes.run("event", "append", "cart-1", "--type", "Opened", "--data", '{"of": "Ann"}')
-    assert "versions 0 to 0" in out
+    assert "version 0." in out
     lines = "\n".join(json.dumps({"event_type": "Added", "data": {"n": n}}) for n in range(3))
     (nodes.path / "more.jsonl").write_text(lines)
     more = ("--file", "more.jsonl", "--expected-version", "0", "--json")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import threading
 from collections import defaultdict
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 from confluent_kafka import Consumer, Producer
@@ -175,3 +177,21 @@ def test_one_command_starts_a_broker_whose_records_survive_a_kill(tmp_path):
             assert values_in(fetched(answer)[0].records) == [b"1"]
     finally:
         here.run("kafka", "down")
+
+
+def test_a_running_cluster_gets_keys_and_then_gateways_and_keeps_its_topics(tmp_path):
+    here = RunningCluster(tmp_path, nodes=1)
+    kafka, http = here.base_port + 199, here.base_port + 198
+    try:
+        here.up()
+        here.run("topic", "create", "kept")
+        here.run("cluster", "up", "--secure")
+        said = here.run("kafka", "up", "--port", str(kafka), "--http-port", str(http))
+        assert f"1 broker runs: bootstrap.servers=127.0.0.1:{kafka}" in said
+        with Wire(f"127.0.0.1:{kafka}") as wire:
+            ask_until(wire, metadata("kept"), lambda one: one.topics[0].partitions)
+        with closing(HTTPConnection("127.0.0.1", http, timeout=30)) as door:
+            door.request("GET", "/subjects")
+            assert door.getresponse().read() == b"[]"
+    finally:
+        here.down()
