@@ -50,7 +50,7 @@ def test_the_status_line_shows_what_is_left_to_read() -> None:
     told = {"feed": "shop", "records": 3, "partitions": 1, "snapshot": None, "error": None}
     lag = {f"lag_{name}": value for name, value in MySQLLag(1200, 1.5, DAY)._asdict().items()}
     described = _described({**state, **told, **lag})
-    assert described.endswith("1.5 s behind; 1,200 bytes of the server's log to read")
+    assert described.endswith("1.5 s behind; 1.2 KB of the server's log to read")
 
 
 class Halfway(Reader):
