@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from aegis_cluster.security.keys import LinkKeys
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import Message, Request
+    from aegis_cluster.wire.messages.records import Metadata as MetadataReply
     from aegis_cluster.wire.protocol import Part
 
 R = TypeVar("R", bound="Message")
@@ -79,6 +80,8 @@ SILENT_S: Final = 0.25
 LAST_ASK_S: Final = 1.0
 """Send no new request less than this time before a deadline. If it timed out, the reason in the
 last reply would be lost."""
+AROUND_S: Final = 0.25
+"""The longest wait for other nodes, after one has answered."""
 RENEW_S: Final = 30.0
 """Seconds after which metadata in use is refreshed, because settings and partitions may change."""
 
@@ -279,6 +282,23 @@ class ClusterClient:
             f" {failure} Is it running?",
         )
 
+    async def ask_around(self, knows: Callable[[MetadataReply], bool], deadline: float) -> None:
+        """Get metadata from a node that knows more than the one that `refresh` has asked, if one
+        answers soon."""
+        asked = AskMetadata(self.metadata.index, [], self._stale_ok)
+        until = min(deadline, self.now() + AROUND_S)
+
+        async def ask(endpoint: str) -> MetadataReply | AegisError:
+            reply = await self._try(endpoint, asked, until)
+            is_useless = not isinstance(reply, AegisError) and not knows(reply)
+            return Unavailable(f"{endpoint} does not know it either.") if is_useless else reply
+
+        asks = [partial(ask, one) for one in self.metadata.control_endpoints()]
+        reply, _ = await first_answer(asks, 0)
+        with contextlib.suppress(PeerViolation):
+            if reply is not None:
+                self.metadata.merge(reply, [])
+
     async def _try(self, endpoint: str, request: Request[R], deadline: float) -> R | AegisError:
         """Send a request to one node. Returns its reply, or the reason to ask another node."""
         try:
@@ -356,6 +376,8 @@ class ClusterClient:
     async def _controller_endpoint(self, deadline: float) -> str:
         if self.metadata.controller not in self.metadata.nodes:
             await self.refresh([], deadline)
+        if self.metadata.controller not in self.metadata.nodes:  # only its replicas know it
+            await self.ask_around(lambda reply: bool(reply.controller), deadline)
         info = self.metadata.nodes.get(self.metadata.controller)
         if info is None:
             raise Unavailable("The cluster has no controller at the moment.")

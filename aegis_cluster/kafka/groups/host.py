@@ -28,6 +28,7 @@ from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.classic import ClassicGroup
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup
 from aegis_cluster.kafka.groups.protocol import CONSUMER, Group, Summary
+from aegis_cluster.kafka.release import can_store
 from aegis_cluster.limits import KAFKA_GROUP_BYTES_MAX, KAFKA_GROUPS_MAX
 from aegis_cluster.wire.messages.rosters import AskRoster, Change, KeepRoster
 
@@ -95,12 +96,8 @@ class Hosts:
     async def check_release(self) -> None:
         """Raise `Refusal` while a node may run a release that cannot read what groups store."""
         cluster = self._gateway.cluster
-        if versions.may_write(versions.KAFKA_GROUPS, cluster.metadata.release):
-            return
-        deadline = cluster.now() + ASK_S
         try:
-            await cluster.refresh([], deadline)
-            if await cluster.may_write(versions.KAFKA_GROUPS, deadline):
+            if await can_store(cluster, versions.KAFKA_GROUPS, cluster.now() + ASK_S):
                 return
         except AegisError as error:
             raise Refusal(ErrorCode.NOT_COORDINATOR, str(error)) from error

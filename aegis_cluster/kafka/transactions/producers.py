@@ -17,6 +17,7 @@ from aegis_cluster.errors import AegisError, ProducerFenced
 from aegis_cluster.ids import ProducerId
 from aegis_cluster.kafka.errors import ErrorCode, coordinator_code_of
 from aegis_cluster.kafka.messages.transactions import InitProducerIdRequest, InitProducerIdResponse
+from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.transactions.steps import ANSWER_S, is_valid_id
 from aegis_cluster.limits import (
     GROUP_NAME_CHARS_MAX,
@@ -74,9 +75,7 @@ def _begin(name: str, caller: Caller, request: InitProducerIdRequest) -> BeginPr
 
 async def _is_finalized(cluster: ClusterClient, deadline: float) -> bool:
     """Whether all nodes know producers that keep their epoch."""
-    if not versions.may_write(versions.KEPT_EPOCHS, cluster.metadata.release):
-        await cluster.refresh([], deadline)
-    if await cluster.may_write(versions.KEPT_EPOCHS, deadline):
+    if await can_store(cluster, versions.KEPT_EPOCHS, deadline):
         return True
     _log.warning("Kafka's clients can use transactions only after `aegis cluster finalize`.")
     return False
