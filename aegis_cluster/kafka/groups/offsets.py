@@ -295,7 +295,7 @@ async def offset_fetch(
         return OffsetFetchResponse(groups=groups)
     asked = OffsetFetchRequestGroup(request.group_id, topics=request.topics)
     found = await _fetch(gateway, asked, deadline, stable=stable)
-    if found.error_code and caller.version == 1:  # it has no code for the whole request
+    if found.error_code:  # version 1 has no code for the whole request, and aiokafka reads none
         found.topics = [
             OffsetFetchResponseTopic(
                 topic.name, [_no_offset(at, found.error_code) for at in topic.partition_indexes]
