@@ -40,7 +40,11 @@ def delete_records(env: Environment, exchange: Exchange, request: DeleteRecords)
     partition.step()  # a start that retention has just proposed is in the log after this
     start = max(start, partition.log_start_offset, *(one for _, one in partition.log.log_starts))
     index = partition.set_log_start(start)
-    partition.on_commit(index, lambda: exchange.reply([start]), exchange.refuse)
+
+    def committed() -> None:  # readers get the new start once this replica's disk has it, too
+        partition.on_own_disk(index, lambda: exchange.reply([start]), exchange.refuse)
+
+    partition.on_commit(index, committed, exchange.refuse)
     partition.step()  # and retention sees this one, so that the start never moves back
 
 
