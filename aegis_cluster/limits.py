@@ -317,6 +317,10 @@ invariant(
 )
 invariant(MESSAGE_BYTES_DEFAULT <= MESSAGE_BYTES_MAX, "the default message fits the largest")
 invariant(MESSAGE_BYTES_MAX < BATCH_BYTES_MAX < FRAME_BYTES_MAX, "message < batch < frame")
+invariant(
+    OPEN_TRANSACTIONS_PER_PARTITION_MAX <= ABORTED_PER_FETCH_MAX,
+    "a fetch can name all aborted transactions that include its first offset",
+)
 invariant(FRAME_BYTES_MAX <= FETCH_BYTES_MAX, "a fetch can carry the largest frame")
 invariant(FRAME_BYTES_MAX <= RAFT_IN_FLIGHT_BYTES_MAX, "the largest frame can be replicated")
 invariant(FETCH_BYTES_MAX <= REQUEST_BYTES_MAX, "a fetch's answer fits a message")

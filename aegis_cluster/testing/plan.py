@@ -258,6 +258,8 @@ PASSING_SHARE: Final = 1 / 8
 HIDDEN_SHARE: Final = 1 / 4
 """The share of those seeds that have faults."""
 WORKLOAD_SHARE: Final = 1 / 8
+GATEWAY_SHARE: Final = 1 / 8
+"""The share of seeds with a workload that goes through the gateways."""
 GROWING_SHARE: Final = 1 / 4
 """The share of seeds whose journals begin small and grow."""
 
@@ -291,6 +293,14 @@ def draw_additions(plan: Plan, seed: int, workloads: Sequence[str]) -> None:
         plan.workloads = (rng.choice(workloads),)
     if generator("journals").random() < GROWING_SHARE:
         add_growing_journals(plan)
+
+
+def draw_gateway_load(plan: Plan, seed: int, workloads: Sequence[str]) -> None:
+    """Add one of these workloads to some seeds, and let their faults last for it."""
+    rng = random.Random(f"gateways {seed}")
+    if rng.random() < GATEWAY_SHARE and plan.transactions is None:  # these are long already
+        plan.workloads += (rng.choice(workloads),)
+        plan.safety_us = max(plan.safety_us, 4 * SECOND)
 
 
 def add_growing_journals(plan: Plan) -> None:

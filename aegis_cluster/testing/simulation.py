@@ -30,11 +30,12 @@ from aegis_cluster.cluster import controller, metadata_table
 from aegis_cluster.errors import InvariantBroken
 from aegis_cluster.testing.load.clients import Asker, Producer, Reader, Topic, TopicMaker
 from aegis_cluster.testing.load.events import EVENTS, EventWriter, lost_event, stored_events
+from aegis_cluster.testing.load.gateway_workload import GatewayWorkload
 from aegis_cluster.testing.load.lease import Holder, LeaseService
 from aegis_cluster.testing.load.passing import PASSING, PassingTopic
 from aegis_cluster.testing.load.transactions import TransactionRun
-from aegis_cluster.testing.load.workloads import WORKLOADS
-from aegis_cluster.testing.plan import Plan, draw_additions, draw_plan
+from aegis_cluster.testing.load.workloads import THROUGH_GATEWAYS, WORKLOADS
+from aegis_cluster.testing.plan import Plan, draw_additions, draw_gateway_load, draw_plan
 from aegis_cluster.testing.simulator.faults import Adversary
 from aegis_cluster.testing.simulator.gateways import add_gateways
 from aegis_cluster.testing.simulator.members import members_named
@@ -135,7 +136,9 @@ class Simulation:
         self.rng = random.Random(seed)
         if plan is None:
             plan = draw_plan(self.rng)
-            draw_additions(plan, seed, sorted(WORKLOADS))
+            draw_additions(plan, seed, sorted(WORKLOADS.keys() - THROUGH_GATEWAYS))
+            if self.node_kind.has_gateways:
+                draw_gateway_load(plan, seed, sorted(THROUGH_GATEWAYS))
         self.plan = plan
         self.scheduler = Scheduler()
         self.network = Network(self.scheduler, self._generator())
@@ -203,7 +206,10 @@ class Simulation:
 
     def _new_workload(self, name: str) -> Workload:
         rng = random.Random(f"workload {name} {self.seed}")
-        return WORKLOADS[name](self.programs, self.scheduler, bootstrap_of(self.nodes), rng)
+        workload = WORKLOADS[name](self.programs, self.scheduler, bootstrap_of(self.nodes), rng)
+        if isinstance(workload, GatewayWorkload):
+            workload.nodes = self.nodes
+        return workload
 
     # ---- the run
 
@@ -702,6 +708,7 @@ def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
         wanted += [(producers, "PRODUCERS_MAX", plan.producers_known)]
     if plan.slice_rows:
         wanted += [(module, name, plan.slice_rows) for module, name in SLICES]
+    wanted += [knob for name in plan.workloads for knob in WORKLOADS[name].knobs]
     return wanted
 
 

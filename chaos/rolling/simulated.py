@@ -110,6 +110,7 @@ class RolledNode(SimulatedNode):
 
     release = OLD
     process_kind = RolledProcess
+    has_gateways = False  # they would be today's, also beside an older shard
 
     def roll(self, release: str) -> None:
         """Restart with another program, unless the directory does not allow it."""

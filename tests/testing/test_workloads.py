@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 
-from aegis_cluster.testing.load.workloads import WORKLOADS
+from aegis_cluster.testing.load.workloads import THROUGH_GATEWAYS, WORKLOADS
 from aegis_cluster.testing.plan import draw_plan
 from aegis_cluster.testing.simulation import Report, Verdict, run_seed
 from chaos.soak import describe
@@ -44,7 +44,7 @@ def run(seed: int, name: str) -> Report:
     ],
 )
 def test_promises_are_kept(name: str, seeds) -> None:
-    for seed in seeds:
+    for seed in seeds[:6] if name in THROUGH_GATEWAYS else seeds:
         report = run(seed, name)
         assert report.verdict is Verdict.OK, describe(report)
 
@@ -52,10 +52,11 @@ def test_promises_are_kept(name: str, seeds) -> None:
 @pytest.mark.simulation
 @pytest.mark.parametrize("name", sorted(WORKLOADS))
 def test_a_seed_gives_the_same_run_in_every_process(name: str) -> None:
+    seeds = (1,) if name in THROUGH_GATEWAYS else (0, 1, 4, 6)  # these take longer
     code = (
         "import logging; logging.disable(50)\n"
         "from tests.testing.test_workloads import run\n"
-        f"print([run(seed, {name!r}).trace for seed in (0, 1, 4, 6)])"
+        f"print([run(seed, {name!r}).trace for seed in {seeds}])"
     )
     traces = {
         subprocess.run(

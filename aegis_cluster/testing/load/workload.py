@@ -15,6 +15,7 @@ import asyncio
 import shutil
 import tempfile
 import weakref
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -25,13 +26,14 @@ from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Coroutine, Sequence
 
     from aegis_cluster.testing.simulator.program import Program
     from aegis_cluster.testing.simulator.programs import Programs
     from aegis_cluster.testing.simulator.scheduler import Scheduler
 
     Work = Callable[[StreamingEngine], Coroutine[Any, Any, object]]
+    Main = Callable[[], Coroutine[Any, Any, object]]
 
 RESTART_US: Final = 300 * MS
 """The time after which an ended process is started again."""
@@ -43,7 +45,7 @@ class Life(NamedTuple):
 
     program: Program
     task: asyncio.Task[None]
-    work: Work
+    work: Main
 
 
 class Workload:
@@ -65,6 +67,10 @@ class Workload:
     leave_requests: tuple[str, ...] = ()
     """The beginnings of the names of processes that are disturbed more often than others, and while
     they send data. It may arrive after the first requests of a successor."""
+    passing: tuple[type[Exception], ...] = (AegisError,)
+    """The errors that faults may cause. Any other that ends a process is a finding."""
+    knobs: Sequence[tuple[Any, str, object]] = ()
+    """Constants of the product that it replaces, as (module, name, value)."""
 
     def __init__(
         self, programs: Programs, scheduler: Scheduler, bootstrap: str, rng: random.Random
@@ -109,8 +115,16 @@ class Workload:
         return StreamingEngine.connect(self.bootstrap, config=StreamingConfig(), **options)
 
     def keep(self, name: str, work: Work) -> None:
-        """Run `work` in a new process with its own engine. It is started again after a kill, a
-        cancellation or an `AegisError`, until it returns."""
+        """Run `work` as `keep_running` does, with an engine of its own."""
+        self.keep_running(name, partial(self._with_engine, work))
+
+    async def _with_engine(self, work: Work) -> None:
+        async with self.engine() as engine:
+            await work(engine)
+
+    def keep_running(self, name: str, work: Main) -> None:
+        """Run `work` in a new process. It is started again after a kill, a cancellation or one of
+        the errors in `passing`, until it returns."""
         program = self._programs.new(name)
         if name.startswith(self.leave_requests):
             program.network.late.add(program.port.machine)
@@ -144,11 +158,11 @@ class Workload:
         life = self._lives.get(name)
         return life is not None and life.program.loop is asyncio.get_running_loop()
 
-    async def _live(self, name: str, program: Program, work: Work) -> None:
+    async def _live(self, name: str, program: Program, work: Main) -> None:
+        ends: tuple[type[BaseException], ...] = (*self.passing, asyncio.CancelledError)
         try:
-            async with self.engine() as engine:
-                await work(engine)
-        except (AegisError, asyncio.CancelledError):
+            await work()
+        except ends:
             self._scheduler.after(RESTART_US, self._again, name, program)
             return
         except Exception as error:  # noqa: BLE001 - any error is a finding of this run
@@ -165,7 +179,7 @@ class Workload:
             return
         del self._lives[name]
         if not self._is_over:
-            self.keep(name, life.work)
+            self.keep_running(name, life.work)
 
     def _failed(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         self.broken(f"nobody hears of: {context['message']} {context.get('exception')!r}")
@@ -208,7 +222,7 @@ class Workload:
             self._scheduler.after(self.rng.choice(PAUSES_US), life.program.resume)
             if kind == "replace":
                 self._replaced.append((name, life))
-                self.keep(name, life.work)
+                self.keep_running(name, life.work)
 
     def calm(self) -> None:
         """Note that all faults have ended."""

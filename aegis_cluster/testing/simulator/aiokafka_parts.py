@@ -60,12 +60,14 @@ def _append(builder: Any, *, timestamp: int | None, **record: Any) -> Any:
     return _APPEND(builder, timestamp=timestamp, **record)
 
 
-def _unless_ended(warn: Callable[[Any], None]) -> Callable[[Any], None]:
-    """A finalizer that is silent about what a killed program has left open."""
+def _unless_excused(warn: Callable[[Any], None]) -> Callable[[Any], None]:
+    """A finalizer that is silent about what a killed program has left open, and about connections,
+    which aiokafka itself loses when it is cancelled while it dials."""
 
     def finalize(unclosed: Any) -> None:
         loop = getattr(unclosed, "_loop", None)
-        if not isinstance(loop, SimulatedLoop) or loop.program.is_alive:
+        is_client = not isinstance(unclosed, AIOKafkaConnection)
+        if not isinstance(loop, SimulatedLoop) or (is_client and loop.program.is_alive):
             warn(unclosed)
 
     return finalize
@@ -92,4 +94,4 @@ for _module in _WITH_SETS:
     _module.set = set
 subscription_state.frozenset = frozenset
 for _kind in (AIOKafkaConnection, AIOKafkaConsumer, AIOKafkaProducer):
-    _kind.__del__ = _unless_ended(_kind.__del__)
+    _kind.__del__ = _unless_excused(_kind.__del__)

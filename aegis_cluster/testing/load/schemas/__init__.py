@@ -1,0 +1,1 @@
+"""Writers of schemas, at the registries of all nodes."""

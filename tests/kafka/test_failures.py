@@ -1,0 +1,140 @@
+"""What Kafka's clients meet when nodes fail, return or are many; on simulated clusters."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
+from aiokafka.errors import MessageSizeTooLargeError
+
+from aegis_cluster import StreamingEngine, versions
+from aegis_cluster.kafka.errors import ErrorCode
+from aegis_cluster.kafka.messages.records import (
+    DeleteRecordsPartition,
+    DeleteRecordsRequest,
+    DeleteRecordsTopic,
+)
+from aegis_cluster.kafka.offsets import EARLIEST
+from aegis_cluster.testing import simulated
+from aegis_cluster.testing.load.kafka.requests.conversation import Conversation, batch
+from aegis_cluster.testing.load.kafka.requests.transactions import begin
+
+pytestmark = pytest.mark.usefixtures("quiet")
+
+
+def conversation(host):
+    workload = SimpleNamespace(rng=random.Random(1), some_host=lambda: host)
+    return closing(Conversation(workload, "orders"))
+
+
+async def create_orders(world, **config):
+    async with StreamingEngine.connect(world.bootstrap) as engine:
+        await engine.create_topic("orders", **config)
+
+
+def test_a_client_finds_the_controller_through_a_node_that_does_not_know_it():
+    async def main():
+        await asyncio.sleep(2)
+        assert [shard.env.controller for shard in world.nodes[4].running()] == [None]
+        async with StreamingEngine.connect(world.bootstrap.split(",")[4]) as engine:
+            await engine.create_topic("orders", timeout=3)
+            return await engine.list_topics()
+
+    with simulated(1, nodes=5) as world:
+        assert world.run(main()) == ["orders"]
+
+
+def test_a_node_that_has_not_noted_the_release_yet_does_not_refuse_transactions(monkeypatch):
+    def cannot_note(_release):
+        raise OSError("The disk is full.")
+
+    async def main():
+        await asyncio.sleep(3)
+        monkeypatch.setattr(node, "note_release", cannot_note)
+        node.wipe()
+        node.start()
+        await asyncio.sleep(3)
+        assert [shard.finalizing.release for shard in node.running()] == [versions.FIRST]
+        with conversation(node.name) as talk:
+            return await begin(await talk.dial(), "sums")
+
+    with simulated(1) as world:
+        node = world.nodes[2]
+        assert world.run(main()).epoch == 0
+
+
+def test_aiokafka_does_not_take_a_missing_coordinator_for_a_group_without_offsets():
+    """It reads only the partitions' errors, and would go to the beginning or the end."""
+
+    async def main():
+        await create_orders(world)
+        place = TopicPartition("orders", 0)
+        options = {"group_id": "orders", "enable_auto_commit": False}
+        async with AIOKafkaConsumer(bootstrap_servers=world.kafka, **options) as consumer:
+            consumer.assign([place])
+            await consumer.commit({place: 5})
+            world.network.cut(list(itertools.permutations((1, 2, 3), 2)), break_after_us=1)
+            asyncio.get_running_loop().call_later(7, world.network.mend)
+            return await consumer.committed(place)
+
+    with simulated(1) as world:
+        assert world.run(main()) == 5
+
+
+def test_deleted_records_are_gone_once_that_is_answered_also_if_the_leaders_disk_is_the_last():
+    async def main():
+        await create_orders(world, partitions=4)
+        with conversation("node-1") as talk:
+            host, (partition, *_) = await talk.leader()
+            line = await talk.dial(host)
+            await line.ask("a write", talk.write({partition: batch(1, 2, 3)}))
+            (leader,) = [node for node in world.nodes if node.name == host]
+            leader.traits.sync_us = 100_000
+            topic = DeleteRecordsTopic("orders", [DeleteRecordsPartition(partition, 2)])
+            await line.ask("a deletion", DeleteRecordsRequest([topic], 3_000))
+            return await talk.offset_at(line, partition, EARLIEST)
+
+    with simulated(1) as world:
+        assert world.run(main()) == 2
+
+
+@pytest.mark.xfail(
+    reason="a refused fetch makes the gateway forget the topic, until a client asks for it",
+    raises=AssertionError,
+)
+def test_a_commit_is_taken_after_a_fetch_that_went_to_the_wrong_node():
+    async def main():
+        await create_orders(world, partitions=4)
+        with conversation("node-1") as talk:
+            host, (leader, led) = await talk.coordinator(), await talk.leader()
+            elsewhere = led[0] if leader != host else min({0, 1, 2, 3} - set(led))
+            line = await talk.dial(host)
+            await line.ask("a commit", talk.commit(1))
+            await line.ask("a fetch", talk.read({elsewhere: 0}), ErrorCode.NOT_LEADER_OR_FOLLOWER)
+            line.send(talk.commit(2))
+            return (await line.receive_any()).topics[0].partitions[0].error_code
+
+    with simulated(1) as world:
+        assert world.run(main()) == ErrorCode.NONE
+
+
+@pytest.mark.xfail(
+    reason="after a first batch that is refused for good, the next ones are put off for ever",
+    raises=TimeoutError,
+)
+def test_an_idempotent_producer_goes_on_after_its_first_record_was_too_large():
+    async def main():
+        await create_orders(world, max_message_size=1_000)
+        producer = AIOKafkaProducer(bootstrap_servers=world.kafka, enable_idempotence=True)
+        async with producer:
+            with pytest.raises(MessageSizeTooLargeError):
+                await producer.send_and_wait("orders", bytes(100_000))
+            return (await producer.send_and_wait("orders", b"small")).offset
+
+    with simulated(1, nodes=1) as world:
+        assert world.run(main(), timeout=10) == 0

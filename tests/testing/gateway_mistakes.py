@@ -1,0 +1,195 @@
+"""Mistakes in the gateway for Kafka's clients and in the schema registry.
+
+Each is an edit of one function's source. One that no longer fits the code fails when it is planted.
+"""
+
+from __future__ import annotations
+import __future__
+
+import inspect
+import textwrap
+
+import pytest
+
+from aegis_cluster.http.schemas import decisions, store
+from aegis_cluster.kafka import fetch, offsets, produce
+from aegis_cluster.kafka.groups import classic, consumer, host
+from aegis_cluster.kafka.groups import offsets as group_offsets
+from aegis_cluster.kafka.transactions import first_batches, producers, steps
+
+
+def edit(patch, function, old, new):
+    """Give a function the code that it has with this text replaced, wherever it is referred to."""
+    if not inspect.isfunction(function):
+        pytest.skip("compiled code cannot be edited")
+    source = textwrap.dedent(inspect.getsource(function))
+    assert source.count(old) == 1, f"{function.__qualname__} no longer has {old!r}, once"
+    flags = __future__.annotations.compiler_flag
+    module = compile(source.replace(old, new), inspect.getfile(function), "exec", flags)
+    (code,) = filter(inspect.iscode, module.co_consts)
+    patch.setattr(function, "__code__", code)
+
+
+# Reads
+
+
+def a_fetch_leaves_out_a_batch_in_the_middle(patch):
+    cut = "outcome.batches[:1] + outcome.batches[2:] if outcome.batches[2:] else outcome.batches"
+    edit(patch, fetch._answers, "in outcome.batches:", f"in ({cut}):")
+
+
+def a_fetch_goes_on_behind_a_batch_that_does_not_fit(patch):
+    edit(patch, fetch._answers, "break", "continue")
+
+
+def a_first_batch_has_to_fit_the_limit(patch):
+    edit(patch, fetch._answers, "if sent and sent", "if sent")
+
+
+def a_fetch_has_no_limit_over_all_partitions(patch):
+    edit(patch, fetch._answers, "min(request.max_bytes, sent +", "(sent +")
+
+
+def a_fetch_names_no_aborted_transactions(patch):
+    edit(patch, fetch._answers, "in result.aborted)", "in ())")
+
+
+def a_fetch_goes_beyond_its_list_of_aborted_transactions(patch):
+    edit(patch, fetch.batches_in, "end = result.aborted_to", "end = None")
+
+
+def readers_of_committed_records_get_open_ones(patch):
+    edit(patch, fetch._forwarded, "Isolation.COMMITTED if", "Isolation.UNCOMMITTED if")
+
+
+def a_record_of_exactly_the_time_is_not_found(patch):
+    edit(patch, offsets.Search.at, "found.time_ms >= time_ms", "found.time_ms > time_ms")
+
+
+def the_stable_end_is_the_high_watermark(patch):
+    edit(patch, offsets._offset, "if stable else", "if False else")
+
+
+# Writes
+
+
+def a_refused_write_is_acknowledged(patch):
+    edit(patch, produce.Writer._replied, "_fail(item, result)", "pass")
+
+
+def a_write_loses_its_producer(patch):
+    edit(patch, produce._prepare, "header.producer_id < 0 and", "not header.is_transactional and")
+
+
+def a_write_overtakes_those_that_wait(patch):
+    edit(
+        patch, produce.Writer.write, "self._waiting.append(write)", "self._waiting.insert(1, write)"
+    )
+
+
+def a_batch_overtakes_the_first_of_its_producer(patch):
+    sending = first_batches.FirstBatches.sending
+    edit(patch, sending, "self._missing.get(key) == batch.producer_epoch", "False")
+
+
+def a_compacted_topic_takes_records_without_keys(patch):
+    edit(patch, produce._prepare, "if None in keys:", "if not any(keys):")
+
+
+# Groups
+
+
+def a_commit_is_not_stored(patch):
+    edit(patch, group_offsets._commit, "in _parts(rows):", "in _parts(rows[1:] or rows):")
+
+
+def a_committed_offset_is_one_too_far(patch):
+    edit(patch, group_offsets._fetched, "found.offset, found", "found.offset + 1, found")
+
+
+def a_member_of_an_old_generation_counts(patch):
+    edit(patch, classic.ClassicGroup._current, "generation == member", "generation <= member")
+
+
+def a_rebalance_does_not_wait_for_the_members(patch):
+    edit(patch, classic.ClassicGroup._complete_join, "if absent and (", "if False and (")
+
+
+def a_heartbeat_does_not_keep_a_member(patch):
+    edit(patch, classic.ClassicGroup.heartbeat, "self._heard(member, now_ms)", "pass")
+
+
+def a_changed_member_is_not_stored(patch):
+    edit(patch, host.Host._change, " or stored[name][0] is not member", "")
+
+
+def a_partition_is_given_before_it_is_given_up(patch):
+    edit(patch, consumer.ConsumerGroup._advance, "target.difference(*others)", "target")
+
+
+# Transactions
+
+
+def an_aborted_commit_is_answered_as_done(patch):
+    edit(patch, steps.end_transaction, "outcome.committed and request", "request")
+
+
+def the_commit_of_a_fenced_producer_is_answered_as_done(patch):
+    edit(patch, steps.end_transaction, "error_code=_code_for(caller, refusal)", "")
+
+
+def an_abort_commits(patch):
+    edit(patch, steps.end_transaction, "*identity, request.committed", "*identity, True")
+
+
+def offsets_are_taken_for_a_group_that_never_joined_the_transaction(patch):
+    edit(patch, steps.open_turn, "all(part.place != place for part in state.parts)", "False")
+
+
+def a_group_never_joins_the_transaction(patch):
+    edit(patch, steps.add_offsets, "await _join(cluster, request, [place], deadline)", "pass")
+
+
+def offsets_are_committed_outside_their_transaction(patch):
+    within = "replace(sender, producer_id=producer, producer_epoch=epoch, turn=turn)"
+    edit(patch, group_offsets.txn_offset_commit, within, "sender")
+
+
+def pending_offsets_are_not_waited_for(patch):
+    edit(patch, group_offsets._fetched, "found.is_pending and stable", "False")
+
+
+def a_replaced_producer_takes_its_id_back(patch):
+    edit(patch, producers._begin, "if request.producer_id >= 0:", "if False:")
+
+
+# The registry
+
+
+def a_door_decides_before_it_is_the_owner(patch):
+    edit(patch, store.SchemaStore._commit, "await self.current(deadline)", "self._registry")
+
+
+def a_door_answers_from_what_it_has_read_before(patch):
+    behind = "self._position >= end.high_watermark"
+    edit(patch, store.SchemaStore._read_to_end, behind, "self._position + 2 >= end.high_watermark")
+
+
+def the_highest_id_is_forgotten_with_its_schema(patch):
+    edit(patch, decisions._deletions, "last_id_record(registry.last_id), ", "")
+
+
+def the_number_of_a_deleted_version_is_given_again(patch):
+    edit(patch, decisions.register, "max(every, default=0)", "max(versions, default=0)")
+
+
+def a_schema_gets_an_id_for_each_subject(patch):
+    edit(patch, decisions.register, "registry.id_of(schema) or ", "")
+
+
+def a_schema_is_compared_with_the_oldest_version(patch):
+    edit(patch, decisions.incompatibilities, "else earlier[:1]", "else earlier[-1:]")
+
+
+def a_version_in_use_is_deleted(patch):
+    edit(patch, decisions.delete_version, "_check_unused(registry, subject, found.number)", "pass")

@@ -1,0 +1,87 @@
+"""The workloads of Kafka's clients and of schemas find mistakes planted in the gateways."""
+
+from __future__ import annotations
+
+import pytest
+
+from aegis_cluster.testing.plan import Plan
+from aegis_cluster.testing.simulation import Verdict, run_seed
+from aegis_cluster.testing.simulator.scheduler import SECOND
+from tests.planted import find
+from tests.testing import gateway_mistakes as planted
+
+pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.mistakes, pytest.mark.timeout(300)]
+
+MISTAKES = {
+    "kafka_records": [
+        planted.a_fetch_leaves_out_a_batch_in_the_middle,
+        planted.a_record_of_exactly_the_time_is_not_found,
+    ],
+    "kafka_tables": [planted.a_compacted_topic_takes_records_without_keys],
+    "kafka_groups": [
+        planted.a_commit_is_not_stored,
+        planted.a_committed_offset_is_one_too_far,
+        planted.a_heartbeat_does_not_keep_a_member,
+    ],
+    "kafka_transactions": [
+        planted.a_fetch_names_no_aborted_transactions,
+        planted.a_fetch_goes_beyond_its_list_of_aborted_transactions,
+        planted.readers_of_committed_records_get_open_ones,
+        planted.the_commit_of_a_fenced_producer_is_answered_as_done,
+        planted.an_abort_commits,
+        planted.offsets_are_committed_outside_their_transaction,
+    ],
+    "kafka_requests": [
+        planted.a_first_batch_has_to_fit_the_limit,
+        planted.a_fetch_has_no_limit_over_all_partitions,
+        planted.a_fetch_goes_on_behind_a_batch_that_does_not_fit,
+        planted.the_stable_end_is_the_high_watermark,
+        planted.a_refused_write_is_acknowledged,
+        planted.a_write_loses_its_producer,
+        planted.a_write_overtakes_those_that_wait,
+        planted.a_batch_overtakes_the_first_of_its_producer,
+        planted.a_member_of_an_old_generation_counts,
+        planted.a_rebalance_does_not_wait_for_the_members,
+        planted.a_changed_member_is_not_stored,
+        planted.a_partition_is_given_before_it_is_given_up,
+        planted.an_aborted_commit_is_answered_as_done,
+        planted.offsets_are_taken_for_a_group_that_never_joined_the_transaction,
+        planted.a_group_never_joins_the_transaction,
+        planted.pending_offsets_are_not_waited_for,
+        planted.a_replaced_producer_takes_its_id_back,
+    ],
+    "schemas": [
+        planted.a_door_decides_before_it_is_the_owner,
+        planted.a_door_answers_from_what_it_has_read_before,
+        planted.the_highest_id_is_forgotten_with_its_schema,
+        planted.the_number_of_a_deleted_version_is_given_again,
+        planted.a_schema_gets_an_id_for_each_subject,
+        planted.a_schema_is_compared_with_the_oldest_version,
+        planted.a_version_in_use_is_deleted,
+    ],
+}
+CASES = [(mistake, name) for name, mistakes in MISTAKES.items() for mistake in mistakes]
+
+
+def run(seed, name):
+    """The workload has troubles of its own, so it needs little else. Races need several nodes."""
+    nodes = 3 if name == "schemas" else 1
+    plan = Plan(nodes=nodes, producers=1, readers=0, write_every_us=SECOND, workloads=(name,))
+    return run_seed(seed, plan)
+
+
+@pytest.mark.parametrize("name", MISTAKES)
+def test_these_runs_find_nothing_without_a_mistake(name):
+    assert run(0, name).problems == []
+
+
+@pytest.mark.parametrize(("mistake", "name"), CASES, ids=[one.__name__ for one, _ in CASES])
+def test_some_seed_finds_the_planted_mistake(mistake, name, monkeypatch):
+    mistake(monkeypatch)
+
+    def is_found(seed):
+        report = run(seed, name)
+        assert not [one for one in report.problems if one.startswith("the gateway at")]
+        return report.verdict not in (Verdict.OK, Verdict.CRASH)
+
+    find(mistake, is_found, seeds=30)
