@@ -17,10 +17,10 @@ ROOT = Path(__file__).parents[1]
 
 COLLECT = """
 import json, sys, pytest
-from tests import tiers
 
 class Lister:
     def pytest_collection_finish(self, session):
+        from tests import tiers
         found = {"all": [item.nodeid for item in session.items]}
         for tier in sys.argv[2:]:
             session.config.option.tier, items = [tier], [*session.items]

@@ -144,7 +144,8 @@ def start(step: Step, place: Path, options: Sequence[str], tier: Tier) -> subpro
     """Start a command, with its caches and temporary files in the checkout."""
     directory = ROOT / "build" / "compiled" if step.is_compiled else ROOT
     caches = str(Path(sys.prefix, "cache"))
-    environment = os.environ | {"PYTHONPATH": str(directory), "MPLCONFIGDIR": caches}
+    environment = os.environ | {"PYTHONPATH": str(directory)}
+    environment |= {"XDG_CACHE_HOME": caches, "MPLCONFIGDIR": caches}
     if not tier.has_servers:
         environment["TMPDIR"] = str(place)
     if step.is_compiled:
@@ -173,6 +174,7 @@ def run(name: str, options: Sequence[str]) -> Result:
     tier, result, begun = TIERS[name], Result(name), time.monotonic()
     (ROOT / ".tmp").mkdir(exist_ok=True)
     place = Path(tempfile.mkdtemp(prefix="", dir=ROOT / ".tmp"))
+    (place / "pytest.ini").touch()  # tests that run pytest must not get the project's settings
     running = []
     for step in tier.steps:
         running.append((step, start(step, place, options, tier)))
