@@ -34,7 +34,7 @@ from aegis_cluster.client.topics import (
     create_topic,
 )
 from aegis_cluster.config import SERVED_HERE, StreamingConfig, load_streaming_config
-from aegis_cluster.errors import ConfigError, InvalidTopic, Misuse, TopicExists, TopicNotFound
+from aegis_cluster.errors import ConfigError, InvalidTopic, Misuse, TopicNotFound
 from aegis_cluster.ids import is_internal_topic
 
 if TYPE_CHECKING:
@@ -379,11 +379,7 @@ class StreamingEngine(EarlierCalls):
                 f"{name[:300]!r} is not a valid topic name: those that begin with '__' are reserved"
                 " for the cluster itself and for Kafka's clients."
             )
-        try:
-            await create_topic(self.session, name, config, self.deadline(timeout))
-        except TopicExists:
-            if not exist_ok:
-                raise
+        await create_topic(self.session, name, config, self.deadline(timeout), exist_ok=exist_ok)
 
     async def alter_topic(
         self,

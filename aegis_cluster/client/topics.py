@@ -17,7 +17,7 @@ from aegis_cluster.basics.options import (
 )
 from aegis_cluster.basics.options import UNLIMITED as UNLIMITED  # other packages import it here
 from aegis_cluster.config import StreamingConfig
-from aegis_cluster.errors import ConfigError
+from aegis_cluster.errors import ConfigError, OutcomeUnknown, TopicExists
 from aegis_cluster.limits import TOMBSTONE_RETENTION_MS_DEFAULT
 from aegis_cluster.wire.descriptions import EVENT_STORE, TopicSettings, settings_to_fields
 
@@ -96,15 +96,25 @@ _SETTINGS: Final = {
 }
 
 
-async def create_topic(session: Session, name: str, config: TopicConfig, deadline: float) -> None:
-    """Create a topic. Raises `TopicExists`, `InvalidTopic`, `NotEnoughReplicas`, `ConfigError`."""
-    await session.cluster.create_topic(
-        name,
-        partitions=config.partitions,
-        replicas=config.replication_factor,
-        settings=settings_to_fields(config.settings(session.settings)),
-        deadline=deadline,
-    )
+async def create_topic(
+    session: Session, name: str, config: TopicConfig, deadline: float, *, exist_ok: bool = False
+) -> None:
+    """Create a topic. Raises `TopicExists`, `InvalidTopic`, `NotEnoughReplicas`, `ConfigError`.
+
+    exist_ok: accept an existing topic, also after a try whose outcome is unknown.
+    """
+    try:
+        await session.cluster.create_topic(
+            name,
+            partitions=config.partitions,
+            replicas=config.replication_factor,
+            settings=settings_to_fields(config.settings(session.settings)),
+            deadline=deadline,
+        )
+    except (TopicExists, OutcomeUnknown) as error:
+        refusal = error.__cause__ if isinstance(error, OutcomeUnknown) else error
+        if not (exist_ok and isinstance(refusal, TopicExists)):
+            raise
 
 
 class TopicChanges(TypedDict, total=False):

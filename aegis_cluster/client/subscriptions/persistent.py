@@ -7,7 +7,6 @@ processes die. Until then it is delivered again, up to the maximum number of del
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import sys
 import uuid
 from dataclasses import dataclass
@@ -50,7 +49,6 @@ from aegis_cluster.errors import (
     AegisError,
     Misuse,
     SubscriptionNotFound,
-    TopicExists,
 )
 from aegis_cluster.ids import NodeId, TopicPartition
 from aegis_cluster.limits import (
@@ -409,8 +407,10 @@ class PersistentSubscription:
         cluster = self._session.cluster
         await cluster.refresh([config.dead_letter], deadline)
         if config.dead_letter not in cluster.metadata.topics:
-            with contextlib.suppress(TopicExists):  # another consumer was faster
-                await create_topic(self._session, config.dead_letter, TopicConfig(), deadline)
+            # Another consumer may be faster.
+            await create_topic(
+                self._session, config.dead_letter, TopicConfig(), deadline, exist_ok=True
+            )
             return
         kind = cluster.metadata.topics[config.dead_letter].settings.kind
         if kind != TOPIC_KIND:

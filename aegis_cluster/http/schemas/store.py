@@ -26,7 +26,6 @@ from aegis_cluster.errors import (
     OutcomeUnknown,
     ProducerFenced,
     RequestTimeout,
-    TopicExists,
     TopicNotFound,
     TransactionAborted,
 )
@@ -87,10 +86,8 @@ class SchemaStore:
             return self._registry
 
     async def _create_topic(self, deadline: float) -> None:
-        try:
-            await create_topic(self._session, TOPIC, CONFIG, deadline)
-        except TopicExists:
-            await self._session.cluster.refresh([TOPIC], deadline)
+        await create_topic(self._session, TOPIC, CONFIG, deadline, exist_ok=True)
+        await self._session.cluster.refresh([TOPIC], deadline)  # another gateway may have made it
 
     async def _read_to_end(self, deadline: float) -> None:
         cluster = self._session.cluster
