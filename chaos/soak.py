@@ -109,7 +109,9 @@ def guarded(seed: int, is_old: bool = False) -> Report:
     signal.signal(signal.SIGPROF, stop)
     signal.setitimer(signal.ITIMER_PROF, seconds)
     try:
-        return old_age.run_seed(seed) if is_old else run_seed(seed)
+        if is_old:
+            return old_age.run_seed(seed, tell=lambda line: print(line, flush=True))
+        return run_seed(seed)
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
 

@@ -27,6 +27,8 @@ from chaos.age.life import DAY_S, Life, Stuck
 from chaos.age.plan import YOUTH, draw_plan, small_limits
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from aegis_cluster.engine import StreamingEngine
     from chaos.age.absences import Absence
     from chaos.age.plan import Plan, Trouble
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
 ABSENCES: Final = {0: 2, 2: YOUTH}
 """The bursts before which readers leave, and those before which they return, 15 days later or more.
 The first absence has a power cut. During the second, the coordinators stay the same."""
+BURSTS_A_MONTH: Final = 4
 
 
 @dataclass(slots=True)
@@ -49,8 +52,11 @@ class AgeReport(Report):
         return sorted({one.known_as for one in self.findings if one.known_as})
 
 
-def run_seed(seed: int, plan: Plan | None = None) -> AgeReport:
-    """Run one seed to its end. Errors of the cluster are reported, not raised."""
+def run_seed(
+    seed: int, plan: Plan | None = None, *, tell: Callable[[str], object] = lambda _: None
+) -> AgeReport:
+    """Run one seed to its end. Errors of the cluster are reported, not raised. tell: gets a line
+    about the progress, once in a simulated month."""
     plan, report = plan or draw_plan(seed), AgeReport(seed)
     with (
         tempfile.TemporaryDirectory(prefix="aegis-age-") as directory,
@@ -60,7 +66,7 @@ def run_seed(seed: int, plan: Plan | None = None) -> AgeReport:
     ):
         life = Life(world)
         try:
-            _Months(life, plan, Path(directory), report.censuses).run()
+            _Months(life, plan, Path(directory), report.censuses).run(tell)
         except Stuck as error:
             life.find("the run cannot go on", error)
         except (Runaway, MemoryError) as error:
@@ -90,7 +96,7 @@ class _Months:
         self._host = life.connect("host")
         """Its engine is used by one visitor of each kind in every burst."""
 
-    def run(self) -> None:
+    def run(self, tell: Callable[[str], object]) -> None:
         life, plan = self._life, self._plan
         self._settle()
         for burst in range(plan.bursts):
@@ -107,6 +113,9 @@ class _Months:
             life.rest()
             if burst >= YOUTH:
                 self._censuses.append(self._count())
+            if (burst + 1) % BURSTS_A_MONTH == 0:
+                day = life.world.now / DAY_S
+                tell(f"seed {life.world.seed}: day {day:.0f}, burst {burst + 1} of {plan.bursts}")
         life.begin("the last burst")
         life.work()
         life.findings += growing(self._censuses)
@@ -118,6 +127,7 @@ class _Months:
         life.do_all(resident.prepare for resident in residents)
         for resident in residents:
             life.move_in(resident)
+        life.work()  # a program that is still starting may fail in an outage
 
     def _leave(self) -> None:
         self._life.begin("readers leave")

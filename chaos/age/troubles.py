@@ -25,6 +25,8 @@ HOUR_S: Final = 3_600
 BALLAST: Final = bytes(8 * 1024)
 WIDE: Final = 48
 """So many partitions need more than the spare descriptors if each takes a second and a third."""
+CACHED: Final = 16
+"""Room for the files that a node opens until the wide topic is created."""
 
 
 def power_cut(life: Life) -> None:
@@ -52,11 +54,11 @@ def no_network(life: Life) -> None:
 
 
 def lived_outage(life: Life) -> None:
-    """Only the elder runs for twenty minutes, of which none is skipped: clients fail thousands of
+    """Only the elder runs for half an hour, of which none is skipped: clients fail thousands of
     times in a row. That takes longer than all the rest of a run."""
     life.begin_writes()
     _stop(life.others, power=False)
-    life.wait(20 * 60)
+    life.wait(30 * 60)
     _start(life.others)
 
 
@@ -118,7 +120,7 @@ def few_descriptors(life: Life) -> None:
     node.limits = replace(limits, open_segments=StoreLimits().open_segments)
     node.kill("it gets a limit of open files")
     life.wait(2)
-    node.disk.open_files_max = len(node.disk.open_files[0]) + WIDE + LEAST
+    node.disk.open_files_max = len(node.disk.open_files[0]) + WIDE + LEAST + CACHED
     keys = [str(number) for number in range(8 * WIDE)]
     values = [bytes(limits.segment_bytes // 8)] * len(keys)
 

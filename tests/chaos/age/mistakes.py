@@ -10,6 +10,7 @@ from aegis_cluster.broker.transactions import coordinator
 from aegis_cluster.broker.upkeep.compaction import Compaction
 from aegis_cluster.broker.upkeep.retention import Retention
 from aegis_cluster.client.publish.batches import Producer
+from aegis_cluster.client.read import fetcher
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.subscriptions.read_ahead import Scout
 from aegis_cluster.errors import Unavailable
@@ -41,6 +42,10 @@ def a_reader_gives_up_after_an_hour(patch):
             self._fail(Unavailable("No leader for an hour."))
 
     _after(patch, Fetcher, "_pause", give_up)
+
+
+def the_pause_of_a_reader_overflows(patch):
+    patch.setattr(fetcher, "RAISES_MAX", 10**9)
 
 
 def a_queue_skips_lost_jobs_unasked(patch):

@@ -75,7 +75,8 @@ def test_the_siblings_of_known_faults_are_new(finding):
 
 
 def test_the_command_names_known_faults_and_fails_on_others(monkeypatch, capsys):
-    def run_seed(seed):
+    def run_seed(seed, tell):
+        tell(f"seed {seed}: day 30")
         known = Finding("disk", "node 1: bytes of segments of prices grow: [1]")
         report = AgeReport(seed, findings=[known])
         if seed == 2:
@@ -93,6 +94,7 @@ def test_the_command_names_known_faults_and_fails_on_others(monkeypatch, capsys)
     monkeypatch.setattr(soak.old_age, "run_seed", run_seed)
     code, said = run("2")
     assert code == 0
+    assert "seed 1: day 30" in said
     assert "known, in 2 of 2 seeds: a compacted topic grows with every write" in said
     code, said = run("5")
     assert code == 126

@@ -25,6 +25,11 @@ MISTAKES = [
         "alive: reader has ended, in no_network: Unavailable: No leader for an hour",
     ),
     (
+        planted.the_pause_of_a_reader_overflows,
+        Plan(residents=(residents.Resident,), troubles={0: troubles.lived_outage}),
+        "alive: reader has ended, in lived_outage: .*OverflowError",
+    ),
+    (
         planted.a_queue_skips_lost_jobs_unasked,
         Plan(nodes=1, absences=(absences.Absence,)),
         "vanished: the job that no worker has seen is gone",

@@ -77,6 +77,8 @@ def test_a_seed_repeats_its_run_and_all_figures():
         visitors=(visitors.queue,),
         troubles={5: troubles.no_network},
     )
-    first, second = run_seed(3, plan), run_seed(3, plan)
+    told = []
+    first, second = run_seed(3, plan), run_seed(3, plan, tell=told.append)
+    assert told[-1].endswith("burst 12 of 13")
     assert first.problems == []
     assert (first.trace, first.censuses) == (second.trace, second.censuses)
