@@ -51,6 +51,7 @@ def member(*, in_transactions: bool) -> Membership:
         on_revoked=nothing,
     )
     made._news = Assigned("first", 1, 1, frozenset({PLACE}))
+    made._logs[PLACE] = 1
     made._handled[PLACE] = Handled(0)
     for offset in range(10):
         made.handed_out(PLACE, offset)
@@ -108,7 +109,7 @@ def test_a_waiting_commit_does_not_continue_in_another_session(
             made.all_handled()
             work = made.commit(loop.time() + 5)
         task = loop.create_task(work)
-        while not sent:  # noqa: ASYNC110 - there is no event
+        while not (sent or task.done()):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(0)
         comes_back(made)
         with pytest.raises(MemberFenced, match="are delivered again"):
