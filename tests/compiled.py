@@ -2,7 +2,7 @@
 
 Compiled code calls its own functions directly, its classes cannot be changed, and it checks the
 types of arguments. So a test that replaces a part of it, or passes a stand-in, needs the modules as
-Python. It is a plugin: `pytest -p tests.compiled`, after `use_compiled` in tools/lib.sh.
+Python. This plugin does nothing unless `AEGIS_COMPILED` is set.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator
 
 COMPILED = "AEGIS_COMPILED" in os.environ
-"""Whether the hot modules are compiled; `use_compiled` in tools/lib.sh sees to it."""
+"""Whether the hot modules are compiled, as in the tier `compiled`."""
 _NEEDS_PYTHON = (
     r"aegis_cluster\S+ object expected; got (tuple\[int, )?(tests\.|types\.SimpleNamespace)"
     r"|^'\w+' object attribute '\w+' is read-only$"
@@ -53,6 +53,6 @@ def pytest_runtest_call() -> Generator[None, None, None]:
     try:
         return (yield)
     except (TypeError, AttributeError) as error:
-        if re.search(_NEEDS_PYTHON, str(error)):
+        if COMPILED and re.search(_NEEDS_PYTHON, str(error)):
             does_not_apply(str(error))
         raise

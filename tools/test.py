@@ -62,7 +62,7 @@ def pytest(tier: str, *options: str, workers: int = 2, dist: str = "loadfile") -
 
 def compiled(*paths: str) -> list[Step]:
     """Build the compiled modules, and run quick tests and some seeds with them."""
-    quick = ("-ptests.compiled", "-mnot slow and not processes", "--ignore-glob=*mistakes*")
+    quick = ("-mnot slow and not processes", "--ignore-glob=*mistakes*")
     return [
         Step("compiling", python("tools.wheel", "--compile-only", "--no-profile")),
         pytest("base", *quick, "tests/test_compiled.py", *paths)._replace(is_compiled=True),
