@@ -296,10 +296,11 @@ def draw_additions(plan: Plan, seed: int, workloads: Sequence[str]) -> None:
 
 
 def draw_gateway_load(plan: Plan, seed: int, workloads: Sequence[str]) -> None:
-    """Add one of these workloads to some seeds, and let their faults last for it."""
+    """Add one of these workloads to some seeds, and let their faults last for it. Seeds with
+    another workload get none, since its operator may abort any transaction."""
     rng = random.Random(f"gateways {seed}")
-    if rng.random() < GATEWAY_SHARE and plan.transactions is None:  # these are long already
-        plan.workloads += (rng.choice(workloads),)
+    if rng.random() < GATEWAY_SHARE and not plan.workloads and plan.transactions is None:
+        plan.workloads = (rng.choice(workloads),)
         plan.safety_us = max(plan.safety_us, 4 * SECOND)
 
 

@@ -9,19 +9,18 @@ import __future__
 import inspect
 import textwrap
 
-import pytest
-
 from aegis_cluster.http.schemas import decisions, store
 from aegis_cluster.kafka import fetch, offsets, produce
 from aegis_cluster.kafka.groups import classic, consumer, host
 from aegis_cluster.kafka.groups import offsets as group_offsets
 from aegis_cluster.kafka.transactions import first_batches, producers, steps
+from tests.tiers import does_not_apply
 
 
 def edit(patch, function, old, new):
     """Give a function the code that it has with this text replaced, wherever it is referred to."""
     if not inspect.isfunction(function):
-        pytest.skip("compiled code cannot be edited")
+        does_not_apply("compiled code cannot be edited")
     source = textwrap.dedent(inspect.getsource(function))
     assert source.count(old) == 1, f"{function.__qualname__} no longer has {old!r}, once"
     flags = __future__.annotations.compiler_flag

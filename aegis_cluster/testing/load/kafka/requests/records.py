@@ -35,6 +35,8 @@ class Writes(Conversation):
     """Batches are stored in the order of their requests, once, and only if they are whole."""
 
     async def run(self) -> None:
+        network = self.workload.nodes[0].network
+        await self.workload.until(lambda: not network.faults.reordering)  # which TCP never does
         self._host, self._led = await self.leader()
         line = await self.dial(self._host)
         ids = [(await line.ask("an id", InitProducerIdRequest(None))).producer_id for _ in range(2)]
