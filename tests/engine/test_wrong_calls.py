@@ -226,7 +226,7 @@ def opening() -> Iterator[Case]:
     yield "open durability", ConfigError, partial(start, "x", durability="x")
     yield "open config", Misuse, partial(start, "x", config={"a": 1})
     yield "connect keys", Misuse, partial(connect, address, keys="x")
-    for text in (5, None, "", "localhost", "tcp://h:99999", [address]):
+    for text in (5, None, "", "localhost", "tcp://h:99999", [], [5], [address, "localhost"]):
         yield f"connect {text!r}", ConfigError, partial(connect, text)
 
 
