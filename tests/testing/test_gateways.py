@@ -38,6 +38,20 @@ def test_a_gateway_has_no_process_until_somebody_dials_it():
         assert not any(one.program for node in world.nodes for one in node.gateways)
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_the_first_call_of_a_program_finds_all_nodes(nodes):
+    async def main():
+        admin = AIOKafkaAdminClient(bootstrap_servers=world.kafka)
+        await admin.start()
+        answer = await admin.create_topics([NewTopic("orders", 3, nodes)])
+        await admin.close()
+        return answer
+
+    for seed in range(3):
+        with simulated(seed, nodes=nodes) as world:
+            assert world.run(main()).topic_errors == [("orders", 0, None)]
+
+
 @pytest.mark.parametrize("end", ["kill", "lose_power"])
 def test_a_gateway_dies_and_returns_with_its_node(end):
     async def main():

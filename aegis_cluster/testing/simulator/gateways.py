@@ -17,7 +17,7 @@ from aegis_cluster.kafka.assembly import assemble
 from aegis_cluster.kafka.gateway import Settings
 from aegis_cluster.network.gateway_arguments import GatewayArguments
 from aegis_cluster.testing.simulator.network import Port
-from aegis_cluster.testing.simulator.scheduler import SECOND
+from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.testing.simulator.supervisor import SimulatedSupervisor
 
 if TYPE_CHECKING:
@@ -33,6 +33,8 @@ KAFKA_PORT: Final = 9092
 HTTP_PORT: Final = 8081
 SILENCE_US: Final = 1 * SECOND
 """The time until clients notice that a machine has died without a word."""
+FORMING_US: Final = 5 * SECOND
+"""The longest wait for the nodes of a new cluster, of which a test may have killed one."""
 
 
 class SimulatedGateway:
@@ -64,8 +66,19 @@ class SimulatedGateway:
         program.loop.set_exception_handler(self._failed)
         factory = cache(lambda: self._serve(self._arguments))  # in the program's loop
         self._server = self._programs.ports.listen(program, port, lambda: factory()())
-        if node.paused:
-            program.pause()
+        program.pause()
+        self._begin(program)
+
+    def _begin(self, program: Program) -> None:
+        """Serve once the new cluster has all its nodes, for which `aegis cluster up` waits too."""
+        node = self._node
+        is_whole = any(
+            len(shard.env.table.nodes) >= len(self._arguments.nodes) for shard in node.running()
+        )
+        if not is_whole and node.scheduler.now_us < FORMING_US:
+            node.scheduler.after(10 * MS, self._begin, program)
+        elif program is self.program and not node.paused:
+            program.resume()
 
     def _failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         what = f"{context['message']} {context.get('exception')!r}"
