@@ -14,6 +14,7 @@ from aiokafka.errors import MessageSizeTooLargeError
 
 from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.kafka.errors import ErrorCode
+from aegis_cluster.kafka.messages.cluster import MetadataRequest
 from aegis_cluster.kafka.messages.records import (
     DeleteRecordsPartition,
     DeleteRecordsRequest,
@@ -138,3 +139,19 @@ def test_an_idempotent_producer_goes_on_after_its_first_record_was_too_large():
 
     with simulated(1, nodes=1) as world:
         assert world.run(main(), timeout=10) == 0
+
+
+@pytest.mark.xfail(
+    reason="it names only itself, and aiokafka is stranded if that node then stays down",
+    raises=AssertionError,
+)
+def test_a_gateway_that_starts_without_a_cluster_view_names_the_other_brokers():
+    async def main():
+        await asyncio.sleep(2)
+        world.network.cut([(2, 1), (3, 1)], break_after_us=None)
+        with conversation("node-1") as talk:
+            found = await (await talk.dial()).ask("metadata", MetadataRequest([]))
+        return [broker.node_id for broker in found.brokers]
+
+    with simulated(1) as world:
+        assert world.run(main()) == [1, 2, 3]

@@ -68,12 +68,26 @@ class KafkaWorkload(GatewayWorkload):
             await client.start()
         except errors.KafkaError as error:  # aiokafka wraps what keeps it from its coordinator
             raise (error.__cause__ if type(error) is errors.KafkaError else None) or error from None
+        watch = asyncio.create_task(self._end_if_stranded(client, asyncio.current_task()))
         try:
             yield client
         except asyncio.CancelledError:
             await _stop(client)
             raise
+        finally:
+            watch.cancel()
         await _stop(client)
+
+    async def _end_if_stranded(self, client: Any, work: asyncio.Task[Any] | None) -> None:
+        """A gateway that has started without a cluster view names no other broker, and aiokafka
+        never returns to its bootstrap servers. If that node stays down, only a restart helps."""
+        known = (getattr(client, "client", None) or client._client).cluster
+        while work is not None:
+            await asyncio.sleep(STOP_S)
+            dead = {node.name for node in self.nodes if node.held_down}
+            if {broker.host for broker in known.brokers()} <= dead:
+                work.cancel()
+                return
 
     def _failed(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """aiokafka puts an error into every future that it concerns, and awaits only some."""
