@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
+import json
+import os
 import statistics
+import sys
 import tempfile
 from collections import defaultdict
 from contextlib import AsyncExitStack
@@ -13,25 +15,50 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.bench.figures import FSYNC
-from aegis_cluster.errors import ConfigError
-from peers.rows import ROWS, Row, measure, p50_side_by_side
+from aegis_cluster.errors import ConfigError, Unavailable
+from peers.rows import ROWS, Row, p50_side_by_side
+from peers.turn import TURN_S, Turn
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+    Figures = dict[str, list[float]]
+
+ROOT: Final = Path(__file__).resolve().parents[1]
+COMPILED: Final = ROOT / "build" / "compiled"
+
+
+class Entry(NamedTuple):
+    """A system as it is measured. module: the one that runs it. client: its client's package."""
+
+    title: str
+    module: str
+    client: str = ""
+    is_encrypted: bool = False
+    is_compiled: bool = False
+
 
 OURS: Final = "ours"
 GATEWAY: Final = "gateway"
 """Our cluster with Kafka's client."""
 KAFKA: Final = "kafka"
 NATS: Final = "nats"
-SYSTEMS: Final = {OURS: "", GATEWAY: "confluent-kafka", KAFKA: "confluent-kafka", NATS: "nats-py"}
-"""The modules that run a system, and the packages of their clients."""
-TURN_S: Final = 300.0
-"""The longest time for a turn, besides its measurements."""
+SYSTEMS: Final = {
+    OURS: Entry("Aegis Cluster", OURS),
+    KAFKA: Entry("Apache Kafka", KAFKA, "confluent-kafka"),
+    "compiled": Entry("Aegis Cluster, compiled", OURS, is_compiled=True),
+    GATEWAY: Entry("Aegis Cluster with Kafka's client", GATEWAY, "confluent-kafka"),
+    NATS: Entry("NATS JetStream", NATS, "nats-py"),
+    "keys": Entry("Aegis Cluster with keys", OURS, is_encrypted=True),
+    "kafka-tls": Entry("Apache Kafka with TLS", KAFKA, "confluent-kafka", is_encrypted=True),
+    "compiled-keys": Entry(
+        "Aegis Cluster with keys, compiled", OURS, is_encrypted=True, is_compiled=True
+    ),
+}
 
 
 def available(
-    names: tuple[str, ...], tell: Callable[[str], None]
+    names: Sequence[str], tell: Callable[[str], None]
 ) -> tuple[list[str], dict[str, Any]]:
     """Install what the systems need; return the versions, and the modules by name.
 
@@ -39,20 +66,23 @@ def available(
     """
     versions, found = [], {}
     for name in names:
+        entry = SYSTEMS[name]
         try:
-            module = import_module(f"peers.{name}")
+            if entry.is_compiled and not os.environ.get("AEGIS_HAS_COMPILED"):
+                raise ConfigError("./tools/bench compiles it, with a C compiler and without --pure")
+            module = import_module(f"peers.{entry.module}")
             versions.append(module.prepare())
         except ModuleNotFoundError:
-            tell(f"{name} is left out: its client is missing (pip install {SYSTEMS[name]}).")
+            tell(f"{name} is left out: its client is missing (pip install {entry.client}).")
         except ConfigError as error:
             tell(f"{name} is left out: {error}.")
         else:
             found[name] = module
-    return versions, found
+    return [*dict.fromkeys(versions)], found
 
 
 class Line(NamedTuple):
-    """A row with one durability. values: one for each turn, by system."""
+    """A row with one durability. values: one for each round, by system."""
 
     row: Row
     durability: str
@@ -64,8 +94,8 @@ class Line(NamedTuple):
 
     @property
     def better_peer(self) -> str | None:
-        """The name of the peer with the better median, if a peer was measured."""
-        peers = {name: value for name, value in self.medians.items() if name not in (OURS, GATEWAY)}
+        """The name of the unencrypted peer with the better median, if one was measured."""
+        peers = {name: value for name, value in self.medians.items() if name in (KAFKA, NATS)}
         choose = min if self.row.less_is_better else max
         return choose(peers, key=peers.__getitem__) if peers else None
 
@@ -98,48 +128,61 @@ class Line(NamedTuple):
         return have <= self.goal if self.row.less_is_better else have >= self.goal
 
 
+async def in_own_process(name: str, turn: Turn) -> Figures:
+    """Measure a system in a new process, which has the package as that entry needs it."""
+    entry = SYSTEMS[name]
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-P", "-m", "peers.turn", entry.module, json.dumps(turn._asdict())),
+        env=os.environ | {"PYTHONPATH": str(COMPILED if entry.is_compiled else ROOT)},
+        stdout=asyncio.subprocess.PIPE,
+        start_new_session=True,  # Ctrl-C reaches it once, from here, so that it can clean up
+    )
+    try:
+        said, _ = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.terminate()
+            await process.wait()
+    if process.returncode:
+        raise Unavailable(f"Its measurement has ended with {process.returncode}.")
+    figures, was_compiled = json.loads(said)
+    if was_compiled != entry.is_compiled:
+        raise Unavailable(f"It ran {'with' if was_compiled else 'without'} compiled modules.")
+    return dict(figures)
+
+
 async def compare(
-    systems: Mapping[str, Any],
-    place: Path,
-    durabilities: tuple[str, ...],
-    seconds: float,
-    repeats: int,
+    names: Sequence[str],
+    turns: Sequence[Turn],
     tell: Callable[[str], None],
-) -> list[Line]:
-    """Measure every system `repeats` times with each durability, one after the other.
+    take: Callable[[str, Turn], Awaitable[Figures]] = in_own_process,
+) -> dict[str, dict[str, Figures]]:
+    """Let the systems take each turn, one after the other; return their figures by durability.
 
     A system that fails is left out of that turn, and its error is told.
     """
-    found: dict[str, dict[str, list[dict[str, float]]]] = defaultdict(lambda: defaultdict(list))
-    order = list(systems)
-    for turn in range(repeats):
-        for durability in durabilities:
-            for name in order:
-                tell(f"turn {turn + 1} of {repeats}: {name}, {durability}")
-                try:
-                    figures = await _turn(systems[name], place, durability, seconds)
-                except Exception as error:  # noqa: BLE001 - one system must not end the others
-                    tell(f"{name} failed: {type(error).__name__}: {error}")
-                else:
-                    found[durability][name].append(figures)
-                    tell(", ".join(f"{row} {value:,.5g}" for row, value in figures.items()))
-        order.append(order.pop(0))
+    found: dict[str, dict[str, Figures]] = defaultdict(dict)
+    for turn in turns:
+        for number, name in enumerate(names, 1):
+            tell(f"{turn.durability}, system {number} of {len(names)}: {name}")
+            try:
+                figures = await take(name, turn._replace(is_encrypted=SYSTEMS[name].is_encrypted))
+            except Exception as error:  # noqa: BLE001 - one system must not end the others
+                tell(f"{name} failed: {type(error).__name__}: {error}")
+            else:
+                found[turn.durability][name] = figures
+                medians = {row: statistics.median(values) for row, values in figures.items()}
+                tell(", ".join(f"{row} {value:,.5g}" for row, value in medians.items()))
+    return found
+
+
+def lines_of(found: Mapping[str, Mapping[str, Figures]]) -> list[Line]:
+    """Arrange what `compare` has found by rows."""
     return [
         Line(row, durability, _values(row, by_name))
         for durability, by_name in found.items()
         for row in ROWS
     ]
-
-
-async def _turn(module: Any, place: Path, durability: str, seconds: float) -> dict[str, float]:
-    directory = place / "nodes"
-    directory.mkdir()
-    try:
-        async with asyncio.timeout(TURN_S + 10 * seconds):
-            async with module.running(directory, synced=durability == FSYNC) as system:
-                return await measure(system, seconds)
-    finally:
-        shutil.rmtree(directory)
 
 
 async def side_by_side(
@@ -158,12 +201,11 @@ async def side_by_side(
         return dict(zip(systems, await p50_side_by_side(running, seconds), strict=True))
 
 
-def _values(row: Row, turns: Mapping[str, list[dict[str, float]]]) -> dict[str, list[float]]:
+def _values(row: Row, by_name: Mapping[str, Figures]) -> dict[str, list[float]]:
     """The values of a row, of the systems that have them."""
     found = {}
-    for name, figures in turns.items():
-        wanted = row.peers if row.peers and name != OURS else row.name
-        values = [one[wanted] for one in figures if wanted in one]
-        if values:
-            found[name] = values
+    for name, figures in by_name.items():
+        wanted = row.peers if row.peers and SYSTEMS[name].module != OURS else row.name
+        if wanted in figures:
+            found[name] = figures[wanted]
     return found

@@ -18,6 +18,7 @@ from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-def
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.node.free_ports import free_base_port
 from peers import install, servers
+from peers.certificates import certify
 from peers.system import NODES, SINGLE, TOPICS
 
 if TYPE_CHECKING:
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 
 VERSION: Final = "4.4.0"
 START_S: Final = 90.0
+LOADED_S: Final = 120.0
+"""The least time of load before a measurement. While Java compiles, its rate stays low and flat."""
 _QUEUED: Final = 200_000
 """The client's queue in records. More would only wait longer."""
 _POLL_S: Final = 0.05
@@ -64,8 +67,11 @@ def _libraries() -> Path:
 
 
 @contextlib.asynccontextmanager
-async def running(place: Path, *, synced: bool) -> AsyncIterator[Kafka]:
-    """Run a cluster in a directory. synced: each write is synced before it is acknowledged."""
+async def running(place: Path, *, synced: bool, encrypted: bool = False) -> AsyncIterator[Kafka]:
+    """Run a cluster in a directory. synced: each write is synced before it is acknowledged.
+    encrypted: all links use TLS."""
+    protocol = "SSL" if encrypted else "PLAINTEXT"
+    of_servers, of_clients = _tls(place) if encrypted else ({}, {})
     base = free_base_port(NODES)
     nodes = range(1, NODES + 1)
     controllers = {node: f"127.0.0.1:{base + 10 * node}" for node in nodes}
@@ -75,13 +81,16 @@ async def running(place: Path, *, synced: bool) -> AsyncIterator[Kafka]:
         settings = {
             "node.id": node,
             "process.roles": "broker,controller",
-            "listeners": f"PLAINTEXT://{brokers[node]},CONTROLLER://{controllers[node]}",
+            "listeners": f"BROKER://{brokers[node]},CONTROLLER://{controllers[node]}",
+            "listener.security.protocol.map": f"BROKER:{protocol},CONTROLLER:{protocol}",
+            "inter.broker.listener.name": "BROKER",
             "controller.listener.names": "CONTROLLER",
             "controller.quorum.bootstrap.servers": ",".join(controllers.values()),
             "log.dirs": place / f"kafka-{node}",
             "min.insync.replicas": 2,
             "offsets.topic.num.partitions": 1,  # 50 would be made during the measurement
             **({"log.flush.interval.messages": 1} if synced else {}),
+            **of_servers,
         }
         files[node] = place / f"kafka-{node}.properties"
         lines = "".join(f"{name}={value}\n" for name, value in settings.items())
@@ -97,10 +106,24 @@ async def running(place: Path, *, synced: bool) -> AsyncIterator[Kafka]:
     bootstrap = ",".join(brokers.values())
     with (
         servers.running(place, commands) as found,
-        contextlib.closing(Kafka(found, bootstrap)) as system,
+        contextlib.closing(Kafka(found, bootstrap, of_clients)) as system,
     ):
         await system.make_topics()
         yield system
+
+
+def _tls(place: Path) -> tuple[dict[str, str], dict[str, str]]:
+    """Write a certificate; return the settings of servers and of clients that use it."""
+    certificate, key = certify(place)
+    (both := place / "both.pem").write_bytes(key.read_bytes() + certificate.read_bytes())
+    of_servers = {
+        "ssl.keystore.type": "PEM",
+        "ssl.keystore.location": str(both),
+        "ssl.truststore.type": "PEM",
+        "ssl.truststore.location": str(certificate),
+        "ssl.cipher.suites": "TLS_AES_128_GCM_SHA256",  # the quickest one
+    }
+    return of_servers, {"security.protocol": "SSL", "ssl.ca.location": str(certificate)}
 
 
 def _id(number: int) -> str:
@@ -113,9 +136,9 @@ class KafkaClient:
 
     stop_signal = signal.SIGTERM
 
-    def __init__(self, bootstrap: str) -> None:
+    def __init__(self, bootstrap: str, **settings: str) -> None:
         # Lost connections are expected, so they are not logged.
-        self._at: dict[str, Any] = {"bootstrap.servers": bootstrap, "log_level": 2}
+        self._at: dict[str, Any] = {"bootstrap.servers": bootstrap, "log_level": 2, **settings}
         self._producer = confluent_kafka.Producer({**self._at, **PRODUCER})
         self._single = confluent_kafka.Producer({**self._at, **SINGLE_PRODUCER})
         self.writers: Mapping[str, Writer] = {
@@ -190,8 +213,8 @@ class KafkaClient:
 class Kafka(KafkaClient):
     """A cluster of Apache Kafka, and its client."""
 
-    def __init__(self, found: Servers, bootstrap: str) -> None:
-        super().__init__(bootstrap)
+    def __init__(self, found: Servers, bootstrap: str, settings: dict[str, str]) -> None:
+        super().__init__(bootstrap, **settings)
         self._servers = found
         self._admin = AdminClient(self._at)
 

@@ -35,14 +35,18 @@ def prepare() -> str:
 
 
 @contextlib.asynccontextmanager
-async def running(place: Path, *, synced: bool) -> AsyncIterator[Ours]:
-    """Run a cluster in a directory. synced: each write is synced before it is acknowledged."""
+async def running(place: Path, *, synced: bool, encrypted: bool = False) -> AsyncIterator[Ours]:
+    """Run a cluster in a directory. synced: each write is synced before it is acknowledged.
+    encrypted: all links have keys."""
     durability = FSYNC if synced else MEMORY
-    async with running_stage(place, durability, TOPICS[SINGLE], probe=cluster_status) as stage:
-        for name, partitions in TOPICS.items():
-            await stage.make_topic(name, partitions)
-        async with stage.engine.producer() as producer:
-            yield Ours(stage, producer)
+    nodes = running_stage(place, durability, TOPICS[SINGLE], probe=cluster_status, secure=encrypted)
+    # The client finds its keys in the aegis.toml that is written with the nodes' files.
+    with contextlib.chdir(place):
+        async with nodes as stage:
+            for name, partitions in TOPICS.items():
+                await stage.make_topic(name, partitions)
+            async with stage.engine.producer() as producer:
+                yield Ours(stage, producer)
 
 
 class OurNodes:

@@ -1,4 +1,4 @@
-"""The comparison for people: a table for each durability, and a picture of the ratios."""
+"""The comparison for developers: a table for each durability, with spreads and goals."""
 
 from __future__ import annotations
 
@@ -9,11 +9,8 @@ from aegis_cluster.bench.report import markdown, number
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from pathlib import Path
 
     from peers.compare import Line
-
-COLOURS: Final = ("#2a7f62", "#6fa8dc")
 
 
 def to_json(line: Line) -> dict[str, Any]:
@@ -68,44 +65,3 @@ def _goal(line: Line) -> str:
         return ""
     unit = "" if line.row.figure is None else f" {line.row.unit}"
     return f"{'≤' if line.row.less_is_better else '≥'} {line.goal:g}{unit}"
-
-
-def plot(lines: Sequence[Line], title: str, path: Path) -> None:
-    """Draw how many times as good as the better peer's our figures are. Needs matplotlib."""
-    import matplotlib as library
-
-    library.use("Agg")
-    from matplotlib import pyplot
-
-    rows = list(dict.fromkeys(line.row for line in lines if line.ratio))
-    durabilities = list(dict.fromkeys(line.durability for line in lines))
-    height = 0.8 / len(durabilities)
-    drawing: Any = pyplot.subplots(figsize=(9, 2 + 0.6 * len(rows)), layout="constrained")
-    figure, axes = drawing
-    for nth, durability in enumerate(durabilities):
-        shown = [line for line in lines if line.ratio and line.durability == durability]
-        places = [rows.index(line.row) + height * (nth - 0.5) for line in shown]
-        times = [_times_as_good(line, line.ratio) for line in shown]
-        lengths = [time - 1 for time in times]
-        bars = axes.barh(places, lengths, height, 1, color=COLOURS[nth], label=durability)
-        axes.bar_label(bars, [f" {number(time)} " for time in times], fontsize=8)
-        for line, place in zip(shown, places, strict=True):
-            if line.row.ratios is not None:
-                goal = _times_as_good(line, line.goal)
-                axes.plot([goal, goal], [place - height / 2, place + height / 2], color="black")
-    axes.set_xscale("log")
-    axes.margins(x=0.12)
-    axes.xaxis.set_major_formatter("{x:g}")
-    axes.set_yticks(range(len(rows)), [row.label for row in rows], fontsize=8)
-    axes.invert_yaxis()
-    axes.axvline(1, color="grey", linewidth=1)
-    axes.set_xlabel("times as good as the better peer of equal durability (black: goal)")
-    axes.set_title(title, fontsize=8, wrap=True)
-    axes.legend(loc="lower right")
-    figure.savefig(path, dpi=120)
-    pyplot.close(figure)
-
-
-def _times_as_good(line: Line, ratio: float | None) -> float:
-    value = ratio or 1.0
-    return 1 / value if line.row.less_is_better else value

@@ -7,7 +7,9 @@ import gc
 import math
 import os
 import signal
+import statistics
 import time
+from collections import Counter
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -22,11 +24,12 @@ from aegis_cluster.bench.figures import (
     SMALLER_IS_BETTER,
     WrongCount,
 )
+from aegis_cluster.errors import NotReady
 from aegis_cluster.node.processes import wait_for_end
 from peers.system import LARGE, SMALL
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from peers.system import System, Writer
 
@@ -35,6 +38,13 @@ WRITES_AFTER: Final = 20
 """A pause is over when the node has ended, and this number of writes has followed."""
 LONGEST_PAUSE_S: Final = 60.0
 SHORT_TURN_S: Final = 0.1
+WARM_ROW_S: Final = 1.0
+WARM_ROUNDS_MIN: Final = 6
+WARM_S_MAX: Final = 420.0
+RISE: Final = 1.05
+"""A rate that has grown by less than this factor has stopped rising."""
+LOADED_S: Final = "loaded_s"
+"""Beside the rows: the seconds of load before they were measured."""
 
 
 class Row(NamedTuple):
@@ -73,32 +83,62 @@ ROWS: Final = (
 )
 
 
-async def measure(system: System, seconds: float) -> dict[str, float]:
-    """Measure all rows; return the figures by name. seconds: for each row."""
+async def measure(
+    system: System, seconds: float, rounds: int, loaded_s: float, tell: Callable[[str], None]
+) -> dict[str, list[float]]:
+    """Load a system until its rate has stopped rising, then return the figures of each row.
+
+    seconds: for each row of a round. loaded_s: the least time of that load.
+    """
+    written: Counter[str] = Counter()
+    speeds: list[float] = []
+    begun = time.perf_counter()
+    while (loaded := time.perf_counter() - begun) < loaded_s or is_rising(speeds):
+        if loaded > WARM_S_MAX:
+            raise NotReady(f"Its rate still rises after {loaded:.0f} s of load.")
+        one = await _round(system, min(seconds, WARM_ROW_S), written)
+        rates = (one["batches"], one["calls"], one["large"], one["read"], 1 / one["p50"])
+        speeds.append(statistics.geometric_mean(rates))
+        tell(
+            f"after {time.perf_counter() - begun:.0f} s: {speeds[-1] / speeds[0]:.2f} times as fast"
+        )
+    measured = [await _round(system, seconds, written) for _ in range(rounds)]
+    found = {name: [one[name] for one in measured] for name in measured[0]}
+    values = data_path.values_of(data_path.SMALL)
+    found["stopped"] = [await _pause(system, values, system.stop_signal)]
+    await system.restart()
+    found["killed"] = [await _pause(system, values, signal.SIGKILL)]
+    return found | {LOADED_S: [loaded]}
+
+
+def is_rising(speeds: Sequence[float]) -> bool:
+    """Whether the last third of the rounds was faster than the third before it. Thirds grow with
+    the time, so a slow rise is not taken for noise."""
+    if len(speeds) < WARM_ROUNDS_MIN:
+        return True
+    third = len(speeds) // 3
+    return sum(speeds[-third:]) > RISE * sum(speeds[-2 * third : -third])
+
+
+async def _round(system: System, seconds: float, written: Counter[str]) -> dict[str, float]:
+    """Measure each row without a fault once. written: the records of each topic so far."""
     small = data_path.values_of(data_path.SMALL)
     large = data_path.values_of(data_path.LARGE, 4_000)
-    batches = system.writers["batches"]
-    count = await write_for(system, batches, SMALL, small, seconds)  # Java compiles while it runs
-    found = {}
-    for name, write in system.writers.items():
+
+    async def rate(write: Writer, topic: str, values: Sequence[bytes]) -> float:
         begun = time.perf_counter()
-        written = await write_for(system, write, SMALL, small, seconds)
-        found[name] = written / (time.perf_counter() - begun)
-        count += written
-    begun = time.perf_counter()
-    written = await write_for(system, batches, LARGE, large, seconds)
-    found["large"] = written * data_path.LARGE / 1e6 / (time.perf_counter() - begun)
-    for topic, wanted in ((SMALL, count), (LARGE, written)):
+        count = await write_for(system, write, topic, values, seconds)
+        written[topic] += count
+        return count / (time.perf_counter() - begun)
+
+    found = {name: await rate(write, SMALL, small) for name, write in system.writers.items()}
+    found["large"] = await rate(system.writers["batches"], LARGE, large) * data_path.LARGE / 1e6
+    for topic, wanted in written.items():
         if (stored := await system.stored(topic)) != wanted:
             raise WrongCount(f"{wanted} records acknowledged, {stored} stored.")
-    await _one_at_a_time(system, small, seconds)  # the same
     latencies = data_path.latencies(await _one_at_a_time(system, small, seconds))
     found |= {"p50": latencies[P50_MS], "p99": latencies[P99_MS]}
-    found["read"] = await _read(system, count, seconds)
-    found["stopped"] = await _pause(system, small, system.stop_signal)
-    await system.restart()
-    found["killed"] = await _pause(system, small, signal.SIGKILL)
-    return found
+    return found | {"read": await _read(system, written[SMALL], seconds)}
 
 
 async def write_for(

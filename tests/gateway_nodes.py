@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import ipaddress
 from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-
 from aegis_cluster.node.node_files import Wanted, write_nodes
+from peers import certificates
 from tests.integration.cluster import RunningCluster
 
 if TYPE_CHECKING:
@@ -47,20 +42,5 @@ def gateway_nodes(path: Path, lines: str, nodes: int = 1) -> Iterator[GatewayNod
 
 
 def certify(path: Path) -> str:
-    """Write the files that `TLS` names: a self-signed certificate for 127.0.0.1, and its key.
-    Returns the path of the certificate."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "127.0.0.1")])
-    here = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
-    now, day = datetime.now(UTC), timedelta(days=1)
-    certificate = (
-        x509.CertificateBuilder(name, name, key.public_key(), 1, now - day, now + day)
-        .add_extension(here, critical=False)
-        .sign(key, hashes.SHA256())
-    )
-    pem = serialization.Encoding.PEM
-    (path / "node.pem").write_bytes(certificate.public_bytes(pem))
-    (path / "node.key").write_bytes(
-        key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    )
-    return str(path / "node.pem")
+    """Write the files that `TLS` names; return the path of the certificate."""
+    return str(certificates.certify(path)[0])

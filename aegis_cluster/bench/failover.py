@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.meanwhile import meanwhile
 from aegis_cluster.bench.data_path import keys_of
-from aegis_cluster.client.connection.status import cluster_status
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import AegisError, NotReady, OutcomeUnknown, Refused
 from aegis_cluster.node.node_files import bootstrap_of
@@ -138,7 +137,7 @@ async def leaders_when_in_sync(stage: Stage, topic: str) -> dict[int, str]:
     async with asyncio.timeout(WHOLE_S):
         while True:
             with contextlib.suppress(AegisError):
-                view = await cluster_status(bootstrap_of(stage.nodes), _ASK_S)
+                view = await asyncio.to_thread(stage.probe, bootstrap_of(stage.nodes), _ASK_S)
                 found = _leaders_when_whole(view, topic)
                 if found:
                     return found

@@ -40,6 +40,7 @@ class Stage:
     durability: str
     partitions: int
     directory: Path
+    probe: Probe
     _names: Iterator[int] = field(default_factory=itertools.count)
 
     @contextlib.asynccontextmanager
@@ -126,7 +127,7 @@ async def running_stage(
     try:
         nodes = await asyncio.shield(starting)
         async with StreamingEngine.connect(bootstrap_of(nodes)) as engine:
-            yield Stage(engine, cluster, nodes, durability, partitions, directory)
+            yield Stage(engine, cluster, nodes, durability, partitions, directory, probe)
     finally:
         await asyncio.wait([starting])  # a cancelled task does not stop its thread
         with contextlib.suppress(ConfigError):

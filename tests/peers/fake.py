@@ -57,12 +57,12 @@ class Module:
     def __init__(self, kind=Fake):
         self.kind = kind
         self.nodes = []
-        self.durabilities = []
+        self.started = []
 
     @asynccontextmanager
-    async def running(self, place, *, synced):
+    async def running(self, place, *, synced, encrypted=False):
         assert list(place.iterdir()) == [], "every turn has an empty directory"
-        self.durabilities.append(synced)
+        self.started.append((synced, encrypted))
         system = self.kind()
         self.nodes = system.nodes
         try:
