@@ -47,7 +47,7 @@ class SubjectKeys:
     """The encryption keys of subjects, in a SQLite file. Keep this file in as few backups as
     possible.
 
-    It needs the extra `crypto` (`pip install aegis-cluster[crypto]`). Any thread may use it.
+    It needs the extra `crypto` (`pip install 'aegis-cluster[crypto]'`). Any thread may use it.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -56,7 +56,7 @@ class SubjectKeys:
             from cryptography.hazmat.primitives.ciphers.aead import AESGCM
         except ImportError:
             raise Misuse(
-                "Keys of subjects need the package cryptography: pip install aegis-cluster[crypto]."
+                "Keys of subjects need cryptography: pip install 'aegis-cluster[crypto]'."
             ) from None
         self._cipher = AESGCM
         self._lock = threading.Lock()
