@@ -94,7 +94,6 @@ def main(
         own_us = {}
         if GATEWAY in systems:
             own_us = run_until_sigterm(systems[GATEWAY].own_time(Path(place), seconds))
-        scenarios = page.measure_scenarios(Path(place), seconds, tell) if writes_page else None
     title = (
         f"{', '.join(versions)}; {machine['processor']}, {machine['cores']} cores, Python"
         f" {python_of(machine)}, commit {machine['commit']}, {machine['at']} UTC;"
@@ -117,7 +116,6 @@ def main(
         durability: {name: one[LOADED_S][0] for name, one in by_name.items()}
         for durability, by_name in figures.items()
     }
-    found["scenarios"] = scenarios
     output.mkdir(parents=True, exist_ok=True)
     (output / "peers.json").write_text(json.dumps(found, indent=2) + "\n", encoding="utf-8")
     (output / "peers.md").write_text(text, encoding="utf-8")
@@ -127,7 +125,8 @@ def main(
     if writes_page:
         if missing := [name for name in SYSTEMS if name not in figures.get(FSYNC, {})]:
             raise click.ClickException(f"The page was not written: it needs {', '.join(missing)}.")
-        page.write(found)
+        with tempfile.TemporaryDirectory(prefix="aegis-peers-", dir=directory.absolute()) as place:
+            page.write(found | {"scenarios": page.measure_scenarios(Path(place), seconds, tell)})
         tell("docs/benchmarks.md and the README have the figures of this run.")
 
 
