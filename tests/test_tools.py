@@ -135,6 +135,7 @@ def test_a_run_in_the_background_receives_signals_and_prints_failures_at_once(
 ) -> None:
     """Shells start background jobs with SIGINT ignored, and `nohup` ignores SIGHUP, too."""
     shutil.copy(TOOLS.parent / "tests" / "conftest.py", tmp_path)
+    (tmp_path / "pytest.ini").touch()
     (tmp_path / "test_two.py").write_text("""
 import subprocess, sys
 

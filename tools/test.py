@@ -82,7 +82,7 @@ TIERS: Final = {
             Step("ruff format", python("ruff", "format", "--check", ".")),
             Step("ruff check", python("ruff", "check", ".")),
             Step("mypy", python("mypy"), is_beside=True),
-            pytest("base"),
+            pytest("base", workers=3),
         ],
     ),
     "simulation": Tier("more seeds, scenarios, old age, fuzzing", [pytest("simulation")]),
