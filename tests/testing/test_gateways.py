@@ -38,6 +38,22 @@ def test_a_gateway_has_no_process_until_somebody_dials_it():
         assert not any(one.program for node in world.nodes for one in node.gateways)
 
 
+def test_what_cleans_up_after_the_end_of_the_world_gets_no_real_loop():
+    loops = []
+
+    async def main():
+        loops.append(asyncio.get_running_loop())
+        try:
+            await asyncio.Event().wait()
+        finally:
+            loops.append(asyncio.get_event_loop())  # as aiokafka does
+
+    with simulated(nodes=0) as world:
+        world.start(main())
+        world.run(asyncio.sleep(1))
+    assert loops == [loops[0]] * 2
+
+
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_the_first_call_of_a_program_finds_all_nodes(nodes):
     async def main():

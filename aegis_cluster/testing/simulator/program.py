@@ -153,12 +153,16 @@ class Program:
         """Close all unfinished coroutines at the end of the simulation."""
         self.kill()
         left, self._left = self._left, []
+        running = asyncio._get_running_loop()
         for task in left:
             task._log_destroy_pending = False  # type: ignore[attr-defined]
             coroutine: Any = task.get_coro()
+            # What cleans up asks for its loop, and must get the dead one, not a new, real one.
+            asyncio._set_running_loop(task.get_loop())
             with contextlib.suppress(BaseException):
                 for _ in range(CLOSES_MAX):  # a coroutine may catch this and await something else
                     coroutine.throw(_Thrown)
+        asyncio._set_running_loop(running)
 
     def when_running(self, call: Callable[..., object], *arguments: Any) -> None:
         """Make a call now, or when a pause ends. An ended program ignores it."""
