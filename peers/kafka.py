@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 
 VERSION: Final = "4.4.0"
 START_S: Final = 90.0
-LOADED_S: Final = 120.0
-"""The least time of load before a measurement. While Java compiles, its rate stays low and flat."""
+LOADED_S: Final = 240.0
+"""The least time of load before a measurement. While Java compiles, its rate rises in steps."""
 _QUEUED: Final = 200_000
 """The client's queue in records. More would only wait longer."""
 _POLL_S: Final = 0.05

@@ -127,7 +127,7 @@ def parts(found: Mapping[str, Any]) -> dict[str, str]:
         ),
         "figures": _right(
             markdown(
-                ("", "Aegis Cluster", "Apache Kafka, warmed up"),
+                ("", "Aegis Cluster", "Apache Kafka"),
                 [
                     ("writing batches, records/s", ours["batches"], kafka["batches"]),
                     ("reading one by one, records/s", ours["read"], kafka["read"]),
