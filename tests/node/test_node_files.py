@@ -93,6 +93,7 @@ def test_more_than_nine_nodes_are_sorted_by_their_ids(tmp_path: Path) -> None:
     assert [node.name for node in nodes] == [f"node-{number}" for number in range(1, 12)]
 
 
+@pytest.mark.processes
 def test_git_ignores_all_that_up_writes_in_the_checkout(tmp_path: Path) -> None:
     ensure_nodes(tmp_path, Wanted(nodes=3, secure=True, kafka=True, http=True))
     written = [str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()]

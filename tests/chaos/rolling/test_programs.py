@@ -29,6 +29,7 @@ def where(program: Program, place: Path) -> str:
     ).stdout
 
 
+@pytest.mark.processes
 def test_each_process_imports_the_package_of_its_release(old: Program, tmp_path: Path) -> None:
     assert where(old, tmp_path) == f"{old.source}/aegis_cluster/__init__.py\n"
     assert where(TODAY, tmp_path) == f"{TODAY.source}/aegis_cluster/__init__.py\n"
@@ -37,6 +38,7 @@ def test_each_process_imports_the_package_of_its_release(old: Program, tmp_path:
 
 
 @pytest.mark.usefixtures("old")
+@pytest.mark.processes
 def test_the_client_module_can_be_imported_in_every_release(tmp_path: Path) -> None:
     for program in (*map(released, programs.COMMITS), TODAY):
         command = [sys.executable, "-P", "-c", "import chaos.rolling.client"]
@@ -46,6 +48,7 @@ def test_the_client_module_can_be_imported_in_every_release(tmp_path: Path) -> N
         assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.processes
 def test_a_release_that_is_extracted_twice_at_once_is_whole(
     old: Program, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
