@@ -90,6 +90,20 @@ class CdcSettings:
     """The number of changes that a connector may have in memory."""
 
 
+_PARTITIONS: Final = integer(1, limits.TOPIC_PARTITIONS_MAX)
+_FIRST_JOIN: Final = duration(0, 60_000)
+
+
+@dataclass(frozen=True, slots=True)
+class KafkaSettings:
+    """`[streaming.kafka]`: how an embedded engine serves clients of Kafka. The keys mean what those
+    of a node's file do."""
+
+    create_topics: bool = setting(BOOLEAN, default=True)
+    partitions: int = setting(_PARTITIONS, default=limits.KAFKA_PARTITIONS_DEFAULT)
+    first_join_ms: int = setting(_FIRST_JOIN, default=0, key="first_join")
+
+
 def _path(value: object) -> Path:
     if "\0" in str(value):
         raise ValueError(value)
@@ -145,6 +159,7 @@ class StreamingConfig:
     security: SecuritySettings = field(
         default_factory=SecuritySettings, metadata={"table": SecuritySettings}
     )
+    kafka: KafkaSettings = field(default_factory=KafkaSettings, metadata={"table": KafkaSettings})
 
 
 def load_streaming_config(
@@ -433,11 +448,15 @@ class NodeConfig:
     `kafka` if that listens on all addresses."""
     kafka_users: bool = setting(BOOLEAN, default=False)
     """Whether these clients must log in as a user of the cluster."""
-    kafka_first_join_ms: int = setting(duration(0, 60_000), default=500, key="kafka_first_join")
+    kafka_first_join_ms: int = setting(_FIRST_JOIN, default=500, key="kafka_first_join")
     """How long an empty consumer group waits for more members before it assigns partitions."""
     http: HostPort | None = setting(SERVED_AT, default=None)
     """The address at which it serves HTTP; None: it does not."""
     tls: NodeTls = field(default_factory=NodeTls, metadata={"table": NodeTls})
+    kafka_create_topics: bool = setting(BOOLEAN, default=True)
+    """Whether a topic is created when a client of Kafka names it."""
+    kafka_partitions: int = setting(_PARTITIONS, default=limits.KAFKA_PARTITIONS_DEFAULT)
+    """The partitions of a topic that such a client creates without giving a number."""
 
     @property
     def address(self) -> NodeAddress:

@@ -34,7 +34,7 @@ from aegis_cluster.node.in_process import (
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.config import HostPort
+    from aegis_cluster.config import HostPort, KafkaSettings
 
 _TEMPORARY_PATH_MAX: Final = 103 - len("/aegis-12345678/control")
 """The path of a socket has at most 103 bytes on some systems."""
@@ -45,11 +45,13 @@ log = logging.getLogger(__name__)
 class EmbeddedNode:
     """The node of `StreamingEngine.open`. Belongs to one event loop."""
 
-    def __init__(self, directory: Path, durability: str, kafka: HostPort | None = None) -> None:
-        """kafka: the address at which it also serves clients of Kafka."""
+    def __init__(
+        self, directory: Path, durability: str, kafka: HostPort | None, settings: KafkaSettings
+    ) -> None:
+        """kafka: the address at which it also serves clients of Kafka, with these settings."""
         self._directory = directory
         self._asyncio = asyncio.get_running_loop()
-        self._gateway = None if kafka is None else _Gateway(kafka)
+        self._gateway = None if kafka is None else _Gateway(kafka, settings)
         self._node = InProcessNode(
             directory,
             durability=durability,
@@ -125,7 +127,8 @@ class EmbeddedNode:
 class _Gateway:
     """The gateway for clients of Kafka, and the directory with the node's sockets for it."""
 
-    def __init__(self, kafka: HostPort) -> None:
+    def __init__(self, kafka: HostPort, settings: KafkaSettings) -> None:
+        self._settings = settings
         self._directory = _directory_for_sockets()
         self.endpoints = OneNodeEndpoints.in_directory(self._directory)
         self._gateway = Gateway("kafka", KAFKA_MODULE, kafka)
@@ -138,8 +141,14 @@ class _Gateway:
     def start(self) -> None:
         """Start it before the node, to which it then connects. Raises `ConfigError` if its port is
         taken."""
-        nodes, data = (self.endpoints.control,), self.endpoints.data
-        arguments = GatewayArguments(node=ONLY_NODE, nodes=nodes, data=data)
+        arguments = GatewayArguments(
+            node=ONLY_NODE,
+            nodes=(self.endpoints.control,),
+            data=self.endpoints.data,
+            first_join_ms=self._settings.first_join_ms,
+            create_topics=self._settings.create_topics,
+            partitions=self._settings.partitions,
+        )
         self._process = GatewayProcess(self._gateway, arguments, tell=_log_line)
         self._process.start(log.error)
 

@@ -173,7 +173,7 @@ class StreamingEngine(EarlierCalls):
         clients; None: from `./aegis.toml` and the environment.
         kafka: an address such as `"127.0.0.1:9092"`, at which clients of Kafka on this machine use
         the same topics while the engine is open. With port 0 it is any free one; see
-        `kafka_address`.
+        `kafka_address`. `config.kafka` says which topics these clients create.
         """
         if durability not in ("fsync", "memory"):
             raise ConfigError(
@@ -243,7 +243,9 @@ class StreamingEngine(EarlierCalls):
             else:
                 from aegis_cluster.embedded import EmbeddedNode  # a client never loads a broker
 
-                node = EmbeddedNode(self._directory, self._durability, self._kafka)
+                node = EmbeddedNode(
+                    self._directory, self._durability, self._kafka, self.settings.kafka
+                )
                 cluster = await node.start()
                 self._node = node
                 await self.session.open(cluster, node.another_client)

@@ -294,6 +294,8 @@ KAFKA_WRITES_IN_FLIGHT_MAX: Final = 16
 """Produce requests of one connection that are under way together."""
 KAFKA_WRITES_IN_FLIGHT_BYTES_MAX: Final = 8 * MIB
 """No more of them begin while they have so many bytes."""
+KAFKA_PARTITIONS_DEFAULT: Final = 4
+"""Of a topic that a client creates without giving a number."""
 KAFKA_GROUPS_MAX: Final = 10_000
 """Groups with members that one gateway coordinates."""
 KAFKA_GROUP_BYTES_MAX: Final = 1_000 * KIB

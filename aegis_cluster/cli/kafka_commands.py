@@ -46,25 +46,46 @@ def kafka() -> None:
     help="The port of the first broker; others have the next ones.  [default: as in ./nodes, or"
     " 9092]",
 )
+@click.option(
+    "--create-topics/--no-create-topics",
+    default=None,
+    help="Whether a topic is created when a client names it.  [default: as in ./nodes, or yes]",
+)
+@click.option(
+    "--partitions",
+    type=click.IntRange(1, limits.TOPIC_PARTITIONS_MAX),
+    help="The partitions of a topic that a client creates without giving a number.  [default: as"
+    f" in ./nodes, or {limits.KAFKA_PARTITIONS_DEFAULT}]",
+)
 @http_options
 @timeout_option("60s")
 @prints
 def up(
-    nodes: int | None, port: int | None, http: bool, http_port: int | None, timeout_ms: int
+    *,
+    nodes: int | None,
+    port: int | None,
+    create_topics: bool | None,
+    partitions: int | None,
+    http: bool,
+    http_port: int | None,
+    timeout_ms: int,
 ) -> Found:
     """Start the brokers of this directory, and return when clients of Kafka can use them.
 
     In an empty directory, ./nodes is created first. Messages are kept in ./data. The nodes of
-    `aegis cluster up` become brokers; if they run, they are restarted one after the other.
+    `aegis cluster up` become brokers. Running nodes whose settings change are restarted one after
+    the other.
 
     \b
     Examples:
       aegis kafka up
       aegis kafka up --nodes 3 --http
+      aegis kafka up --no-create-topics --partitions 12
       aegis kafka up --port 9192     (a second broker, in another directory)
     """
     ran_before = _all_run()
     wanted = Wanted(nodes, kafka=True, kafka_port=port, http=http, http_port=http_port)
+    wanted = wanted._replace(kafka_create_topics=create_topics, kafka_partitions=partitions)
     running = bring_up(wanted, timeout_ms)
     addresses = ",".join(map(str, _served_at(running)))
     already = " already" if ran_before else ""

@@ -19,5 +19,5 @@ def assemble(given: GatewayArguments) -> Server:
     cluster = cluster_of(given)
     brokers = Brokers(Broker(given.node, *given.advertised), cluster, given.nodes[0])
     security = ("SASL_" if given.users else "") + ("SSL" if given.certificate else "PLAINTEXT")
-    settings = Settings(first_join_ms=given.first_join_ms, security=security)
+    settings = Settings(given.create_topics, given.partitions, given.first_join_ms, security)
     return Server(Gateway(cluster, given.node, brokers, settings), HANDLERS, users=given.users)

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster import limits
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
-from aegis_cluster.kafka.leaders import METADATA_S
+from aegis_cluster.kafka.gateway import Settings
+from aegis_cluster.kafka.leaders import METADATA_S, Leaders
 from aegis_cluster.kafka.messages.topics import (
     AlterConfigsRequest,
     AlterConfigsResourceResponse,
@@ -32,7 +33,6 @@ from aegis_cluster.kafka.topic_settings import (
     type_of,
 )
 from aegis_cluster.kafka.topics import (
-    DEFAULT_PARTITIONS,
     DEFAULT_REPLICAS,
     FROM_DEFAULT,
     changeable,
@@ -55,7 +55,8 @@ LOGGERS: Final = 8
 """Kafka's types of resources. A broker has no loggers that clients could see."""
 SET, DELETE, APPEND, SUBTRACT = range(4)
 FROM_FILE: Final = 4
-_SOURCES: Final = dict.fromkeys(("advertised.listeners", "broker.id", "node.id"), FROM_FILE)
+_OWN: Final = ("advertised.listeners", "broker.id", "node.id")
+"""The configs of a broker that have no default."""
 
 
 async def describe_configs(
@@ -98,11 +99,26 @@ async def _configs(gateway: Gateway, kind: int, name: str) -> list[DescribeConfi
         ]
     if kind not in (BROKER, LOGGERS):
         raise Refusal(ErrorCode.INVALID_REQUEST, "Only topics and brokers have configs here.")
-    configs = _broker_configs(gateway, name) if kind == BROKER and name else {}
+    if kind != BROKER or not name:
+        return []
+    await gateway.state(Leaders).topics([])  # tells the number of nodes
+    configs, defaults = _broker_configs(gateway, name), _chosen_configs(Settings())
+    own = {*_OWN, *(config for config, value in defaults.items() if configs[config] != value)}
     return [
-        DescribeConfigsResourceResult(config, str(value), True, _SOURCES.get(config, FROM_DEFAULT))
-        for config, value in configs.items()
+        DescribeConfigsResourceResult(
+            config, str(value), True, FROM_FILE if config in own else FROM_DEFAULT
+        )
+        for config, value in sorted(configs.items())
     ]
+
+
+def _chosen_configs(settings: Settings) -> dict[str, object]:
+    """Return what a node's file can set, by Kafka's names."""
+    return {
+        "auto.create.topics.enable": str(settings.create_topics).lower(),
+        "group.initial.rebalance.delay.ms": settings.first_join_ms,
+        "num.partitions": settings.partitions,
+    }
 
 
 def _broker_configs(gateway: Gateway, broker: str) -> dict[str, object]:
@@ -112,13 +128,12 @@ def _broker_configs(gateway: Gateway, broker: str) -> dict[str, object]:
     own = gateway.brokers.of(gateway.node)
     host = f"[{own.host}]" if ":" in own.host else own.host
     return {
+        **_chosen_configs(gateway.settings),
         "advertised.listeners": f"{gateway.settings.security}://{host}:{own.port}",
-        "auto.create.topics.enable": str(gateway.settings.create_topics).lower(),
         "broker.id": broker,
         "compression.type": topic["compression.type"],
         "default.replication.factor": replicas,
         "delete.topic.enable": "true",
-        "group.initial.rebalance.delay.ms": gateway.settings.first_join_ms,
         "group.max.session.timeout.ms": limits.SESSION_TIMEOUT_MS_MAX,
         "group.min.session.timeout.ms": limits.SESSION_TIMEOUT_MS_MIN,
         "inter.broker.protocol.version": "3.3-IV3",
@@ -129,7 +144,6 @@ def _broker_configs(gateway: Gateway, broker: str) -> dict[str, object]:
         "message.max.bytes": topic["max.message.bytes"],
         "min.insync.replicas": topic["min.insync.replicas"],
         "node.id": broker,
-        "num.partitions": DEFAULT_PARTITIONS,
         "offsets.topic.num.partitions": limits.INTERNAL_PARTITIONS,
         "socket.request.max.bytes": limits.KAFKA_REQUEST_BYTES_MAX,
         "transaction.max.timeout.ms": limits.TRANSACTION_TIMEOUT_MS_MAX,

@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
 
+from aegis_cluster.limits import KAFKA_PARTITIONS_DEFAULT
+
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 
@@ -34,11 +36,13 @@ class Settings:
     """What a user can choose.
 
     create_topics: clients that ask for a topic which does not exist may create it.
+    partitions: of a topic that a client creates without giving a number.
     first_join_ms: how long an empty group waits for more members before it gives out partitions.
     security: Kafka's name for how clients connect.
     """
 
     create_topics: bool = True
+    partitions: int = KAFKA_PARTITIONS_DEFAULT
     first_join_ms: int = 500
     security: str = "PLAINTEXT"
 

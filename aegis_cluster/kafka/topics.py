@@ -48,7 +48,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-DEFAULT_PARTITIONS: Final = 4
 DEFAULT_REPLICAS: Final = 3
 _DEFAULT: Final = -1
 LEADERS_S: Final = 10.0
@@ -132,7 +131,7 @@ async def _create(
     if await leaders.topics([name]):
         raise TopicExists(f"Topic {name!r} exists already.", topic=name)
     check_underscores(name, cluster.metadata.release)
-    partitions, replicas = _counts(asked)
+    partitions, replicas = _counts(asked, gateway.settings.partitions)
     configs = {one.name: one.value for one in asked.configs}
     changes = changes_for(name, DEFAULTS, configs, stores=stores_configs(gateway))
     settings = settings_with(DEFAULTS, changes)
@@ -182,7 +181,7 @@ def _check_assignments(lists: Sequence[Sequence[int]], partitions: int, replicas
         )
 
 
-def _counts(asked: CreatableTopic) -> tuple[int, int | None]:
+def _counts(asked: CreatableTopic, default_partitions: int) -> tuple[int, int | None]:
     """Return the numbers of partitions and replicas. The cluster places replicas itself, so an
     assignment only gives these numbers."""
     partitions, replicas = asked.num_partitions, asked.replication_factor
@@ -193,7 +192,7 @@ def _counts(asked: CreatableTopic) -> tuple[int, int | None]:
         numbered = {one.partition_index: one.broker_ids for one in asked.assignments}
         lists = [numbered.get(number, ()) for number in range(partitions)]
         _check_assignments(lists, partitions, replicas)
-    partitions = DEFAULT_PARTITIONS if partitions == _DEFAULT else partitions
+    partitions = default_partitions if partitions == _DEFAULT else partitions
     _check_partitions(partitions, 1)
     if replicas != _DEFAULT and not 1 <= replicas <= limits.REPLICATION_FACTOR_MAX:
         raise Refusal(

@@ -10,6 +10,7 @@ import msgspec
 from aegis_cluster.config import HostPort
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId  # noqa: TC001 - msgspec reads the annotations
+from aegis_cluster.limits import KAFKA_PARTITIONS_DEFAULT
 
 EXIT_CONFIG: Final = 3
 """The exit code of a gateway whose settings are wrong, as that of a shard."""
@@ -43,6 +44,10 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """Whether clients must log in."""
     first_join_ms: int = 0
     """How long an empty group waits for more members before it assigns partitions."""
+    create_topics: bool = True
+    """Whether a topic is created when a client names it."""
+    partitions: int = KAFKA_PARTITIONS_DEFAULT
+    """Of a topic that a client creates without giving a number."""
     certificate: str = ""
     """The certificate for TLS, a PEM file; "": connections are not encrypted."""
     certificate_key: str = ""

@@ -83,6 +83,8 @@ def arguments_of(config: NodeConfig) -> GatewayArguments:
         nodes=(config.endpoint, *others),
         insecure=config.insecure,
         first_join_ms=config.kafka_first_join_ms,
+        create_topics=config.kafka_create_topics,
+        partitions=config.kafka_partitions,
         certificate=str(config.tls.certificate or ""),
         certificate_key=str(config.tls.key or ""),
     )

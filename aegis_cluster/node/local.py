@@ -186,7 +186,10 @@ class LocalCluster:
         for change in changes:
             added = [*change.gateways, *(["keys"] if change.brings_keys else [])]
             file = change.node.file.relative_to(self._directory)
-            self._tell(f"added {' and '.join(added)} to {file}")
+            if added:
+                self._tell(f"added {' and '.join(added)} to {file}")
+            if change.replaced:
+                self._tell(f"set {' and '.join(change.replaced)} in {file}")
 
     def _with_free_ports(self, wanted: Wanted) -> Wanted:
         """Choose other base ports if the default ones are taken, for users who only need to know

@@ -49,7 +49,7 @@ def key_settings(node: NodeConfig, *, secure: bool, with_gateway: bool) -> dict[
     return settings
 
 
-def write_keys(folder: Path, node: NodeConfig, settings: Mapping[str, str]) -> None:
+def write_keys(folder: Path, node: NodeConfig, settings: Mapping[str, object]) -> None:
     """Create the keys that these new settings of a node need. folder: that of the node files.
 
     Raises `ConfigError` if they would not be used or not be accepted.

@@ -2,7 +2,7 @@
 
 The idea: the files define the cluster. `cluster up` writes them only if there are none, so users
 can read and change them. Later options must agree with them, but may add what they lack: keys,
-and the gateways for Kafka and HTTP.
+and the gateways for Kafka and HTTP. Only how Kafka's clients create topics can be changed.
 
 The rule it protects: all files describe one cluster. Node ids follow from the list of peers, so two
 files with different lists would give one node two ids.
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import json
 import os
 import shutil
 from contextlib import contextmanager
@@ -85,6 +86,12 @@ class Wanted(NamedTuple):
     http: bool = False
     """Whether the nodes must serve HTTP."""
     http_port: int | None = None
+    kafka_create_topics: bool | None = None
+    kafka_partitions: int | None = None
+
+
+_CHANGEABLE: Final = ("kafka_create_topics", "kafka_partitions")
+"""The options that replace the settings of the same names."""
 
 
 class Change(NamedTuple):
@@ -93,7 +100,7 @@ class Change(NamedTuple):
     node: LocalNode
     gateways: dict[str, HostPort]
     """The addresses of new gateways, by "kafka" and "http"."""
-    settings: dict[str, str]
+    settings: dict[str, str | int]
     """All new settings, by dotted keys."""
     text: str
     """The file with them."""
@@ -102,6 +109,11 @@ class Change(NamedTuple):
     def brings_keys(self) -> bool:
         """Whether the node gets keys, after which it cannot talk to nodes without."""
         return NODE_KEY in self.settings
+
+    @property
+    def replaced(self) -> list[str]:
+        """The keys of the settings that get another value."""
+        return [key for key in _CHANGEABLE if f"node.{key}" in self.settings]
 
 
 @contextmanager
@@ -252,13 +264,16 @@ def changes_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[Change]:
 def _change(node: LocalNode, text: str, wanted: Wanted, nodes: Sequence[NodeConfig]) -> Change:
     config = node.config
     gateways = new_gateways(config, wanted, nodes)
-    settings = {f"node.{name}": str(address) for name, address in gateways.items()}
+    settings: dict[str, str | int] = {f"node.{name}": str(at) for name, at in gateways.items()}
+    for key in _CHANGEABLE:
+        if getattr(wanted, key) not in (None, getattr(config, key)):
+            settings[f"node.{key}"] = getattr(wanted, key)
     with_gateway = bool(gateways or config.kafka or config.http)
     settings |= key_settings(config, secure=wanted.secure, with_gateway=with_gateway)
     try:
         return Change(node, gateways, settings, with_settings(text, settings))
     except ValueError as error:
-        lines = ", ".join(f'`{key} = "{value}"`' for key, value in settings.items())
+        lines = ", ".join(f"`{key} = {json.dumps(value)}`" for key, value in settings.items())
         raise ConfigError(
             f"{node.file} is written in a way that this command cannot add to. Add {lines} while"
             " the node is down.",

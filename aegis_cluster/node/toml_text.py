@@ -1,4 +1,4 @@
-"""Adds settings to the text of a TOML file, and keeps its comments and its layout."""
+"""Puts settings into the text of a TOML file, and keeps its comments and its layout."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 
-def with_settings(text: str, settings: Mapping[str, str]) -> str:
-    """Return the text with new settings, which are given by dotted keys such as "node.http".
+def with_settings(text: str, settings: Mapping[str, str | int]) -> str:
+    """Return the text with these settings, which are given by dotted keys such as "node.http".
 
     Raises `ValueError` unless the result means the same as the text and these settings, as with a
     table that is written in braces.
@@ -24,15 +24,16 @@ def with_settings(text: str, settings: Mapping[str, str]) -> str:
         for name in path:
             table = table.setdefault(name, {})
         table[key] = value
-        text = _with_line(text, ".".join(path), f"{key} = {json.dumps(value)}")
+        text = _with_line(text, ".".join(path), key, json.dumps(value))
     if tomllib.loads(text) != meant:
         raise ValueError("the new lines would mean something else")
     return text
 
 
-def _with_line(text: str, table: str, line: str) -> str:
-    """Put a line after the last setting of a table. A missing table is added at the end."""
-    lines = text.rstrip("\n").split("\n")
+def _with_line(text: str, table: str, key: str, value: str) -> str:
+    """Replace the value of a key, or put its line after the last setting of the table. A missing
+    table is added at the end."""
+    lines, line = text.rstrip("\n").split("\n"), f"{key} = {value}"
     headers = {
         number: found[1]
         for number, one in enumerate(lines)
@@ -43,6 +44,10 @@ def _with_line(text: str, table: str, line: str) -> str:
         lines += ["", f"[{table}]", line]
     else:
         end = next((number for number in headers if number > start), len(lines))
+        for number in range(start, end):
+            if old := re.match(rf"(\s*{key}\s*=\s*)\w+", lines[number]):
+                lines[number] = old[1] + value + lines[number][old.end() :]
+                return "\n".join(lines) + "\n"
         while lines[end - 1].strip()[:1] in ("", "#"):
             end -= 1
         lines.insert(end, line)

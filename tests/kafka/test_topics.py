@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.kafka.configs import APPEND, BROKER, DELETE, SET, SUBTRACT, TOPIC
+from aegis_cluster.config import KafkaSettings, StreamingConfig
+from aegis_cluster.kafka.configs import APPEND, BROKER, DELETE, FROM_FILE, SET, SUBTRACT, TOPIC
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import topics as messages
 from aegis_cluster.kafka.messages.cluster import (
@@ -13,8 +14,9 @@ from aegis_cluster.kafka.messages.cluster import (
     MetadataRequest,
     MetadataRequestTopic,
 )
+from aegis_cluster.sync import StreamingEngine
 from tests.kafka.requests import batch, create, fetch, fetched, metadata, produce, produced
-from tests.kafka.wire import ask_until
+from tests.kafka.wire import Wire, ask_until
 
 
 def described(wire, name, kind=TOPIC):
@@ -238,3 +240,21 @@ def test_the_size_of_a_partition_grows_with_its_records(wire):
     wire.ask(create("sized", 2))
     wire.ask(produce("sized", batch(bytes(500_000))))
     assert 500_000 < size() < 510_000
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("creates", [True, False])
+def test_settings_say_whether_a_named_topic_is_created_and_how(tmp_path, creates):
+    config = StreamingConfig(kafka=KafkaSettings(create_topics=creates, partitions=2))
+    with (
+        StreamingEngine.open(tmp_path, config=config, kafka="127.0.0.1:0") as engine,
+        Wire(engine.kafka_address) as wire,
+    ):
+        (named,) = wire.ask(metadata("named", creates=True)).topics
+        unknown = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        assert (named.error_code, len(named.partitions)) == ((0, 2) if creates else (unknown, 0))
+        assert wire.ask(create("asked", -1)).topics[0].num_partitions == 2
+        assert engine.list_topics() == ["asked", "named"][: 1 + creates]
+        found = described(wire, "1", BROKER)
+    assert found["auto.create.topics.enable"].value == str(creates).lower()
+    assert (found["num.partitions"].value, found["num.partitions"].config_source) == ("2", FROM_FILE)

@@ -12,6 +12,7 @@ import pytest
 from aegis_cluster.config import load_streaming_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.formatting import format_files
+from aegis_cluster.node.gateways import arguments_of
 from aegis_cluster.node.node_files import (
     LocalNode,
     Wanted,
@@ -155,6 +156,18 @@ def test_an_addition_keeps_what_the_user_has_written(tmp_path: Path) -> None:
     switch_on(tmp_path, Wanted(http=True, http_port=8500))
     assert node.file.read_text() == f'{before}http = "127.0.0.1:8500"\n{after}'
     assert node.file.stat().st_mode & 0o777 == 0o600
+
+
+def test_options_about_new_topics_replace_their_settings(tmp_path: Path) -> None:
+    (node,) = ensure_nodes(tmp_path, Wanted(kafka=True, kafka_partitions=12))
+    assert (node.config.kafka_create_topics, node.config.kafka_partitions) == (True, 12)
+    before = node.file.read_text().replace("= 12", "= 12  # ours")
+    node.file.write_text(before)
+    assert changes_for([node], Wanted(kafka=True, kafka_create_topics=True)) == []
+    (node,) = switch_on(tmp_path, Wanted(kafka_create_topics=False, kafka_partitions=1))
+    assert node.file.read_text() == before.replace("= 12", "= 1") + "kafka_create_topics = false\n"
+    told = arguments_of(node.config)
+    assert (told.create_topics, told.partitions) == (False, 1)
 
 
 def test_an_interrupted_addition_goes_on_with_its_ports(tmp_path: Path) -> None:
