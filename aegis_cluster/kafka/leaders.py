@@ -66,6 +66,9 @@ class Leaders:
         """The deletions of topics whose terms are forgotten."""
         self._routes: dict[tuple[str, int], Route] = {}
         """The routes that were used since the last news of any leader."""
+        self._doubted: set[str] = set()
+        """Topics to look at before their next request. They stay in the cluster's metadata, where
+        absence means that there is no such topic."""
 
     async def topics(self, names: Sequence[str] | None) -> list[TopicInfo]:
         """Return those of the topics that exist now; None: all. Raises `Unavailable`."""
@@ -95,7 +98,7 @@ class Leaders:
             for topic, number in places
             if (topic not in known or number >= len(known[topic].partitions))
             and is_topic_name(topic)
-        }
+        } | self._doubted.intersection(topic for topic, _ in places)
         if unknown:
             try:
                 await self._gateway.brokers.renew()
@@ -119,7 +122,8 @@ class Leaders:
     def doubt(self, route: Route, error: AegisError) -> None:
         """Look again before the next request, if a refusal may mean that our knowledge is old."""
         if isinstance(error, NotLeader | Unavailable):
-            self._cluster.metadata.doubt(route.topic.name)
+            self._doubted.add(route.topic.name)
+            self._routes.clear()
 
     def lane(self, endpoint: str, peer: Peer) -> Link:
         """Return this client's link to a shard, which may not be ready."""
@@ -137,6 +141,8 @@ class Leaders:
         info = metadata.topics.get(topic)
         if topic == OFFSETS_TOPIC:
             return read_only()
+        if info is None and not metadata.is_deleted(topic):
+            return NotLeader(f"Topic {topic!r} has just changed; ask again.")
         if info is None or not 0 <= partition < len(info.partitions) or is_internal_topic(topic):
             return TopicNotFound(f"There is no partition {partition} of a topic {topic[:300]!r}.")
         log = info.partitions[partition].group
@@ -146,7 +152,8 @@ class Leaders:
         if node is None:
             return NotLeader(f"The leader of {topic}/{partition} is not known.")
         route = Route(metadata.routes.data(node, node.shard_of(log)), log, info)
-        self._routes[topic, partition] = route
+        if topic not in self._doubted:
+            self._routes[topic, partition] = route
         return route
 
     async def _look_here(
@@ -158,6 +165,7 @@ class Leaders:
         if answer is None or not metadata.merge(answer, names):
             await self._cluster.refresh(names, self._cluster.now() + METADATA_S)
         wanted = sorted(metadata.topics) if names is None else names
+        self._doubted.difference_update(wanted)
         topics = [metadata.topics[name] for name in wanted if name in metadata.topics]
         return topics, {} if answer is None else self._learn(answer)
 
@@ -203,3 +211,4 @@ class Leaders:
         if self._deletions != metadata.deletions:
             self._deletions, logs = metadata.deletions, metadata.groups()
             self._known = {log: lead for log, lead in self._known.items() if log in logs}
+            self._doubted &= metadata.topics.keys()

@@ -13,7 +13,12 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.errors import MessageSizeTooLargeError
 
 from aegis_cluster import StreamingEngine, versions
+from aegis_cluster.errors import NotLeader, TopicNotFound
+from aegis_cluster.ids import TopicPartition as Place
+from aegis_cluster.kafka.assembly import assemble
 from aegis_cluster.kafka.errors import ErrorCode
+from aegis_cluster.kafka.groups.topics import Topics
+from aegis_cluster.kafka.leaders import Leaders, Route
 from aegis_cluster.kafka.messages.cluster import MetadataRequest
 from aegis_cluster.kafka.messages.records import (
     DeleteRecordsPartition,
@@ -21,6 +26,7 @@ from aegis_cluster.kafka.messages.records import (
     DeleteRecordsTopic,
 )
 from aegis_cluster.kafka.offsets import EARLIEST
+from aegis_cluster.network.gateway_arguments import GatewayArguments
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.load.kafka.requests.conversation import Conversation, batch
 from aegis_cluster.testing.load.kafka.requests.transactions import begin
@@ -104,10 +110,6 @@ def test_deleted_records_are_gone_once_that_is_answered_also_if_the_leaders_disk
         assert world.run(main()) == 2
 
 
-@pytest.mark.xfail(
-    reason="a refused fetch makes the gateway forget the topic, until a client asks for it",
-    raises=AssertionError,
-)
 def test_a_commit_is_taken_after_a_fetch_that_went_to_the_wrong_node():
     async def main():
         await create_orders(world, partitions=4)
@@ -122,6 +124,35 @@ def test_a_commit_is_taken_after_a_fetch_that_went_to_the_wrong_node():
 
     with simulated(1) as world:
         assert world.run(main()) == ErrorCode.NONE
+
+
+@pytest.mark.parametrize("by_client", [False, True])
+def test_a_topic_that_is_doubted_while_a_request_waits_is_not_denied(by_client):
+    """by_client: a change of the topic has made the gateway's client drop its description."""
+
+    async def main():
+        await create_orders(world, partitions=1)
+        nodes = tuple(world.bootstrap.split(","))
+        gateway = assemble(GatewayArguments(node=1, nodes=nodes)).gateway
+        leaders, topics = gateway.state(Leaders), gateway.state(Topics)
+        await topics.renew(gateway.cluster.deadline_in(5))
+        (route,) = await leaders.routes([place])
+        waiting = asyncio.create_task(leaders.routes([place, ("other", 0)]))
+        await asyncio.sleep(0)
+        if by_client:
+            gateway.cluster.metadata.doubt("orders")
+        else:
+            leaders.doubt(route, NotLeader("It has moved."))
+        found = await waiting
+        await topics.renew(gateway.cluster.deadline_in(5), now=True)
+        assert topics.log_of(place) == route.log
+        assert await leaders.routes([place]) == [route]
+        await gateway.cluster.close()
+        return list(map(type, found))
+
+    place = Place("orders", 0)
+    with simulated(1, nodes=1) as world:
+        assert world.run(main()) == [NotLeader if by_client else Route, TopicNotFound]
 
 
 @pytest.mark.xfail(

@@ -184,15 +184,13 @@ async def _commit(
     try:
         # An offset for the log of a topic that was just deleted and created again would be lost.
         await topics.renew(deadline, now=True)
-        codes |= {place: _check_offset(gateway, place, one) for place, one in offsets.items()}
-        logs = cluster.metadata.logs_of(
-            # A reader of the empty topic commits its beginning, which need not be stored.
-            place
-            for place, code in codes.items()
-            if not code and place.topic != OFFSETS_TOPIC
-        )
+        codes |= {place: _check_offset(topics, place, one) for place, one in offsets.items()}
         rows = [
-            NotedPosition(*place, log, **offsets[place]._asdict()) for place, log in logs.items()
+            NotedPosition(*place, log, **one._asdict())
+            for place, one in offsets.items()
+            if not codes[place] and (log := topics.log_of(place)) is not None
+            # A reader of the empty topic commits its beginning, which need not be stored.
+            and place.topic != OFFSETS_TOPIC
         ]
         for part in _parts(rows):
             await ask_coordinator(cluster, replace(sender, positions=part), deadline)
@@ -203,10 +201,8 @@ async def _commit(
     return codes
 
 
-def _check_offset(gateway: Gateway, place: TopicPartition, offset: Offset) -> ErrorCode:
-    info = gateway.cluster.metadata.topics.get(place.topic)
-    exists = info is not None and 0 <= place.partition < len(info.partitions)
-    if not (exists or is_offsets_partition(*place)):
+def _check_offset(topics: Topics, place: TopicPartition, offset: Offset) -> ErrorCode:
+    if topics.log_of(place) is None and not is_offsets_partition(*place):
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     if len(offset.note.encode()) > KAFKA_OFFSET_NOTE_BYTES_MAX:
         return ErrorCode.OFFSET_METADATA_TOO_LARGE

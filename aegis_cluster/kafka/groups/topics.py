@@ -1,7 +1,12 @@
-"""The topics that groups can follow and commit in, as they were a moment ago."""
+"""The topics that groups can follow and commit in, as they were a moment ago.
+
+The rule it protects: a topic is missing here only if a node has listed all topics without it. The
+cluster's metadata cannot promise that, because it holds what anybody has asked for.
+"""
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.kafka.offsets_topic import visible
@@ -10,7 +15,9 @@ from aegis_cluster.kafka.topic_ids import topic_id
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from aegis_cluster.ids import GroupId, TopicPartition
     from aegis_cluster.kafka.gateway import Gateway
+    from aegis_cluster.wire.descriptions import TopicInfo
 
 FRESH_S: Final = 0.5
 """Seconds for which the topics are used without asking whether they have changed."""
@@ -21,12 +28,21 @@ class Topics:
 
     def __init__(self, gateway: Gateway) -> None:
         self.known: Mapping[str, tuple[bytes, int]] = {}
+        self._infos: dict[str, TopicInfo] = {}
         self._cluster = gateway.cluster
         self._index = -1
         self._fresh_until = 0.0
+        self._loading = asyncio.Lock()
+
+    def log_of(self, place: TopicPartition) -> GroupId | None:
+        """Return the log of a partition; None if there is no such partition."""
+        info = self._infos.get(place.topic)
+        if info is None or not 0 <= place.partition < len(info.partitions):
+            return None
+        return info.partitions[place.partition].group
 
     async def renew(self, deadline: float, *, now: bool = False) -> None:
-        """Bring them and the cluster's metadata up to date. Raises `Unavailable`.
+        """Bring them up to date. Raises `Unavailable`.
 
         now: ask even if the last answer is fresh.
         """
@@ -35,13 +51,16 @@ class Topics:
             await cluster.refresh([], deadline)  # tells the index, and takes few bytes
             self._fresh_until = cluster.now() + FRESH_S
         index = cluster.metadata.index
-        if index == self._index:
-            return
-        await cluster.refresh(None, deadline)
-        self._index = index
-        known = {
-            info.name: (topic_id(info), len(info.partitions))
-            for info in visible(cluster.metadata.topics.values())
-        }
+        if self._index < index:
+            async with self._loading:  # or every member would load all topics
+                if self._index < index:
+                    await self._load(deadline)
+
+    async def _load(self, deadline: float) -> None:
+        await self._cluster.refresh(None, deadline)
+        metadata = self._cluster.metadata
+        self._index = metadata.index
+        self._infos = {info.name: info for info in visible(metadata.topics.values())}
+        known = {name: (topic_id(info), len(info.partitions)) for name, info in self._infos.items()}
         if known != self.known:
             self.known = known
