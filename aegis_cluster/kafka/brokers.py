@@ -5,21 +5,24 @@ own node for them. A node without a gateway is no broker. What it leads is then 
 gateway, its *stand-in*, which forwards requests as any client of the cluster does. All gateways
 choose the same one, so a client that asks another gateway is not sent back and forth.
 
-The rule it protects: every node that leads something has a broker that clients can connect to.
+The rules it protects: every node that leads something has a broker that clients can connect to. And
+a gateway names the other brokers also before its node has a view, because a client forgets all
+addresses that an answer lacks.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.errors import AegisError
+from aegis_cluster.client.connection.first_answer import first_answer
+from aegis_cluster.errors import AegisError, NotReady
 from aegis_cluster.ids import NodeId
 from aegis_cluster.wire.messages.records import AskView
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from aegis_cluster.client.connection.cluster import ClusterClient
 
@@ -27,6 +30,9 @@ FRESH_S: Final = 1.0
 """Seconds for which the addresses are used without asking again."""
 ASK_S: Final = 0.5
 """The longest wait for the node's answer. Without one, the last known addresses stay valid."""
+FIRST_VIEW_S: Final = 3.0
+"""How long a new gateway waits for the view of any node, before it names only itself."""
+AGAIN_S: Final = 0.1
 
 
 class Broker(NamedTuple):
@@ -40,8 +46,13 @@ class Broker(NamedTuple):
 class Brokers:
     """The brokers of the cluster, as this gateway's node knows them."""
 
-    def __init__(self, own: Broker, cluster: ClusterClient, endpoint: str) -> None:
-        """own: this gateway. endpoint: the control endpoint of its node."""
+    def __init__(
+        self, own: Broker, cluster: ClusterClient, endpoint: str, others: Sequence[str] = ()
+    ) -> None:
+        """own: this gateway. endpoint: the control endpoint of its node; others: of the rest."""
+        self._others = others
+        self._has_view = False
+        self._waits_until = cluster.now() + FIRST_VIEW_S
         self._own = own
         self._cluster = cluster
         self.endpoint = endpoint
@@ -67,9 +78,12 @@ class Brokers:
         return node in self._down
 
     def take(self, view: Mapping[str, Any]) -> None:
-        """Use a node's copy of the cluster view. While the view is down, keep what is known."""
-        if view.get("state") != "up":
+        """Use a node's copy of the cluster view. While the view is down, keep what is known; its
+        last addresses are only better than none."""
+        is_up = view.get("state") == "up"
+        if not is_up and (self._has_view or not view.get("nodes")):
             return
+        self._has_view = is_up
         known = {self._own.node: self._own}
         for said in view["nodes"]:
             if said["up"] and said.get("kafka"):
@@ -86,7 +100,19 @@ class Brokers:
         await asyncio.shield(self._renewing)
 
     async def _ask(self) -> None:
-        deadline = self._cluster.now() + ASK_S
-        with contextlib.suppress(AegisError):
-            self.take((await self._cluster.ask(self.endpoint, AskView(), deadline)).view)
+        while await self._ask_node(self.endpoint) is not True and self._others:
+            await first_answer([partial(self._ask_node, other) for other in self._others], 0)
+            if self._has_view or len(self._known) > 1 or self._cluster.now() >= self._waits_until:
+                break
+            await asyncio.sleep(AGAIN_S)
         self._fresh_until = self._cluster.now() + FRESH_S
+
+    async def _ask_node(self, endpoint: str) -> bool | AegisError:
+        """Take a node's copy of the view. Returns True, or why it is of no use."""
+        deadline = self._cluster.now() + ASK_S
+        try:
+            view = (await self._cluster.ask(endpoint, AskView(), deadline)).view
+        except AegisError as error:
+            return error
+        self.take(view)
+        return view.get("state") == "up" or NotReady("The cluster view is down.")

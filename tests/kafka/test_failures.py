@@ -172,10 +172,6 @@ def test_an_idempotent_producer_goes_on_after_its_first_record_was_too_large():
         assert world.run(main(), timeout=10) == 0
 
 
-@pytest.mark.xfail(
-    reason="it names only itself, and aiokafka is stranded if that node then stays down",
-    raises=AssertionError,
-)
 def test_a_gateway_that_starts_without_a_cluster_view_names_the_other_brokers():
     async def main():
         await asyncio.sleep(2)

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from aegis_cluster.errors import NotReady
 from aegis_cluster.ids import NodeId
 from aegis_cluster.kafka.brokers import FRESH_S, Broker, Brokers
 from aegis_cluster.wire.messages.records import View
+from tests.places import run_simulated
 
 
 class FakeCluster:
@@ -95,3 +98,24 @@ def test_the_node_is_asked_once_for_many_clients_and_again_after_a_while() -> No
     asyncio.run(renew_all())
     assert cluster.asked == 2
     assert leaders(found, 2) == [2]
+
+
+@pytest.mark.parametrize(("ready_s", "named"), [(0, [1, 2]), (1, [1, 2]), (60, [1])])
+def test_a_node_without_a_view_takes_that_of_another_and_waits_a_little(ready_s, named) -> None:
+    class Starting:
+        def now(self) -> float:
+            return asyncio.get_running_loop().time()
+
+        async def ask(self, endpoint: str, _request: object, _deadline: float) -> View:
+            is_up = endpoint == "other" and self.now() >= began + ready_s
+            return View(view(node(1), node(2)) if is_up else view(state="down"))
+
+    async def main() -> list[int]:
+        nonlocal began
+        began = asyncio.get_running_loop().time()
+        found = Brokers(Broker(NodeId(1), "127.0.0.1", 9091), Starting(), "own", ["other"])
+        await found.renew()
+        return [one.node for one in found.all()]
+
+    began = 0.0
+    assert run_simulated(main()) == named
