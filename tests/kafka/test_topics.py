@@ -257,4 +257,7 @@ def test_settings_say_whether_a_named_topic_is_created_and_how(tmp_path, creates
         assert engine.list_topics() == ["asked", "named"][: 1 + creates]
         found = described(wire, "1", BROKER)
     assert found["auto.create.topics.enable"].value == str(creates).lower()
-    assert (found["num.partitions"].value, found["num.partitions"].config_source) == ("2", FROM_FILE)
+    assert (found["num.partitions"].value, found["num.partitions"].config_source) == (
+        "2",
+        FROM_FILE,
+    )
