@@ -10,9 +10,12 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from msgspec.structs import replace
+
 from aegis_cluster import limits
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
 from aegis_cluster.ids import RecordOffset
+from aegis_cluster.kafka.emptied import aborted_among, marker_for, offset_after, with_records_from
 from aegis_cluster.kafka.errors import ErrorCode, fetch_code_of
 from aegis_cluster.kafka.gateway import HangUp
 from aegis_cluster.kafka.leaders import Leaders
@@ -24,7 +27,7 @@ from aegis_cluster.kafka.messages.records import (
     PartitionData,
 )
 from aegis_cluster.kafka.offsets_topic import take_from_fetch
-from aegis_cluster.kafka.shards import legs_of, results_of
+from aegis_cluster.kafka.shards import Leg, legs_of, results_of
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.messages.records import Fetch, FetchItem, FetchResult
@@ -36,7 +39,6 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handler, Peer
     from aegis_cluster.kafka.messages.base import Request
     from aegis_cluster.kafka.messages.records import FetchPartition
-    from aegis_cluster.kafka.shards import Leg
     from aegis_cluster.wire.protocol import Part
 
 READ_COMMITTED: Final = 1
@@ -44,6 +46,9 @@ ANSWER_S: Final = 5.0
 """The time that a shard has for its reply, after the wait that was asked for."""
 MORE_S: Final = 0.025
 """The pause before the next look, while there are records but fewer than the client wants."""
+READ_ON_S: Final = 5.0
+READ_ON_BYTES: Final = limits.MIB
+"""The time for passing over batches that compaction has emptied, and the least size of a step."""
 
 
 class Read(NamedTuple):
@@ -91,6 +96,26 @@ class Reads:
         except AegisError as error:
             return [error] * len(leg.routes)
 
+    async def _records(self, peer: Peer, leg: Leg, fetch: Fetch) -> Sequence[Read | AegisError]:
+        """Like `ask`, but read on where compaction has left no record."""
+        now = self._gateway.cluster.now
+        outcomes = dict(zip(leg.routes, await self.ask(peer, leg, fetch), strict=True))
+        items = dict(zip(leg.routes, fetch.items, strict=True))
+        deadline = now() + READ_ON_S
+        while True:
+            following: dict[int, FetchItem] = {}
+            for slot, item in items.items():
+                outcomes[slot], offset = _shown(outcomes[slot], item.offset)
+                if offset is not None and now() < deadline:
+                    size = max(item.bytes_max, READ_ON_BYTES)
+                    following[slot] = FetchItem(item.group, offset, size)
+            if not following:
+                return list(outcomes.values())
+            items = following
+            rest = Leg(leg.endpoint, {slot: leg.routes[slot] for slot in items})
+            more = await self.ask(peer, rest, Fetch(0, list(items.values()), fetch.isolation))
+            outcomes.update(zip(items, more, strict=True))
+
     async def read(self, peer: Peer, request: FetchRequest) -> list[PartitionData]:
         """Return the data of each partition, once there is enough of it or the wait is over."""
         now = self._gateway.cluster.now
@@ -127,7 +152,9 @@ class Reads:
         legs: Sequence[Leg],
         wait_s: float,
     ) -> dict[int, Read | AegisError]:
-        asks = [self.ask(peer, leg, _forwarded(request, partitions, leg, wait_s)) for leg in legs]
+        asks = [
+            self._records(peer, leg, _forwarded(request, partitions, leg, wait_s)) for leg in legs
+        ]
         answers = [await asks[0]] if len(asks) == 1 else await asyncio.gather(*asks)
         found: dict[int, Read | AegisError] = {}
         for leg, outcomes in zip(legs, answers, strict=True):
@@ -158,6 +185,24 @@ class Reads:
             watches[key] = watch
         self._watches[peer] = watches
         await asyncio.wait(watches.values(), timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+
+
+def _shown(
+    outcome: Read | AegisError, offset: int
+) -> tuple[Read | AegisError, RecordOffset | None]:
+    """Return what a client gets of a read at `offset`, and where to read on if it has no record."""
+    if isinstance(outcome, AegisError):
+        return outcome, None
+    result, batches = outcome.result, with_records_from(offset, outcome.batches)
+    if len(batches) == len(outcome.batches):
+        return outcome, None
+    result = replace(result, aborted=aborted_among(batches, result.aborted))
+    if batches:
+        return Read(result, batches), None
+    last = outcome.batches[-1]
+    following = RecordOffset(offset_after(last))
+    is_end = following >= result.last_stable_offset
+    return Read(result, [marker_for(last)]), None if is_end else following
 
 
 def _forwarded(
