@@ -17,6 +17,7 @@ import shutil
 import tempfile
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.loop_thread import in_thread
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
@@ -49,6 +50,7 @@ class EmbeddedNode:
         self, directory: Path, durability: str, kafka: HostPort | None, settings: KafkaSettings
     ) -> None:
         """kafka: the address at which it also serves clients of Kafka, with these settings."""
+        system.require_nodes()
         self._directory = directory
         self._asyncio = asyncio.get_running_loop()
         self._gateway = None if kafka is None else _Gateway(kafka, settings)

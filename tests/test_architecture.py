@@ -125,6 +125,32 @@ FORBIDDEN_CALLS = {
 }
 
 
+# Only `basics/system.py` uses what some system or some build of Python lacks. Of the modules that
+# differ, the others may use these names. A name that exists everywhere may be added.
+SYSTEM = "aegis_cluster/basics/system.py"
+SYSTEM_MODULES = {"ctypes", "fcntl", "grp", "msvcrt", "pty", "pwd", "resource", "termios", "tty"}
+EVERYWHERE = {
+    "os": "O_APPEND O_CREAT O_EXCL O_RDONLY O_RDWR O_TRUNC O_WRONLY DirEntry PathLike R_OK W_OK"
+    " X_OK SEEK_CUR SEEK_END _exit access chdir chmod close cpu_count devnull dup dup2 environ"
+    " fdopen fsdecode fsencode fspath fstat ftruncate get_terminal_size getcwd getpid getppid kill"
+    " listdir lseek lstat makedirs mkdir open path pathsep pipe read remove rename replace rmdir"
+    " scandir sep stat stat_result strerror times truncate unlink urandom utime walk write",
+    "select": "select",
+    "signal": "SIGINT SIGTERM SIG_DFL SIG_IGN Signals default_int_handler getsignal raise_signal"
+    " set_wakeup_fd signal",
+    "socket": "AF_INET AF_INET6 AF_UNSPEC IPPROTO_TCP SHUT_RDWR SHUT_WR SOCK_STREAM SOL_SOCKET"
+    " SO_ERROR SO_KEEPALIVE SO_LINGER SO_RCVBUF SO_REUSEADDR SO_SNDBUF TCP_NODELAY AddressFamily"
+    " create_connection create_server gaierror getaddrinfo gethostname socket socketpair",
+}
+SYSTEM_METHODS = {"add_reader", "add_signal_handler", "recvmsg", "sendmsg"}
+SYSTEM_NAMES = ("sys.platform", "time.CLOCK_", "time.clock_", "time.tzset")
+SYSTEM_PATHS = ("/proc/", "/sys/", "/dev/")
+ALLOWED_SYSTEM_NAMES = {
+    "aegis_cluster/basics/inbox.py": {"os.set_blocking"},  # for the pipes of nodes
+    "aegis_cluster/testing/simulator/surroundings.py": {"time.CLOCK_REALTIME"},  # it replaces them
+}
+
+
 def dotted_name(path: Path) -> str:
     """A module's name below `aegis_cluster`; "" for the `__init__` that users import."""
     parts = path.relative_to(PACKAGE).with_suffix("").parts
@@ -247,6 +273,38 @@ def packages_imported(tree: ast.AST) -> set[str]:
     return {name.partition(".")[0] for name in imported_names(tree)}
 
 
+def system_names(tree: ast.AST) -> set[str]:
+    """Return what a module uses that depends on the system."""
+    imported = set(imported_names(tree))
+    found = {name for name in imported if name.partition(".")[0] in SYSTEM_MODULES}
+    used = set(imported)
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(attr=name) if name in SYSTEM_METHODS:
+                found.add(name)
+            case ast.Attribute(value=ast.Name(id=module), attr=name) if module in imported:
+                used.add(f"{module}.{name}")
+            case ast.Call(
+                func=ast.Name(id="getattr" | "hasattr"),
+                args=[ast.Name(id=module), ast.Constant(value=str(name)), *_],
+            ) if module in imported:
+                used.add(f"{module}.{name}")
+            case ast.Constant(value=str(text)) if text.startswith(SYSTEM_PATHS):
+                found.add(text)
+    for module, _, name in (full.partition(".") for full in used):
+        if name and module in EVERYWHERE and name not in EVERYWHERE[module].split():
+            found.add(f"{module}.{name}")
+    return found | {name for name in used if name.startswith(SYSTEM_NAMES)}
+
+
+def test_only_one_module_depends_on_the_system(modules: list[Module]) -> None:
+    def of_the_system(module: Module) -> set[str]:
+        return system_names(module.tree) - ALLOWED_SYSTEM_NAMES.get(module.name, set())
+
+    others = [module for module in modules if module.name != SYSTEM]
+    assert offenders(others, of_the_system) == {}, f"use {SYSTEM}"
+
+
 def test_modules_import_only_their_own_and_lower_layers(modules: list[Module]) -> None:
     assert offenders(modules, climbs) == {}
 
@@ -323,6 +381,21 @@ def test_the_package_is_typed() -> None:
 )
 def test_all_forms_of_imports_are_found(source: str, expected: set[str]) -> None:
     assert modules_imported(ast.parse(source)) == expected
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("import os; os.fsync(1); os.close(1)", {"os.fsync"}),
+        ("from os import fork, path", {"os.fork"}),
+        ("import socket; hasattr(socket, 'TCP_INFO')", {"socket.TCP_INFO"}),
+        ("import fcntl, sys; sys.platform", {"fcntl", "sys.platform"}),
+        ("loop.add_reader(1, f); open(f'/proc/{pid}')", {"add_reader", "/proc/"}),
+        ("def f(socket): socket.recv()", set()),
+    ],
+)
+def test_all_forms_of_calls_to_the_system_are_found(source: str, expected: set[str]) -> None:
+    assert system_names(ast.parse(source)) == expected
 
 
 def test_circular_imports_are_found():

@@ -40,19 +40,18 @@ print(min(measure() for _ in range(4)) // 1000)'
 # measured in turns and by their sums, because the speed of a machine changes, and one fast moment must
 # not decide.
 quickest() {
-    local turn python best=$1
-    local -A took=()
+    local turn at best=1 took=() # macOS's bash 3.2 has no arrays by name
     if [ $# -gt 1 ]; then
         for turn in 1 2 3 4 5 6 7 8; do
-            for python in "$@"; do
-                took[$python]=$((${took[$python]:-0} + $(working_time "$python")))
+            for ((at = 1; at <= $#; at++)); do
+                took[at]=$((${took[at]:-0} + $(working_time "${!at}")))
             done
         done
-        for python in "$@"; do
-            if [ $((took[$python] * 8)) -lt $((took[$best] * 7)) ]; then best=$python; fi
+        for ((at = 2; at <= $#; at++)); do
+            if [ $((took[at] * 8)) -lt $((took[best] * 7)) ]; then best=$at; fi
         done
     fi
-    printf '%s\n' "$best"
+    printf '%s\n' "${!best}"
 }
 
 # Prints the path of a Python that is new enough and can make environments, or says what is missing.
@@ -67,7 +66,7 @@ find_python() {
 import ensurepip, os, sys, venv
 print(os.path.realpath(sys.executable))' 2>/dev/null); then
             say "$candidate cannot make environments (its venv or ensurepip is missing)."
-        elif [[ " ${usable[*]} " != *" $path "* ]]; then
+        elif [[ " ${usable[*]:-} " != *" $path "* ]]; then
             usable+=("$path")
         fi
     done

@@ -9,15 +9,14 @@ The rule it protects: at most one process writes a shard's files.
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
-import sys
 import threading
 import time
 from typing import Final
 
-_PR_SET_PDEATHSIG: Final = 1
+from aegis_cluster.basics import system
+
 _POLL_SECONDS: Final = 0.2
 
 
@@ -29,21 +28,13 @@ def die_with_parent(parent: int) -> None:
     and the end of a terminal send their signal to the whole process group. Only the parent reacts
     to it, and stops its children in order.
     """
-    for number in (signal.SIGINT, signal.SIGHUP):
+    for number in system.signals("SIGINT", "SIGHUP"):
         signal.signal(number, signal.SIG_IGN)
-    if sys.platform == "linux":
-        _ask_kernel()
-    else:
+    if not system.kill_me_with_parent():
         threading.Thread(target=_watch, args=(parent,), daemon=True, name="orphans").start()
     # The parent may have died before this was set up.
     if os.getppid() != parent:
         os._exit(1)
-
-
-def _ask_kernel() -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
 
 
 def _watch(parent: int) -> None:

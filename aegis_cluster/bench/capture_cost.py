@@ -9,7 +9,7 @@ how much longer the server takes to stop while a connector is at work.
 from __future__ import annotations
 
 import asyncio
-import resource
+import os
 import statistics
 import time
 from contextlib import suppress
@@ -103,7 +103,7 @@ def _server_cpu_s(server: PostgresServer) -> float:
     """The processor time of the server's processes, and of its clients that have ended, in
     seconds."""
     marked = (server.directory / "postmaster.pid").read_text(encoding="utf-8").split()
-    total = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+    total = sum(os.times()[2:4])  # of children that have ended
     first = psutil.Process(int(marked[0]))
     total += sum(first.cpu_times()[:4])  # includes children that have ended
     for process in first.children():

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import signal
 import time
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.meanwhile import meanwhile
 from aegis_cluster.bench.data_path import keys_of
 from aegis_cluster.client.message import Message
@@ -36,13 +35,13 @@ _ASK_S: Final = 5.0
 
 async def kill_leader(stage: Stage, trials: int = 20) -> list[float]:
     """Seconds without an acknowledgement after `kill -9` of the leader's node, one per trial."""
-    return await _blows(stage, trials, signal.SIGKILL)
+    return await _blows(stage, trials, "SIGKILL")
 
 
 async def pause_leader(stage: Stage, trials: int = 5) -> list[float]:
     """Seconds without an acknowledgement after SIGSTOP of the leader's node, one per trial. Its
     connections stay open."""
-    return await _blows(stage, trials, signal.SIGSTOP)
+    return await _blows(stage, trials, "SIGSTOP")
 
 
 async def stop_node(stage: Stage, trials: int = 5) -> list[float]:
@@ -59,7 +58,7 @@ async def stop_node(stage: Stage, trials: int = 5) -> list[float]:
     return found
 
 
-async def _blows(stage: Stage, trials: int, blow: signal.Signals) -> list[float]:
+async def _blows(stage: Stage, trials: int, blow: str) -> list[float]:
     found = []
     async with writing(stage) as writers:
         for _ in range(trials):
@@ -67,12 +66,12 @@ async def _blows(stage: Stage, trials: int, blow: signal.Signals) -> list[float]
             victim = leaders[0]
             group = process_group(stage, victim)
             since = time.perf_counter()
-            os.killpg(group, blow)
+            system.signal_group(group, blow)
             try:
                 await writers.go_on(since)
             finally:
-                if blow is signal.SIGSTOP:
-                    os.killpg(group, signal.SIGCONT)
+                if blow == "SIGSTOP":
+                    system.signal_group(group, "SIGCONT")
                 else:
                     await asyncio.to_thread(stage.cluster.restart, victim)
             led = [partition for partition, leader in leaders.items() if leader == victim]

@@ -18,6 +18,8 @@ from typing import Final
 
 import zmq
 
+from aegis_cluster.basics import system
+
 
 def write(path: str, size: int, seconds: float) -> None:
     """Append to a new file, which is removed at the end."""
@@ -28,7 +30,7 @@ def write(path: str, size: int, seconds: float) -> None:
         start = time.perf_counter()
         while (before := time.perf_counter()) < start + seconds:
             os.write(file, data)
-            os.fdatasync(file)
+            system.sync_data(file)
             took.append(time.perf_counter() - before)
         total = time.perf_counter() - start
     finally:
@@ -59,7 +61,7 @@ def keep(path: str, follower_port: int | None = None) -> None:
     checks, and a file whose blocks are already there, so that a sync changes no metadata."""
     file = os.open(path, os.O_CREAT | os.O_WRONLY)
     os.write(file, bytes(JOURNAL_BYTES))
-    os.fsync(file)
+    system.sync_file(file)
     follower = None if follower_port is None else connect(follower_port)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         sys.stdout.write(f"{listener.getsockname()[1]}\n")
@@ -70,8 +72,8 @@ def keep(path: str, follower_port: int | None = None) -> None:
             return
         if follower is not None:
             follower.send(data)
-        os.pwrite(file, data, position)
-        os.fdatasync(file)
+        system.write_at(file, (data,), position)
+        system.sync_data(file)
         if follower is not None:
             follower.recv(1)
         writer.send(b"k")

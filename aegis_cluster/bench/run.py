@@ -11,6 +11,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+import psutil
+
+from aegis_cluster.basics import system
 from aegis_cluster.bench.figures import FSYNC, MEMORY, Figure, Sample, Scenario, figures_of
 from aegis_cluster.bench.scenarios import SCENARIOS
 from aegis_cluster.bench.stage import running_stage
@@ -129,11 +132,11 @@ def describe_machine() -> dict[str, Any]:
         "at": time.strftime("%Y-%m-%d %H:%M", time.gmtime()),
         "commit": _commit(),
         "cores": os.cpu_count(),
-        "processor": _processor(),
+        "processor": system.processor_name() or platform.machine(),
         "kernel": platform.release(),
         "python": platform.python_version(),
         "compiled": not frame.__file__.endswith(".py"),
-        "load": round(os.getloadavg()[0], 1),
+        "load": round(psutil.getloadavg()[0], 1),
     }
 
 
@@ -149,12 +152,3 @@ def _commit() -> str:
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
     return said.stdout.strip()
-
-
-def _processor() -> str:
-    try:
-        lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return platform.machine()
-    names = [line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")]
-    return names[0] if names else platform.machine()

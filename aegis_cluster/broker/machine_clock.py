@@ -7,14 +7,11 @@ it has lasted five minutes. So a clock that is wrong for a moment does not date 
 
 from __future__ import annotations
 
-import ctypes
-import sys
 import time
 from dataclasses import dataclass
-from functools import cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.steady_clock import steady_ns
 
 if TYPE_CHECKING:
@@ -26,10 +23,6 @@ PATIENCE_MS = 5 * 60_000
 """A jump is accepted after this time."""
 UTC: Final = "utc"
 """The name under which `even_clocks` reports a time of day that NTP keeps."""
-_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-_TIMEX_BYTES: Final = 512
-"""The structure `timex` needs 208 bytes."""
-_TIME_ERROR: Final = 5
 
 
 @dataclass(eq=False, kw_only=True)
@@ -88,29 +81,6 @@ def this_machines_clock() -> MachineClock:
     return MachineClock(
         read_wall_ms=lambda: time.time_ns() // 1_000_000,
         steady_ms=lambda: steady_ns() // 1_000_000,
-        boot=_boot_id(),
-        is_kept_right=_is_kept_right,
+        boot=system.boot_id(),
+        is_kept_right=system.is_clock_synchronised,
     )
-
-
-def _boot_id() -> str:
-    try:
-        return _BOOT_ID.read_text(encoding="ascii").strip()
-    except (OSError, ValueError):
-        return ""
-
-
-def _is_kept_right() -> bool:
-    """Whether NTP keeps the time of day.
-
-    adjtimex(2) returns TIME_ERROR until NTP has set the clock, and after anything else has set it.
-    """
-    if sys.platform != "linux":
-        return False
-    state: int = _libc().adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))
-    return 0 <= state < _TIME_ERROR
-
-
-@cache
-def _libc() -> ctypes.CDLL:
-    return ctypes.CDLL(None)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from aegis_cluster.basics import system
 from aegis_cluster.bench.machine import measure
 from aegis_cluster.bench.report import plot, table
 from aegis_cluster.bench.run import DURABILITIES, Plan, run
@@ -121,7 +122,7 @@ def run_until_sigterm(work: Coroutine[None, None, Result]) -> Result:
 
     async def run_it() -> Result:
         task = asyncio.ensure_future(work)
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        system.on_signal(asyncio.get_running_loop(), signal.SIGTERM, task.cancel)
         return await task
 
     try:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.meanwhile import meanwhile
 from aegis_cluster.cli.explain.findings import listed
 from aegis_cluster.cli.paths import UserPath
@@ -219,7 +220,7 @@ async def until_stopped(
     stop = asyncio.Event()
     for number in by:
         if signal.getsignal(number) is not signal.SIG_IGN:
-            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+            system.on_signal(asyncio.get_running_loop(), number, stop.set)
     async with meanwhile(stop.wait(), *works) as tasks:
         ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in ended:

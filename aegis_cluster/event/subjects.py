@@ -65,6 +65,7 @@ class SubjectKeys:
         self._db = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
         self._db.execute("PRAGMA secure_delete = ON")
         self._db.execute("PRAGMA synchronous = FULL")
+        self._db.execute("PRAGMA fullfsync = ON")  # on macOS, past the drive's cache
         self._db.execute(
             "CREATE TABLE IF NOT EXISTS subject_key (subject TEXT PRIMARY KEY, secret BLOB)"
         )

@@ -119,6 +119,7 @@ class SQLiteTarget:
         self._db.execute("PRAGMA journal_mode = WAL")
         # A power cut may undo the newest transactions with their progress. They are repeated then.
         self._db.execute("PRAGMA synchronous = NORMAL")
+        self._db.execute("PRAGMA fullfsync = ON")  # on macOS, past the drive's cache
         self._db.execute(
             f"CREATE TABLE IF NOT EXISTS {PROGRESS_TABLE}"
             " (name TEXT PRIMARY KEY, revision INTEGER, position TEXT)"

@@ -9,6 +9,7 @@ import signal
 import sys
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.client.gateway_start import gateway_start
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.kafka.assembly import assemble
@@ -28,7 +29,7 @@ _log = logging.getLogger("aegis_cluster.kafka")
 async def serve(start: GatewayStart, tls: ssl.SSLContext | None) -> None:
     """Serve clients until SIGTERM."""
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_signal_handler(signal.SIGTERM, stop.set)
+    system.on_signal(loop, signal.SIGTERM, stop.set)
     server = assemble(start.arguments)
     listening = await loop.create_server(
         server.accept,

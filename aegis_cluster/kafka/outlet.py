@@ -7,11 +7,11 @@ its protocol when it has sent it.
 
 from __future__ import annotations
 
-import os
 from collections import deque
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.network.plain_link import FRAMES_PER_CALL
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class Outlet:
         # The descriptor of a closed transport may be that of another connection.
         while pieces and not transport.is_closing() and not transport.get_write_buffer_size():
             try:
-                sent = os.writev(self._descriptor, list(islice(pieces, FRAMES_PER_CALL)))
+                sent = system.write_parts(self._descriptor, list(islice(pieces, FRAMES_PER_CALL)))
             except OSError:  # the transport finds out whether the socket is full or broken
                 byte = bytes(pieces[0][:1])
                 transport.write(byte)

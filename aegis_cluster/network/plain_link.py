@@ -14,7 +14,6 @@ The rules it protects:
 from __future__ import annotations
 
 import contextlib
-import errno
 import socket
 import threading
 from collections import deque
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 import zmq
 
+from aegis_cluster.basics import system
 from aegis_cluster.config import host_of
 from aegis_cluster.limits import KIB, MIB
 from aegis_cluster.network.dialer import CONNECTED, LOST, LinkSocket
@@ -95,10 +95,7 @@ class PlainConnection:
         stall_ms: the kernel breaks the connection if the other end accepts nothing for this time.
         """
         handle.setblocking(False)
-        handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        handle.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        if hasattr(socket, "TCP_USER_TIMEOUT"):
-            handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, stall_ms)
+        system.tune_connection(handle, stall_ms)
         self.received = 0
         """The number of received bytes."""
         self.unsent = 0
@@ -238,7 +235,7 @@ class PlainConnection:
         try:
             if len(frames) == 1:
                 return self._handle.send(frames[0])
-            return self._handle.sendmsg(frames[:FRAMES_PER_CALL])
+            return system.send_parts(self._handle, frames[:FRAMES_PER_CALL])
         except BlockingIOError:
             return 0
 
@@ -253,7 +250,7 @@ class PlainConnection:
         while self._queue:
             frames = list(islice(self._queue, FRAMES_PER_CALL))
             try:
-                sent = self._handle.sendmsg(frames)
+                sent = system.send_parts(self._handle, frames)
             except BlockingIOError:
                 return
             except OSError:
@@ -353,5 +350,5 @@ class PlainLink(PlainConnection):
         handle.setblocking(False)
         code = handle.connect_ex(place)
         super().__init__(handle, now, part_bytes_max=self.part_bytes_max, dials=True)
-        if code not in (0, errno.EINPROGRESS):
+        if code not in system.CONNECTING:
             self._end(ENDED)

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import socket
-import struct
+import time
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster.basics import system
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_INFO_BYTES: Final = 136
-_INFO: Final = struct.Struct("=52xI72xQ")
-"""`tcpi_last_data_recv` and, since Linux 4.1, `tcpi_bytes_received` (linux/tcp.h)."""
-IS_KNOWN: Final = hasattr(socket, "TCP_INFO")
+IS_KNOWN: Final = system.counts_tcp_bytes()
 """Whether this system has these statistics."""
 
 
@@ -35,6 +34,8 @@ class Connection:
     def __init__(self, descriptor: int) -> None:
         """Raises `OSError` if the connection is closed already."""
         self._descriptor = descriptor
+        self._received, self._heard_s = 0, time.monotonic()
+        """The count of bytes and its last change, for a kernel that does not tell the time."""
         with self._borrowed() as handle:
             self.peer = handle.getpeername()
 
@@ -52,8 +53,15 @@ class Connection:
         """The statistics of the connection; None on a kernel that does not count bytes. Raises
         `OSError` if the connection is closed."""
         with self._borrowed() as handle:
-            info = handle.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)
-        return Traffic(*_INFO.unpack(info)) if len(info) >= _INFO_BYTES else None
+            counts = system.tcp_counts(handle)
+        if counts is None:
+            return None
+        if counts.silent_ms is not None:
+            return Traffic(counts.silent_ms, counts.received)
+        now = time.monotonic()
+        if counts.received != self._received:
+            self._received, self._heard_s = counts.received, now
+        return Traffic(round((now - self._heard_s) * 1_000), counts.received)
 
     def is_itself(self) -> bool:
         """Whether the descriptor still belongs to this connection."""

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.orphans import die_with_parent
 from aegis_cluster.errors import AegisError
 from aegis_cluster.node.python_command import python_command
@@ -89,7 +90,7 @@ class ChildCompactor:
 def main(arguments: list[str]) -> int:
     """Read a job from standard input, run it, and write the result to standard output."""
     die_with_parent(int(arguments[0]))
-    os.nice(NICE)
+    system.be_nice(NICE)
     try:
         result = compact(RealDisk(), decode_job(sys.stdin.buffer.read()))
     except (AegisError, msgspec.MsgspecError, OSError) as error:

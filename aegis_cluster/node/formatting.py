@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+from aegis_cluster.basics import system
 from aegis_cluster.config import NodeConfig, load_node_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.identity import (
@@ -30,6 +31,7 @@ def format_files(files: Sequence[Path], join: str | None) -> list[tuple[NodeConf
 
     join: the id of the cluster to join; None creates a new one.
     """
+    system.require_nodes()
     paths = {file.absolute() for file in files}
     nodes = [LocalNode(path, load_node_config(path)) for path in sorted(paths)]
     nodes.sort(key=lambda node: node.config.node_id)

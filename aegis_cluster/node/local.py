@@ -13,8 +13,6 @@ it after the time limit.
 from __future__ import annotations
 
 import contextlib
-import os
-import sys
 import tempfile
 import time
 from dataclasses import dataclass
@@ -22,6 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 
 from aegis_cluster import limits, versions
+from aegis_cluster.basics import system
 from aegis_cluster.errors import (
     AegisError,
     ConfigError,
@@ -93,8 +92,7 @@ class _Started:
 
     def exit_code(self) -> int | None:
         """Return the exit code, or None while the process runs."""
-        pid, status = os.waitpid(self.pid, os.WNOHANG)
-        return os.waitstatus_to_exitcode(status) if pid else None
+        return system.exit_code(self.pid)
 
     def last_output(self) -> list[str]:
         """Return the last lines of its log and its standard error since this start."""
@@ -126,6 +124,7 @@ class LocalCluster:
         command: Callable[[Path], list[str]] = node_command,
         taken_port: Callable[[NodeAddress, int], int | None] = taken_port,
     ) -> None:
+        system.require_nodes()
         self._directory = directory.absolute()
         self._taken_port = taken_port
         self._probe = probe
@@ -281,18 +280,7 @@ class LocalCluster:
         """Start a supervisor in its own session, so that it survives this terminal."""
         self._tell(f"starting {node.name}")
         log_end = size_of_log(node.config.data)
-        pid = os.posix_spawn(
-            sys.executable,
-            self._command(node.file),
-            os.environ,
-            file_actions=[
-                (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-                (os.POSIX_SPAWN_DUP2, output.fileno(), 1),
-                (os.POSIX_SPAWN_DUP2, output.fileno(), 2),
-            ],
-            setsid=True,
-            setsigdef=STOP_SIGNALS,  # `nohup` may have made us ignore them
-        )
+        pid = system.start_detached(self._command(node.file), output, heeds=STOP_SIGNALS)
         with contextlib.suppress(OSError):  # the node itself reports what is wrong, or frees space
             write_run_file(node.config.data, processes.mark_of(pid, str(node.file)), boot_id="")
         return _Started(node, pid, output, log_end)

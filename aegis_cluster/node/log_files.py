@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 from contextlib import contextmanager
@@ -10,6 +9,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster.basics import system
 from aegis_cluster.errors import ConfigError, Corruption, CorruptLog, NotReady
 from aegis_cluster.node.identity import IDENTITY_NAME, LOCK_NAME, read_identity
 from aegis_cluster.node.node_files import NODES_DIRECTORY, load_nodes
@@ -137,14 +137,12 @@ def unused(node_dir: Path | None) -> Iterator[None]:
         yield
         return
     with lock.open("rb") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not system.try_lock(file.fileno(), shared=True):
             holder = holder_of(str(node_dir)) or "another process"
             raise NotReady(
                 f"{node_dir} is in use by {holder}. Stop it first (`aegis cluster down`), or work"
                 " on a copy of the directory."
-            ) from None
+            )
         yield
 
 

@@ -11,7 +11,6 @@ files with different lists would give one node two ids.
 from __future__ import annotations
 
 import errno
-import fcntl
 import json
 import os
 import shutil
@@ -19,6 +18,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import limits
+from aegis_cluster.basics import system
 from aegis_cluster.config import (
     BASE_PORT_MIN,
     PORT_MAX,
@@ -123,12 +123,11 @@ def alone_in(folder: Path) -> Iterator[None]:
 
     The folder itself is locked, because its files may not exist yet. Raises `NotReady`.
     """
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    descriptor = system.open_directory(folder)
     try:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            raise NotReady(f"another command is at work on the nodes in {folder}") from error
+            if not system.try_lock(descriptor):
+                raise NotReady(f"another command is at work on the nodes in {folder}")
         except OSError as error:
             if error.errno != errno.EBADF:  # NFS cannot lock directories
                 raise

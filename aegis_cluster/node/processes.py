@@ -13,11 +13,11 @@ import contextlib
 import os
 import signal
 import time
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import psutil
 
+from aegis_cluster.basics import system
 from aegis_cluster.errors import Misuse, Unauthorized
 
 if TYPE_CHECKING:
@@ -25,9 +25,6 @@ if TYPE_CHECKING:
 
 CREATED_TOLERANCE_SECONDS: Final = 2.0
 """The tolerance for marks without ticks, because the clock may be adjusted."""
-_TICKS_FIELD: Final = 22 - 3
-"""The index of `starttime` in /proc/PID/stat, counted from the third field."""
-
 _POLL_SECONDS: Final = 0.02
 _NAMELESS_SECONDS: Final = 1.0
 """The longest time until a new process has its command line, on a busy machine."""
@@ -52,15 +49,7 @@ class ProcessMark(NamedTuple):
 def mark_of(pid: int, marker: str) -> ProcessMark:
     """Return the mark of a running process: this one, or a child that was not reaped yet."""
     created = psutil.Process(pid).create_time()
-    return ProcessMark(pid, created, os.getpgid(pid), marker, _ticks(pid))
-
-
-def _ticks(pid: int) -> int | None:
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_bytes()
-        return int(stat.rpartition(b")")[2].split()[_TICKS_FIELD])
-    except (OSError, ValueError, IndexError):
-        return None
+    return ProcessMark(pid, created, system.group_of(pid), marker, system.start_ticks(pid))
 
 
 def find(mark: ProcessMark) -> psutil.Process | None:
@@ -79,7 +68,7 @@ def find(mark: ProcessMark) -> psutil.Process | None:
 
 def _began(process: psutil.Process, mark: ProcessMark) -> bool:
     """Whether the process started at the time in the mark."""
-    ticks = None if mark.ticks is None else _ticks(mark.pid)
+    ticks = None if mark.ticks is None else system.start_ticks(mark.pid)
     if ticks is not None:
         return ticks == mark.ticks
     return abs(process.create_time() - mark.created) <= CREATED_TOLERANCE_SECONDS
@@ -126,7 +115,7 @@ def kill(mark: ProcessMark, timeout_ms: int) -> bool:
     ending = _with_children(process)
     with _permitted(mark.pid):
         if _leads_its_group(mark):
-            os.killpg(mark.group, signal.SIGKILL)
+            system.signal_group(mark.group, "SIGKILL")
         else:
             # It shares a group with other processes, so only it is killed; its shards then end by
             # themselves (`orphans`).
@@ -176,6 +165,6 @@ def _with_children(process: psutil.Process) -> list[psutil.Process]:
 
 def _leads_its_group(mark: ProcessMark) -> bool:
     try:
-        return mark.group == mark.pid == os.getpgid(mark.pid)
+        return mark.group == mark.pid == system.group_of(mark.pid)
     except ProcessLookupError:
         return False

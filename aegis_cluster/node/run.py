@@ -16,6 +16,7 @@ import uuid
 from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
 
+from aegis_cluster.basics import system
 from aegis_cluster.config import load_node_config
 from aegis_cluster.node.gateways import GatewayProcess, arguments_of, gateways_of
 from aegis_cluster.node.identity import load_identity, lock_directory
@@ -45,6 +46,7 @@ provides this function, because this package does not use the client.
 
 def run_node(config_file: Path, *, step_down: StepDown) -> bool:
     """Run the node until it is asked to stop. Returns False if it ended for another reason."""
+    system.require_nodes()
     config = load_node_config(config_file)
     disk, directory, boot_id = RealDisk(), str(config.data), uuid.uuid4().hex
     identity = load_identity(disk, config)

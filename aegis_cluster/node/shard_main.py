@@ -11,7 +11,6 @@ import argparse
 import gc
 import logging
 import random
-import resource
 import signal
 import socket
 import sys
@@ -20,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.orphans import die_with_parent
 from aegis_cluster.broker.context import ShardContext
 from aegis_cluster.broker.loop import CHECKPOINT, COMPACT, READ, SYNC, ShardLoop, monotonic_ms
@@ -177,7 +177,7 @@ def main(arguments: list[str] | None = None) -> int:
     inherited = options.supervisor_fd
     logging.basicConfig(level=logging.INFO, stream=sys.stderr, format="%(levelname)s %(message)s")
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    _raise_file_limit()
+    system.raise_open_files_limit()  # each partition keeps segments open
     try:
         die_with_parent(options.parent_pid)
         run(
@@ -195,12 +195,6 @@ def main(arguments: list[str] | None = None) -> int:
         log.error("%s", error, exc_info=not isinstance(error, Refused))  # noqa: TRY400
         return 1
     return 0
-
-
-def _raise_file_limit() -> None:
-    """Raise the limit of open files to the maximum, because each partition keeps segments open."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ import uuid
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits
+from aegis_cluster.basics import system
 from aegis_cluster.basics.inbox import Inbox
 from aegis_cluster.errors import AegisError
 from aegis_cluster.node.gateways import end_all
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.node.log import NodeLog
     from aegis_cluster.node.view_host import ViewHost
 
-STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+STOP_SIGNALS: Final = system.signals("SIGTERM", "SIGINT", "SIGHUP")
 """Signals that stop the node in order; a second one no longer waits for leaders to hand over.
 Signals that were ignored at the start stay ignored, so a node under `nohup` survives its terminal.
 """

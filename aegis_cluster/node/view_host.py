@@ -26,6 +26,7 @@ from aegis_cluster.basics.inbox import Inbox
 from aegis_cluster.config import view_endpoint
 from aegis_cluster.errors import AegisError, InvariantBroken, NotReady, PeerViolation
 from aegis_cluster.limits import VIEW_ANSWER_BYTES_MAX
+from aegis_cluster.network.packet_line import PacketLine
 from aegis_cluster.node.load import machine_load, process_load
 from aegis_cluster.node.node_security import listening_host, node_keys
 from aegis_cluster.wire.codes import error_to_reply
@@ -45,14 +46,13 @@ VOTERS_MAX: Final = 3
 PROBE_S: Final = 2.0
 STOP_S: Final = 1.0
 _PAUSE_S: Final = 0.2
-_REQUESTS_PER_TURN: Final = 32
 
 
 @dataclass(slots=True)
 class _Shard:
     """A shard, and its process while that runs."""
 
-    line: socket.socket
+    line: PacketLine
     process: psutil.Process | None = None
     boot_id: str = ""
     since_ms: int = 0
@@ -108,13 +108,11 @@ class ViewHost:
     def open_line(self, shard: ShardId) -> socket.socket | None:
         """Return the socket that a new shard process inherits, or None if it cannot be created."""
         try:
-            ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            ours, theirs = socket.socketpair()
         except OSError as error:
             self._log(f"shard {shard} cannot reach the cluster view: {error}")
             return None
-        ours.setblocking(False)
-        ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * VIEW_ANSWER_BYTES_MAX)
-        self._inbox.put(lambda: self._opened(shard, ours))
+        self._inbox.put(lambda: self._opened(shard, PacketLine(ours)))
         return theirs
 
     def started(self, shard: ShardId, pid: int, boot_id: str) -> None:
@@ -186,12 +184,15 @@ class ViewHost:
         own = [self._inbox.fileno(), *(shard.line.fileno() for shard in self._shards.values())]
         for source in (*own, *(view.sockets if view else ())):
             poller.register(source, zmq.POLLIN)
+        for shard in self._shards.values():
+            if shard.line.has_unsent:
+                poller.modify(shard.line.fileno(), zmq.POLLIN | zmq.POLLOUT)
         wait_s = (view and view.wait_s) or _PAUSE_S
         return any(source in own for source, _ in poller.poll(math.ceil(wait_s * 1_000)))
 
     # ---- shards
 
-    def _opened(self, shard: ShardId, line: socket.socket) -> None:
+    def _opened(self, shard: ShardId, line: PacketLine) -> None:
         self._ended(shard)
         self._shards[shard] = _Shard(line)
 
@@ -224,19 +225,13 @@ class ViewHost:
 
     def _answer_shards(self) -> None:
         for number, shard in list(self._shards.items()):
-            for _ in range(_REQUESTS_PER_TURN):
-                try:
-                    packet = shard.line.recv(VIEW_ANSWER_BYTES_MAX)
-                except BlockingIOError:
-                    break
-                except OSError:
-                    packet = b""
-                if not packet:
-                    self._ended(number)
-                    break
+            shard.line.flush()
+            for packet in shard.line.receive():
                 self._answer(shard.line, packet)
+            if not shard.line.is_open:
+                self._ended(number)
 
-    def _answer(self, line: socket.socket, packet: bytes) -> None:
+    def _answer(self, line: PacketLine, packet: bytes) -> None:
         try:
             request = decode_request([packet])
         except PeerViolation as error:

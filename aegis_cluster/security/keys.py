@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, NewType
 import zmq
 from zmq.utils import z85
 
+from aegis_cluster.basics import system
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import KEY_FILE_BYTES_MAX, KEYS_PER_LIST_MAX
 
@@ -149,7 +150,7 @@ def _write(file: Path, content: str, mode: int) -> None:
         with os.fdopen(descriptor, "w", encoding="utf-8") as opened:
             opened.write(content)
             opened.flush()
-            os.fsync(opened.fileno())
+            system.sync_file(opened.fileno())
     except OSError:
         file.unlink()
         raise
@@ -159,7 +160,7 @@ def load_pair(file: Path) -> KeyPair:
     """Read a key pair from its `.key` file. Raises `ConfigError`, which never shows the contents of
     the file."""
     content, mode = _read(file, " `aegis keys new` makes one.")
-    if mode & _OTHERS:
+    if mode & _OTHERS and system.has_file_modes():
         raise ConfigError(
             f"The key file {file} can be read or written by other users (mode"
             f" {stat.S_IMODE(mode):04o}). Run `chmod 600 {file}`, and make a new key if it has been"

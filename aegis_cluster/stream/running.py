@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.names import made
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX
 from aegis_cluster.stream.layout import laid_out
@@ -91,4 +91,4 @@ async def start(
 
 
 def _default_dir() -> Path:
-    return Path(tempfile.gettempdir()) / f"aegis-streams-{os.getuid()}"
+    return Path(tempfile.gettempdir()) / f"aegis-streams-{system.user_id()}"

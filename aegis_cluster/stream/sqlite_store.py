@@ -10,25 +10,26 @@ last start is deleted, because a power loss may have damaged it.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import sqlite3
 import uuid
 from contextlib import suppress
 from itertools import chain
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.errors import StorageFailed
 from aegis_cluster.limits import STREAM_STORE_BYTES_CACHED, STREAM_STORE_ROWS_WAITING
 from aegis_cluster.stream.errors import StateDamaged
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+    from pathlib import Path
 
 _PLACES_MAX: Final = 1_000
 """The most workers of one application in one state_dir."""
-_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+_THIS_RUN: Final = uuid.uuid4().hex
+"""Stands for the start of a machine that has no id for it. No earlier file is trusted there."""
 _WRITE: Final = "INSERT OR REPLACE INTO state VALUES (?, ?)"
 _TOGETHER: Final = 2_000
 """The most rows of one statement. SQLite's limit for values may allow fewer (before 3.32: 999
@@ -48,14 +49,13 @@ class Place:
             self.path = parent / f"worker-{number}"
             self.path.mkdir(parents=True, exist_ok=True)
             self._file = os.fdopen(os.open(self.path / "lock", os.O_RDWR | os.O_CREAT, 0o600))
-            try:
-                fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except OSError:
-                self._file.close()
-            else:
-                self.identity = self._identity()
-                return
-        raise StorageFailed(f"{_PLACES_MAX} workers use {parent}; choose another state_dir.")
+            with suppress(OSError):
+                if system.try_lock(self._file.fileno()):
+                    break
+            self._file.close()
+        else:
+            raise StorageFailed(f"{_PLACES_MAX} workers use {parent}; choose another state_dir.")
+        self.identity = self._identity()
 
     def _identity(self) -> str:
         """Return a name for the worker's transactions, which stays the same after a restart."""
@@ -88,7 +88,7 @@ class SqliteStore:
         self.checkpoint = self.known_ms = 0
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            self._open(f"{identity} {_boot_id()}")
+            self._open(f"{identity} {system.boot_id() or _THIS_RUN}")
         except (OSError, sqlite3.Error) as error:
             raise StorageFailed(
                 f"The state at {path} cannot be opened: {error}. You may delete it: it is a copy."
@@ -263,11 +263,3 @@ class SqliteStore:
         for ending in ("", "-wal", "-shm"):
             with suppress(FileNotFoundError):
                 self._path.with_name(self._path.name + ending).unlink()
-
-
-def _boot_id() -> str:
-    """Return an id that changes with each start of the machine."""
-    try:
-        return _BOOT_ID.read_text().strip()
-    except OSError:
-        return "unknown"

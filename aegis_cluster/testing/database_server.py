@@ -5,8 +5,6 @@ These servers refuse to run as root; if we are root, they run as another user.
 
 from __future__ import annotations
 
-import os
-import pwd
 import shutil
 import signal
 import subprocess
@@ -18,6 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 import psutil
 
+from aegis_cluster.basics import system
 from aegis_cluster.errors import SourceUnavailable
 
 if TYPE_CHECKING:
@@ -31,13 +30,13 @@ STOP_S: Final = 60.0
 
 def runner() -> dict[str, Any]:
     """The arguments for `subprocess` that choose the user who runs the server's programs."""
-    return {"user": USER} if os.geteuid() == 0 else {}
+    return {"user": USER} if system.is_root() else {}
 
 
 class DatabaseServer:
     """A server that can be started and stopped; its data stays in `directory`."""
 
-    _crash: ClassVar = signal.SIGKILL
+    _crash: ClassVar = system.SIGKILL
     _stop: ClassVar = signal.SIGTERM
 
     def __init__(self, directory: Path) -> None:
@@ -94,9 +93,8 @@ def running(make: Callable[[Path], Server]) -> Iterator[Server]:
     """Run a server in a temporary directory, and remove both at the end."""
     directory = Path(tempfile.mkdtemp(prefix="aegis-db-"))
     try:
-        if os.geteuid() == 0:
-            user = pwd.getpwnam(USER)
-            os.chown(directory, user.pw_uid, user.pw_gid)
+        if system.is_root():
+            system.give_to(USER, directory)
         server = make(directory)
         try:
             server.start()

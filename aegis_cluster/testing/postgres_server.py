@@ -22,6 +22,7 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.testing.database_server import USER, DatabaseServer, runner, running
 
@@ -77,7 +78,7 @@ def _version(place: Path) -> int:
 class PostgresServer(DatabaseServer):
     """Started and stopped at will; its data stays in `directory`."""
 
-    _crash = signal.SIGQUIT
+    _crash = system.SIGQUIT
     _stop = signal.SIGINT  # like `pg_ctl stop -m fast`
 
     def __init__(self, directory: Path, *, settings: dict[str, str] | None = None) -> None:

@@ -18,9 +18,9 @@ from aegis_cluster.errors import (
     Unavailable,
 )
 from aegis_cluster.limits import VIEW_REQUESTS_WAITING_MAX
+from aegis_cluster.network.packet_line import PacketLine
 from aegis_cluster.wire.codes import error_to_reply
 from aegis_cluster.wire.protocol import Api, decode_request, encode_reply
-from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,8 +30,9 @@ class Line:
     """Both ends of the line: the shard's end and the supervisor's socket."""
 
     def __init__(self) -> None:
-        self.supervisor, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.supervisor.settimeout(PATIENCE_S)
+        ours, theirs = socket.socketpair()
+        self.supervisor = PacketLine(ours)
+        self._questions: list[bytes] = []
         self.shard = SupervisorLine(theirs)
         self.answers: list[list[Any] | AegisError] = []
 
@@ -41,7 +42,8 @@ class Line:
         self.shard.pass_on(SimpleNamespace(request=request, reply=hear, refuse=hear), now_ms)  # type: ignore[arg-type]
 
     def asked(self) -> Any:
-        return decode_request([self.supervisor.recv(100_000)])
+        self._questions += self.supervisor.receive()
+        return decode_request([self._questions.pop(0)])
 
     def close(self) -> None:
         self.supervisor.close()

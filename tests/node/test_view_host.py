@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import NotReady, invariant
 from aegis_cluster.ids import NodeId, ShardId
+from aegis_cluster.network.packet_line import PacketLine
 from aegis_cluster.node.node_files import Wanted, ensure_nodes
 from aegis_cluster.node.view_host import ViewHost
 from aegis_cluster.wire.codes import error_from_reply
@@ -38,10 +39,11 @@ def test_requests_are_answered_with_an_error_if_the_view_cannot_be_opened(
         line = host.open_line(ShardId(0))
         assert line is not None
         with line:
+            packets = PacketLine(line)
             line.settimeout(PATIENCE_S)
             (part,) = encode_request(Api.CLUSTER_VIEW, [], correlation=1, ms_left=1_000)
-            line.send(part)
-            reply = decode_reply([line.recv(10_000)])
+            packets.send(part)
+            reply = decode_reply(packets.receive())
         error = error_from_reply(reply.code, reply.fields)
         assert isinstance(error, NotReady)
         assert "no such library" in str(error)

@@ -16,14 +16,13 @@ from __future__ import annotations
 
 import itertools
 import math
-import resource
-import select
 import socket
 import threading
 import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.broker.network.sockets import ACCEPTS_NOTHING_MS_MAX, PART_BYTES_MAX, Sockets
 from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.errors import ConfigError
@@ -45,8 +44,8 @@ SPARE_DESCRIPTORS: Final = 256
 ACCEPTED_PER_TURN: Final = 64
 BACKLOG: Final = 1_024
 BEAT_S: Final = HEARTBEAT_MS / 1_000
-READ: Final = int(select.POLLIN)
-WRITE: Final = int(select.POLLOUT)
+READ: Final = system.READABLE
+WRITE: Final = system.WRITABLE
 
 
 class _Line:
@@ -113,10 +112,7 @@ class PlainSockets(Sockets):
         """Bind the listeners. Raises `ConfigError` if an address is in use, or is reachable from
         other machines without `insecure`."""
         super().__init__(keys=None, insecure=insecure)
-        has_epoll = hasattr(select, "epoll")  # its cost does not grow with idle connections
-        self._poller: Any = select.epoll() if has_epoll else select.poll()
-        self._ms_per_unit = 1_000 if has_epoll else 1
-        """The unit of its timeouts."""
+        self._poller, self._ms_per_unit = system.new_large_poll()
         self._ready: set[int] = set()
         """The registered descriptors that are readable."""
         self._listeners: dict[Listener, socket.socket] = {}
@@ -125,7 +121,7 @@ class PlainSockets(Sockets):
         """The descriptors of listeners that accept nothing now."""
         self._lines: dict[int, _Line] = {}
         """All connections, by descriptor."""
-        descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        descriptors = system.open_files_limit()
         self._lines_max = descriptors - min(SPARE_DESCRIPTORS, descriptors // 2)
         self.unsent_answers = self._clients = _Group()
         self.unsent_to_peers = self.links = _Group()

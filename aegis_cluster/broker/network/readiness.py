@@ -11,11 +11,11 @@ The rule it protects: the thread never sleeps while a socket has an unread messa
 
 from __future__ import annotations
 
-import select
 from typing import TypeAlias
 
 import zmq
 
+from aegis_cluster.basics import system
 from aegis_cluster.network.zeromq import has_input
 
 Source: TypeAlias = zmq.Socket[bytes] | int
@@ -26,7 +26,7 @@ class Readiness:
     """Waits for the sockets and descriptors of one thread."""
 
     def __init__(self) -> None:
-        self._poll = select.poll()
+        self._poll = system.new_poll()
         self._sources: dict[int, Source] = {}
         """The sources by descriptor."""
         self._descriptors: dict[Source, int] = {}
@@ -38,7 +38,7 @@ class Readiness:
         descriptor = source if isinstance(source, int) else int(source.get(zmq.FD))
         self._sources[descriptor] = source
         self._descriptors[source] = descriptor
-        self._poll.register(descriptor, select.POLLIN)
+        self._poll.register(descriptor, system.READABLE)
         if not isinstance(source, int):
             self._unsure.add(source)
 

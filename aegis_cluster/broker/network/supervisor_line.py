@@ -14,11 +14,8 @@ import itertools
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import OutcomeUnknown, PeerViolation, Throttled, Unavailable
-from aegis_cluster.limits import (
-    VIEW_ANSWER_BYTES_MAX,
-    VIEW_OP_BYTES_MAX,
-    VIEW_REQUESTS_WAITING_MAX,
-)
+from aegis_cluster.limits import VIEW_OP_BYTES_MAX, VIEW_REQUESTS_WAITING_MAX
+from aegis_cluster.network.packet_line import PacketLine
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.protocol import Api, decode_reply, encode_request
 
@@ -38,12 +35,14 @@ class SupervisorLine:
     """
 
     def __init__(self, line: socket.socket) -> None:
-        line.setblocking(False)
-        self._line = line
+        self._line = PacketLine(line)
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[int, Exchange]] = {}
         """The deadline and the client of every question, by its number."""
-        self.is_open = True
+
+    @property
+    def is_open(self) -> bool:
+        return self._line.is_open
 
     def fileno(self) -> int:
         return self._line.fileno()
@@ -70,17 +69,8 @@ class SupervisorLine:
 
     def drain(self) -> None:
         """Pass on the answers that have arrived."""
-        while self.is_open:
-            try:
-                packet = self._line.recv(VIEW_ANSWER_BYTES_MAX)
-            except BlockingIOError:
-                return
-            except OSError:
-                packet = b""
-            if packet:
-                self._received(packet)
-            else:
-                self.is_open = False
+        for packet in self._line.receive():
+            self._received(packet)
 
     def _received(self, packet: bytes) -> None:
         reply = decode_reply([packet])
@@ -94,6 +84,7 @@ class SupervisorLine:
 
     def expire(self, now_ms: int) -> None:
         """Answer the questions whose deadline has passed with `OutcomeUnknown`."""
+        self._line.flush()
         for number, (deadline_ms, exchange) in list(self._asked.items()):
             if deadline_ms <= now_ms:
                 del self._asked[number]

@@ -56,6 +56,7 @@ class SQLiteTarget(Target):
             self._connection = sqlite3.connect(
                 self._path, isolation_level=None, timeout=10, check_same_thread=False
             )
+            self._connection.execute("PRAGMA fullfsync = ON")  # on macOS, past the drive's cache
             self._connection.execute(
                 f"CREATE TABLE IF NOT EXISTS {OFFSETS} (feed TEXT, partition INTEGER,"
                 " next INTEGER NOT NULL, PRIMARY KEY (feed, partition))"

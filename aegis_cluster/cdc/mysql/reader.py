@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
-import select
 import tempfile
 import time
 import zlib
@@ -17,6 +16,7 @@ from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster.basics import system
 from aegis_cluster.cdc.envelope import SNAPSHOT_OP, RowChange, encode_row_key
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.mysql.binlog import BEGINS, FORMAT, HEARTBEAT, HEARTBEAT_2, is_rows
@@ -412,9 +412,7 @@ class Reader:
         return taken
 
     def _has_more(self) -> bool:
-        poll = select.poll()
-        poll.register(self._dump._sock, select.POLLIN)
-        return bool(poll.poll(0))
+        return system.is_readable(self._dump._sock)
 
     def _between(self) -> None:
         """Do the work that is possible only between two transactions, once the stream is past the

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import select
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster.basics import system
 from aegis_cluster.cdc.pace import Pace
 from aegis_cluster.cdc.postgres.catalogue import Catalogue
 from aegis_cluster.cdc.postgres.chunks import Snapshots
@@ -339,10 +339,9 @@ class Reader:
 
     def is_left(self) -> bool:
         """See `LogReader.is_left`. A server that is shutting down closes its connections."""
-        asked = select.poll()
         try:
-            asked.register(self._control, select.POLLIN)  # fails once the connection has ended
-            if asked.poll(0):  # data arrived without a request
+            # This fails once the connection has ended. Data may also arrive without a request.
+            if system.is_readable(self._control):
                 self._ask("SELECT 1")
         except library().Error:
             if self._slot_stream is not None:

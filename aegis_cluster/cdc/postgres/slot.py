@@ -10,9 +10,10 @@ confirms, and the other one confirms and never reads.
 
 from __future__ import annotations
 
-import select
 import time
 from typing import Any, Final
+
+from aegis_cluster.basics import system
 
 HEARTBEAT_S: Final = 1.0
 """The interval between confirmations, in seconds."""
@@ -28,8 +29,6 @@ class SlotStream:
         """connection: a replication connection, which `close` closes. options: the plugin's
         options."""
         self._connection = connection
-        self._arrived = select.poll()
-        self._arrived.register(connection, select.POLLIN)
         self._reader, self._writer = connection.cursor(), connection.cursor()
         self._reader.start_replication(
             slot_name=slot, decode=False, options=options, status_interval=_ONLY_WHEN_ASKED_S
@@ -60,7 +59,7 @@ class SlotStream:
 
     def wait(self, seconds: float) -> bool:
         """Wait for data. Returns whether any arrived in time, which may be only a keepalive."""
-        return bool(self._arrived.poll(max(0.0, seconds) * 1000))
+        return system.is_readable(self._connection, max(0.0, seconds))
 
     def confirm(self, lsn: int) -> None:
         """Confirm the log up to an LSN if it is time. This also keeps the connection alive."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from aegis_cluster.basics import system
 from aegis_cluster.client.connection.socket import MESSAGES_PER_TURN, SILENT_MS
 from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.network.plain_link import PlainLink
@@ -47,7 +48,7 @@ class PlainSocket(PlainLink):
         self._is_writing = False
         """Whether the loop calls `_writable`."""
         self._descriptor = self.fileno()
-        self._loop.add_reader(self._descriptor, self._readable)
+        self._watcher = system.watch(self._loop, self._descriptor, self._readable)
         self._loop.call_soon(self._follow)
 
     def send(self, message: Sequence[Part]) -> bool:
@@ -62,8 +63,8 @@ class PlainSocket(PlainLink):
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._loop.remove_reader(self._descriptor)
-        self._loop.remove_writer(self._descriptor)
+        self._watcher.remove_reader(self._descriptor)
+        self._watcher.remove_writer(self._descriptor)
         super().close()
 
     def _readable(self) -> None:
@@ -94,9 +95,9 @@ class PlainSocket(PlainLink):
             return
         self._is_writing = self.wants_to_write
         if self._is_writing:
-            self._loop.add_writer(self._descriptor, self._writable)
+            self._watcher.add_writer(self._descriptor, self._writable)
         else:
-            self._loop.remove_writer(self._descriptor)
+            self._watcher.remove_writer(self._descriptor)
 
     def _follow(self) -> None:
         """Report new and lost connections, and call again when `events` is due."""

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
+from aegis_cluster.basics import system
 from aegis_cluster.network.dialer import CONNECTED, LOST, LinkSocket
 from aegis_cluster.network.zeromq import COPY_BYTES, MORE, NOW, has_input
 
@@ -55,7 +56,7 @@ class ClientSocket(LinkSocket):
         self._timer: asyncio.TimerHandle | None = None
         self._fds = [int(socket.get(zmq.FD)) for socket in (self.socket, self.monitor)]
         for fd, read in zip(self._fds, (self._readable, self._follow), strict=True):
-            self._loop.add_reader(fd, read)
+            self._watcher = system.watch(self._loop, fd, read)
         # Within a process there is no connection that could break, and the monitor reports nothing.
         is_local = endpoint.startswith("inproc://")
         self._loop.call_soon(self._greet if is_local else self._follow)
@@ -80,7 +81,7 @@ class ClientSocket(LinkSocket):
         if self._timer is not None:
             self._timer.cancel()
         for fd in self._fds:
-            self._loop.remove_reader(fd)
+            self._watcher.remove_reader(fd)
         super().close()
 
     @property

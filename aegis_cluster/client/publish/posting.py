@@ -12,14 +12,13 @@ post at the same time.
 from __future__ import annotations
 
 import asyncio
-import os
 from functools import partial
 from itertools import chain
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
 
-from aegis_cluster.basics import arguments
+from aegis_cluster.basics import arguments, system
 from aegis_cluster.client.message import now_ms, to_row
 from aegis_cluster.client.publish.columns import RECORD_OVERHEAD_BYTES, Columns, row_bytes
 from aegis_cluster.errors import AegisError, BufferFull, Misuse, RequestTimeout
@@ -435,4 +434,4 @@ def _close_queues() -> None:
         posts.queues.clear()
 
 
-os.register_at_fork(after_in_child=_close_queues)
+system.after_fork(_close_queues)

@@ -13,11 +13,10 @@ from __future__ import annotations
 import asyncio
 import atexit
 import logging
-import os
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict
 
-from aegis_cluster.basics import arguments
+from aegis_cluster.basics import arguments, system
 from aegis_cluster.basics.earlier_calls import EarlierCalls
 from aegis_cluster.basics.options import (
     BOOLEAN,
@@ -76,7 +75,7 @@ def _warn_at_exit() -> None:
         producer._abandon()
 
 
-os.register_at_fork(after_in_child=_SENDING.clear)  # they belong to the parent process
+system.after_fork(_SENDING.clear)  # they belong to the parent process
 
 
 _ACKS: Final = {"quorum": Acks.QUORUM, "leader": Acks.LEADER, "none": Acks.NONE}

@@ -12,15 +12,14 @@ then.
 
 from __future__ import annotations
 
-import ctypes
 import errno
-import fcntl
 import logging
 import os
-import resource
+import shutil
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 from weakref import WeakSet
 
+from aegis_cluster.basics import system
 from aegis_cluster.errors import NotReady
 
 if TYPE_CHECKING:
@@ -147,13 +146,13 @@ class RealFile:
     def pwrite(self, data: Buffer, position: int) -> None:
         rest = memoryview(data)
         while rest:
-            written = os.pwrite(self._descriptor, rest, position)
+            written = system.write_at(self._descriptor, (rest,), position)
             _require_progress(written)
             rest = rest[written:]
             position += written
 
     def pwritev(self, buffers: Sequence[Buffer], position: int) -> None:
-        written = os.pwritev(self._descriptor, buffers[:_BUFFERS_PER_CALL], position)
+        written = system.write_at(self._descriptor, buffers[:_BUFFERS_PER_CALL], position)
         if written < sum(map(len, buffers)):
             self.pwrite(memoryview(b"".join(buffers))[written:], position + written)
 
@@ -171,7 +170,7 @@ class RealFile:
     def _read(self, size: int, position: int) -> bytes:
         """Read what one call returns. A page that the disk cannot read is returned as zeros."""
         try:
-            return os.pread(self._descriptor, size, position)
+            return system.read_at(self._descriptor, size, position)
         except OSError as error:
             if error.errno != errno.EIO:
                 raise
@@ -184,14 +183,13 @@ class RealFile:
     def fdatasync(self) -> None:
         if self._shrunk:  # fdatasync does not have to write a smaller size
             self._shrunk = False
-            os.fsync(self._descriptor)
+            system.sync_file(self._descriptor)
         else:
-            _fdatasync(self._descriptor)
+            system.sync_data(self._descriptor)
 
     def start_sync(self) -> None:
         """The next `fdatasync` reports any write that fails, so the result is not needed."""
-        if _sync_file_range is not None:
-            _sync_file_range(self._descriptor, _WHOLE_FILE, _WHOLE_FILE, _SYNC_FILE_RANGE_WRITE)
+        system.start_sync(self._descriptor)
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._descriptor, size)
@@ -203,18 +201,18 @@ class RealFile:
         The first write into space that was only reserved changes metadata, which would slow every
         fdatasync of a new journal.
         """
-        if _fallocate is None:
-            written = size
-        block = bytes(1 << 20)
-        for position in range(self.size(), min(written, size), len(block)):
-            self.pwrite(block[: size - position], position)
+        self._write_zeros(min(written, size), size)
         have = self.size()
-        if _fallocate is not None and have < size:
-            _fallocate(self._descriptor, have, size - have)
+        if have < size and not system.reserve_space(self._descriptor, have, size):
+            self._write_zeros(size, size)
+
+    def _write_zeros(self, until: int, size_max: int) -> None:
+        block = bytes(1 << 20)
+        for position in range(self.size(), until, len(block)):
+            self.pwrite(block[: size_max - position], position)
 
     def forget(self, start: int, end: int) -> None:
-        if _fadvise is not None:
-            _fadvise(self._descriptor, start, end - start, os.POSIX_FADV_DONTNEED)
+        system.forget_cached(self._descriptor, start, end)
 
     def size(self) -> int:
         return os.fstat(self._descriptor).st_size
@@ -223,15 +221,6 @@ class RealFile:
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
-
-
-_fdatasync: Final = getattr(os, "fdatasync", os.fsync)
-_fadvise: Final = getattr(os, "posix_fadvise", None)
-_fallocate: Final = getattr(os, "posix_fallocate", None)
-_sync_file_range: Final = getattr(ctypes.CDLL(None), "sync_file_range", None)
-_WHOLE_FILE: Final = ctypes.c_int64(0)
-_SYNC_FILE_RANGE_WRITE: Final = 2
-"""Without the flags that wait. They would take the report of an error away from `fdatasync`."""
 
 
 def _require_progress(written: int) -> None:
@@ -270,14 +259,14 @@ def _release_in_child() -> None:
         lock.release()
 
 
-os.register_at_fork(after_in_child=_release_in_child)
+system.after_fork(_release_in_child)
 
 
 class RealDisk:
     """The real file system."""
 
     def open(self, path: str, *, create: bool = False) -> RealFile:
-        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
+        flags = os.O_RDWR | (os.O_CREAT if create else 0)
         return RealFile(_descriptor(path, flags))
 
     def make_dir(self, path: str) -> None:
@@ -299,26 +288,23 @@ class RealDisk:
         os.rmdir(path)
 
     def sync_dir(self, path: str) -> None:
-        descriptor = _descriptor(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        descriptor = _descriptor(path, os.O_RDONLY)
         try:
-            os.fsync(descriptor)
+            system.sync_file(descriptor)
         finally:
             os.close(descriptor)
 
     def free_bytes(self, path: str) -> int:
-        found = os.statvfs(path)
-        return found.f_bavail * found.f_frsize
+        return shutil.disk_usage(path).free
 
     def room_for_files(self, count: int) -> bool:
         return room_for(count)
 
     def lock(self, path: str) -> RealLock:
-        descriptor = _descriptor(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        descriptor = _descriptor(path, os.O_RDWR | os.O_CREAT)
+        if not system.try_lock(descriptor):
             os.close(descriptor)
-            raise NotReady(f"{path} is held by another process; stop it first", path=path) from None
+            raise NotReady(f"{path} is held by another process; stop it first", path=path)
         return RealLock(descriptor, path)
 
 
@@ -364,21 +350,8 @@ LEAST: Final = 64
 
 def room_for(count: int) -> bool:
     """Whether `count` more files can be opened, after raising the limit if needed."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    try:
-        used = len(os.listdir("/dev/fd"))
-    except OSError:  # no descriptor is left to look with
-        used = soft
-    if _fits(used + count + SPARE, soft):
-        return True
-    wanted = max(used + count + SPARE, 2 * soft)
-    allowed = wanted if _fits(wanted, hard) else hard
-    try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
-    except (OSError, ValueError):  # some systems have another limit below the hard one
-        allowed = soft
-    return _fits(used + count + LEAST, allowed)
-
-
-def _fits(count: int, limit: int) -> bool:
-    return limit == resource.RLIM_INFINITY or count <= limit
+    limit = system.open_files_limit()
+    used = system.open_files() or limit
+    if used + count + SPARE > limit:
+        limit = system.raise_open_files_limit(max(used + count + SPARE, 2 * limit))
+    return used + count + LEAST <= limit

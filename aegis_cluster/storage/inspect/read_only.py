@@ -25,7 +25,7 @@ class ReadOnlyDisk(RealDisk):
     """The real file system, only for reading."""
 
     def open(self, path: str, *, create: bool = False) -> RealFile:
-        return ReadOnlyFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+        return ReadOnlyFile(os.open(path, os.O_RDONLY))
 
     def sync_dir(self, path: str) -> None:
         """Do nothing, because nothing was written."""

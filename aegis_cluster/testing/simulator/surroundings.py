@@ -145,6 +145,7 @@ class Surroundings:
         return [
             (place, name, self._only_here(value, getattr(place, name)))
             for place, name, value in wanted
+            if hasattr(place, name)  # Windows lacks some clocks
         ]
 
     def _only_here(self, simulated: Any, real: Any) -> Any:

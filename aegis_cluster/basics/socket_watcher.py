@@ -1,0 +1,125 @@
+"""Watches sockets for an event loop that cannot do so itself, like the default one of Windows.
+
+The idea: a thread waits in `select`, and has the loop call the callbacks. It waits again only after
+they have run, because the sockets stay ready until then. It ends with its last socket.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import threading
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, Protocol
+from weakref import WeakValueDictionary
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable
+
+    Callbacks = dict[int, Callable[[], object]]
+
+_LOOK_S: Final = 1.0
+"""Seconds after which the thread looks whether the event loop was closed."""
+_RETRY_S: Final = 0.001
+
+
+class Watcher(Protocol):
+    """The calls of an event loop that watch sockets."""
+
+    def add_reader(self, descriptor: int, callback: Callable[[], object], /) -> None: ...
+    def add_writer(self, descriptor: int, callback: Callable[[], object], /) -> None: ...
+    def remove_reader(self, descriptor: int, /) -> object: ...
+    def remove_writer(self, descriptor: int, /) -> object: ...
+
+
+class ThreadWatcher:
+    """A `Watcher` beside one event loop. Only that loop's thread may call it."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._readers: Callbacks = {}
+        self._writers: Callbacks = {}
+        self._changing = threading.Lock()
+        self._bell: socket.socket | None = None
+        """Wakes the thread; None: there is none."""
+
+    def add_reader(self, descriptor: int, callback: Callable[[], object], /) -> None:
+        self._change(self._readers, descriptor, callback)
+
+    def add_writer(self, descriptor: int, callback: Callable[[], object], /) -> None:
+        self._change(self._writers, descriptor, callback)
+
+    def remove_reader(self, descriptor: int, /) -> None:
+        self._change(self._readers, descriptor, None)
+
+    def remove_writer(self, descriptor: int, /) -> None:
+        self._change(self._writers, descriptor, None)
+
+    def _change(
+        self, callbacks: Callbacks, descriptor: int, callback: Callable[[], object] | None
+    ) -> None:
+        with self._changing:
+            if callback is not None:
+                callbacks[descriptor] = callback
+            elif callbacks.pop(descriptor, None) is None:
+                return
+            if self._bell is None:
+                self._bell, ear = socket.socketpair()
+                self._bell.setblocking(False)
+                ends = (self._bell, ear)
+                threading.Thread(
+                    target=self._run, args=ends, name="aegis-watch", daemon=True
+                ).start()
+            else:
+                with suppress(OSError):  # it has rung often enough
+                    self._bell.send(b"\0")
+
+    def _run(self, bell: socket.socket, ear: socket.socket) -> None:
+        with bell, ear:
+            while True:
+                with self._changing:
+                    readers, writers = dict(self._readers), dict(self._writers)
+                    if not (readers or writers) or self._loop.is_closed():
+                        self._bell = None
+                        return
+                self._turn(ear, readers, writers)
+
+    def _turn(self, ear: socket.socket, readers: Callbacks, writers: Callbacks) -> None:
+        try:  # Windows reports a connection that could not be opened in the third list
+            readable, writable, failed = select.select(
+                [ear.fileno(), *readers], [*writers], [*writers], _LOOK_S
+            )
+        except OSError:  # a socket was removed and closed meanwhile
+            time.sleep(_RETRY_S)
+            return
+        if ear.fileno() in readable:
+            readable.remove(ear.fileno())
+            ear.recv(4_096)
+        due = [(self._readers, ready, readers[ready]) for ready in readable]
+        due += [(self._writers, ready, writers[ready]) for ready in {*writable, *failed}]
+        if not due:
+            return
+        called = threading.Event()
+
+        def call() -> None:
+            try:
+                for callbacks, descriptor, callback in due:
+                    if callbacks.get(descriptor) is callback:
+                        callback()
+            finally:
+                called.set()
+
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(call)
+        while not self._loop.is_closed() and not called.wait(_LOOK_S):
+            pass
+
+
+_WATCHERS: Final[WeakValueDictionary[int, ThreadWatcher]] = WeakValueDictionary()
+
+
+def watcher_beside(loop: asyncio.AbstractEventLoop) -> ThreadWatcher:
+    """The watcher that all sockets of an event loop share."""
+    return _WATCHERS.setdefault(id(loop), ThreadWatcher(loop))

@@ -1,0 +1,521 @@
+"""All calls that depend on the operating system, or on how Python was built.
+
+The idea: each function asks whether a call exists, never which system this is. Builds of Python for
+the same system differ, and a test can take any call away.
+
+The rule it protects: a missing call has a substitute that keeps the same promise, or it leads to a
+sentence that says what this system cannot do.
+"""
+
+from __future__ import annotations
+
+import errno
+import importlib
+import os
+import select
+import signal
+import socket
+import struct
+import sys
+import time
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
+
+from aegis_cluster.errors import ConfigError
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable, Sequence
+
+    from aegis_cluster.basics.socket_watcher import Watcher
+
+    Buffer = bytes | bytearray | memoryview
+
+
+def _optional(name: str) -> Any:
+    try:
+        return importlib.import_module(name)
+    except ImportError:
+        return None
+
+
+_fcntl = _optional("fcntl")
+_msvcrt = _optional("msvcrt")
+_pwd = _optional("pwd")
+_resource = _optional("resource")
+
+
+@cache
+def _c_function(name: str) -> Any:
+    """A function of the C library; None if it is missing, or if Python cannot call C."""
+    try:
+        import ctypes
+
+        return getattr(ctypes.CDLL(None), name, None)
+    except (ImportError, OSError, TypeError):
+        return None
+
+
+def _text_of(path: str) -> str:
+    """The content of a file of Linux's kernel; "" if there is none."""
+    try:
+        return Path(path).read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return ""
+
+
+def _sysctl(name: str) -> str:
+    """A text of macOS's kernel; "" if there is none."""
+    ask = _c_function("sysctlbyname")
+    if ask is None:
+        return ""
+    import ctypes
+
+    text = ctypes.create_string_buffer(256)
+    size = ctypes.c_size_t(len(text))
+    failed = ask(name.encode(), text, ctypes.byref(size), None, ctypes.c_size_t(0))
+    return "" if failed else text.value.decode(errors="replace")
+
+
+def require_nodes() -> None:
+    """Raise `ConfigError` on a system that can only run clients."""
+    if _fcntl is None or not (hasattr(os, "pread") and hasattr(select, "poll")):
+        raise _only_clients()
+
+
+def _only_clients() -> ConfigError:
+    return ConfigError(
+        "Nodes, their files and `StreamingEngine.open` need Linux or macOS. Run a node there, or in"
+        " WSL or Docker, and connect to it."
+    )
+
+
+def _of_nodes(module: object, name: str) -> Any:
+    """A call that only nodes need, and that has no substitute. Raises `ConfigError`."""
+    call = getattr(module, name, None)
+    if call is None:
+        raise _only_clients()
+    return call
+
+
+# ---- files
+
+_NO_FULL_SYNC: Final = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)
+"""What file systems of macOS answer that cannot flush their drive, such as those of a network."""
+_SYNC_FILE_RANGE_WRITE: Final = 2
+"""Without the flags that wait. They would take the report of an error away from `sync_data`."""
+
+
+def sync_file(descriptor: int) -> None:
+    """Return once a file or directory survives a power loss. On macOS, `fsync` leaves the bytes in
+    the drive's cache."""
+    full_sync = getattr(_fcntl, "F_FULLFSYNC", None)
+    if full_sync is not None:
+        try:
+            _fcntl.fcntl(descriptor, full_sync)
+            return
+        except OSError as error:
+            if error.errno not in _NO_FULL_SYNC:
+                raise
+    os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Like `sync_file`, but a file's times and a smaller size need not be written."""
+    if hasattr(os, "fdatasync") and not hasattr(_fcntl, "F_FULLFSYNC"):
+        os.fdatasync(descriptor)
+    else:
+        sync_file(descriptor)
+
+
+def start_sync(descriptor: int) -> None:
+    """Let the disk begin with a file's written bytes, if the system takes such a hint."""
+    begin = _c_function("sync_file_range")
+    if begin is not None:
+        begin(descriptor, _whole_file(), _whole_file(), _SYNC_FILE_RANGE_WRITE)
+
+
+@cache
+def _whole_file() -> object:
+    import ctypes
+
+    return ctypes.c_int64(0)
+
+
+def open_directory(path: str | Path) -> int:
+    """Return a descriptor with which a directory can be synced or locked."""
+    return os.open(path, os.O_RDONLY | _of_nodes(os, "O_DIRECTORY"))
+
+
+def read_at(descriptor: int, size: int, position: int) -> bytes:
+    """Read up to `size` bytes. Several threads may use the descriptor."""
+    data: bytes = _of_nodes(os, "pread")(descriptor, size, position)
+    return data
+
+
+def write_at(descriptor: int, buffers: Sequence[Buffer], position: int) -> int:
+    """Write buffers one after the other. Returns the number of bytes, which may be too few."""
+    if len(buffers) > 1 and hasattr(os, "pwritev"):
+        return os.pwritev(descriptor, buffers, position)
+    data = buffers[0] if len(buffers) == 1 else b"".join(buffers)
+    written: int = _of_nodes(os, "pwrite")(descriptor, data, position)
+    return written
+
+
+def reserve_space(descriptor: int, start: int, end: int) -> bool:
+    """Give a file space on the disk without writing it. Returns False if the system cannot."""
+    if not hasattr(os, "posix_fallocate"):
+        return False
+    os.posix_fallocate(descriptor, start, end - start)
+    return True
+
+
+def forget_cached(descriptor: int, start: int, end: int) -> None:
+    """Let a range of a file leave the page cache, if the system takes such a hint."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, start, end - start, os.POSIX_FADV_DONTNEED)
+
+
+def try_lock(descriptor: int, *, shared: bool = False) -> bool:
+    """Lock a file until the descriptor is closed, or its process ends in any way. Returns False if
+    another descriptor has the lock. Windows has no shared locks."""
+    if _fcntl is not None:
+        try:
+            _fcntl.flock(
+                descriptor, (_fcntl.LOCK_SH if shared else _fcntl.LOCK_EX) | _fcntl.LOCK_NB
+            )
+        except BlockingIOError:
+            return False
+        return True
+    if _msvcrt is None:
+        raise ConfigError("This Python cannot lock files: it has neither fcntl nor msvcrt.")
+    try:
+        _msvcrt.locking(descriptor, _msvcrt.LK_NBLCK, 1)
+    except PermissionError:
+        return False
+    return True
+
+
+# ---- the limit of open files
+
+_UNLIMITED_FILES: Final = 2**20
+_MACOS_FILES_MAX: Final = 10_240
+"""OPEN_MAX, which macOS always grants, though its hard limit is "unlimited"."""
+
+
+def open_files() -> int | None:
+    """The number of this process's descriptors; None if none is left to look with."""
+    try:
+        return len(os.listdir("/dev/fd"))
+    except OSError:
+        return None
+
+
+def open_files_limit() -> int:
+    """The number of descriptors that this process may have now."""
+    if _resource is None:
+        return _UNLIMITED_FILES
+    return _as_count(_resource.getrlimit(_resource.RLIMIT_NOFILE)[0])
+
+
+def raise_open_files_limit(wanted: int | None = None) -> int:
+    """Raise the limit to `wanted`, or as close to it as the system allows; None: as far as it goes.
+    Returns the limit."""
+    limit = open_files_limit()
+    if _resource is None:
+        return limit
+    hard = _resource.getrlimit(_resource.RLIMIT_NOFILE)[1]
+    asked = _as_count(hard) if wanted is None else min(wanted, _as_count(hard))
+    while asked > limit:
+        with suppress(OSError, ValueError):
+            _resource.setrlimit(_resource.RLIMIT_NOFILE, (asked, hard))
+            return asked
+        asked = max(asked // 2, _MACOS_FILES_MAX) if asked > _MACOS_FILES_MAX else asked // 2
+    return limit
+
+
+def _as_count(limit: int) -> int:
+    return _UNLIMITED_FILES if limit == _resource.RLIM_INFINITY else limit
+
+
+# ---- the machine and its clocks
+
+_TIMEX_BYTES: Final = 512
+"""The structure `timex` needs 208 bytes."""
+_TIME_ERROR: Final = 5
+
+
+def steady_ns() -> int:
+    """Nanoseconds of a clock that nobody can set, and that all processes of the machine share. It
+    continues while the machine is suspended: on macOS the raw clock does, on Windows the monotonic
+    one."""
+    clock = getattr(time, "CLOCK_BOOTTIME", None) or getattr(time, "CLOCK_MONOTONIC_RAW", None)
+    if clock is None or not hasattr(time, "clock_gettime_ns"):
+        return time.monotonic_ns()
+    return time.clock_gettime_ns(clock)
+
+
+def boot_id() -> str:
+    """An id that changes with each start of the machine; "" if the system has none."""
+    return _text_of("/proc/sys/kernel/random/boot_id").strip() or _sysctl("kern.bootsessionuuid")
+
+
+def is_clock_synchronised() -> bool:
+    """Whether NTP is known to keep the time of day.
+
+    adjtimex(2) returns TIME_ERROR until NTP has set the clock, and after anything else has set it.
+    """
+    ask = _c_function("adjtimex")
+    if ask is None:
+        return False
+    import ctypes
+
+    state: int = ask(ctypes.create_string_buffer(_TIMEX_BYTES))
+    return 0 <= state < _TIME_ERROR
+
+
+def processor_name() -> str:
+    """The model of the machine's processor; "" if it is not known."""
+    for line in _text_of("/proc/cpuinfo").splitlines():
+        if line.startswith("model name"):
+            return line.partition(":")[2].strip()
+    return _sysctl("machdep.cpu.brand_string")
+
+
+# ---- users
+
+
+def user_id() -> str:
+    """The user of this process, as a part of a file's name."""
+    if hasattr(os, "getuid"):
+        return str(os.getuid())
+    return "".join(filter(str.isalnum, os.environ.get("USERNAME", ""))) or "user"
+
+
+def has_file_modes() -> bool:
+    """Whether a file's mode says who may read it. On Windows, every mode allows it to all."""
+    return hasattr(os, "getuid")
+
+
+def is_root() -> bool:
+    return hasattr(os, "geteuid") and os.geteuid() == 0
+
+
+def give_to(user: str, path: Path) -> None:
+    """Make a user the owner of a file. Only root can."""
+    entry = _of_nodes(_pwd, "getpwnam")(user)
+    os.chown(path, entry.pw_uid, entry.pw_gid)
+
+
+# ---- processes and signals
+
+SIGKILL: Final[signal.Signals] = getattr(signal, "SIGKILL", signal.SIGTERM)
+SIGQUIT: Final[signal.Signals] = getattr(signal, "SIGQUIT", signal.SIGTERM)
+_PR_SET_PDEATHSIG: Final = 1
+_TICKS_FIELD: Final = 22 - 3
+"""The index of `starttime` in /proc/PID/stat, counted from the third field."""
+
+
+def signals(*names: str) -> tuple[signal.Signals, ...]:
+    """The signals of these names that the system has."""
+    return tuple(getattr(signal, name) for name in names if hasattr(signal, name))
+
+
+def on_signal(loop: asyncio.AbstractEventLoop, number: int, handler: Callable[[], object]) -> None:
+    """Let a signal call `handler` in the event loop of the main thread, until that is closed."""
+
+    def pass_on(*_: object) -> None:
+        if loop.is_closed():
+            signal.signal(number, before)
+            signal.raise_signal(number)
+        else:
+            loop.call_soon_threadsafe(handler)
+
+    try:
+        loop.add_signal_handler(number, handler)
+    except NotImplementedError:
+        before = signal.signal(number, pass_on)
+
+
+def after_fork(in_child: Callable[[], object]) -> None:
+    """Have a function called in every process that is forked from this one."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=in_child)
+
+
+def start_detached(command: Sequence[str], output: BinaryIO, heeds: Sequence[int]) -> int:
+    """Start a program in a session of its own, so that it survives this terminal. Returns its id.
+
+    heeds: signals that it must not ignore, even if this process does, as under `nohup`.
+    """
+    import subprocess
+
+    ignored = [number for number in heeds if signal.getsignal(number) is signal.SIG_IGN]
+
+    def heed() -> None:
+        for number in ignored:
+            signal.signal(number, signal.SIG_DFL)
+
+    process = subprocess.Popen(
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=output,
+        stderr=output,
+        start_new_session=True,
+        preexec_fn=heed if ignored else None,
+    )
+    process.returncode = 0  # or the object would wait for the process, and warn that it runs
+    return process.pid
+
+
+def exit_code(child: int) -> int | None:
+    """The exit code of a process that this one has started; None while it runs."""
+    pid, status = os.waitpid(child, _of_nodes(os, "WNOHANG"))
+    return os.waitstatus_to_exitcode(status) if pid else None
+
+
+def kill_me_with_parent() -> bool:
+    """Let the kernel kill this process when the thread ends that has started it. Returns False if
+    the system cannot."""
+    ask = _c_function("prctl")
+    return ask is not None and bool(ask(_PR_SET_PDEATHSIG, int(SIGKILL), 0, 0, 0) == 0)
+
+
+def group_of(pid: int) -> int:
+    """The id of a process's group. Raises `ProcessLookupError`."""
+    group: int = _of_nodes(os, "getpgid")(pid)
+    return group
+
+
+def signal_group(group: int, name: str) -> None:
+    """Send the signal of this name to all processes of a group."""
+    _of_nodes(os, "killpg")(group, _of_nodes(signal, name))
+
+
+def start_ticks(pid: int) -> int | None:
+    """Clock ticks from the boot to the start of a process; None if they are not known."""
+    fields = _text_of(f"/proc/{pid}/stat").rpartition(")")[2].split()
+    return int(fields[_TICKS_FIELD]) if len(fields) > _TICKS_FIELD else None
+
+
+def be_nice(steps: int) -> None:
+    """Let other processes have the processor first, if the system can."""
+    if hasattr(os, "nice"):
+        os.nice(steps)
+
+
+# ---- sockets
+
+READABLE: Final[int] = getattr(select, "POLLIN", 1)
+WRITABLE: Final[int] = getattr(select, "POLLOUT", 4)
+CONNECTING: Final = (0, errno.EINPROGRESS, errno.EWOULDBLOCK)
+"""What `connect_ex` returns for a connection that is being opened. The last one is Windows's."""
+_JOINED_BYTES_MAX: Final = 256 * 1024
+_TCP_INFO: Final = struct.Struct("=52xI72xQ")
+"""`tcpi_last_data_recv` and, since Linux 4.1, `tcpi_bytes_received` (linux/tcp.h)."""
+_TCP_CONNECTION_INFO: Final = struct.Struct("=88xQ16x")
+"""`tcpi_rxbytes` of macOS (netinet/tcp.h)."""
+
+
+def new_poll() -> Any:
+    """A `select.poll`, for a few descriptors."""
+    return _of_nodes(select, "poll")()
+
+
+def new_large_poll() -> tuple[Any, int]:
+    """A poll whose cost does not grow with idle descriptors, if the system has one, and the
+    milliseconds in one unit of its timeouts."""
+    return (select.epoll(), 1_000) if hasattr(select, "epoll") else (new_poll(), 1)
+
+
+def is_readable(source: Any, wait_s: float = 0.0) -> bool:
+    """Whether a socket, or an object with its `fileno`, has input or has ended within this time."""
+    if not hasattr(select, "poll"):  # `select` refuses descriptors from 1,024 on, but on Windows
+        return bool(select.select([source], [], [], wait_s)[0])
+    poll = select.poll()
+    poll.register(source, READABLE)
+    return bool(poll.poll(wait_s * 1_000))
+
+
+def watch(
+    loop: asyncio.AbstractEventLoop, descriptor: int, readable: Callable[[], object]
+) -> Watcher:
+    """Call `readable` in an event loop whenever a socket is. Returns what watches the socket: the
+    loop, unless it cannot, like the default one of Windows."""
+    try:
+        loop.add_reader(descriptor, readable)
+    except NotImplementedError:
+        from aegis_cluster.basics.socket_watcher import watcher_beside
+
+        watcher = watcher_beside(loop)
+        watcher.add_reader(descriptor, readable)
+        return watcher
+    return loop
+
+
+def tune_connection(handle: socket.socket, stall_ms: int) -> None:
+    """Let a TCP connection send at once, and break if the other end accepts nothing for `stall_ms`,
+    as far as the system can."""
+    with suppress(OSError):  # macOS refuses options once the other end has refused or left
+        handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        handle.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if hasattr(socket, "TCP_USER_TIMEOUT"):
+            handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, stall_ms)
+
+
+def send_parts(handle: socket.socket, parts: Sequence[Buffer]) -> int:
+    """Send parts one after the other, in one call. Returns the number of bytes that were taken."""
+    if hasattr(handle, "sendmsg"):
+        return handle.sendmsg(parts)
+    return handle.send(_first_bytes(parts))
+
+
+def write_parts(descriptor: int, parts: Sequence[Buffer]) -> int:
+    """The same as `send_parts`, for a socket that belongs to another object."""
+    written: int = _of_nodes(os, "writev")(descriptor, parts)
+    return written
+
+
+def _first_bytes(parts: Sequence[Buffer]) -> bytes:
+    """Join only as much as a socket may take, or a long queue would be copied again and again."""
+    joined, room = [], _JOINED_BYTES_MAX
+    for part in parts:
+        joined.append(memoryview(part)[:room])
+        room -= len(joined[-1])
+        if not room:
+            break
+    return b"".join(joined)
+
+
+class TcpCounts(NamedTuple):
+    received: int
+    """The number of received bytes."""
+    silent_ms: int | None
+    """Milliseconds since the last of them; None: the system does not tell."""
+
+
+def counts_tcp_bytes() -> bool:
+    """Whether the system has `tcp_counts`."""
+    return hasattr(socket, "TCP_CONNECTION_INFO") or _has_tcp_info()
+
+
+def _has_tcp_info() -> bool:
+    """Other systems have an option of this name with another structure."""
+    return hasattr(socket, "TCP_INFO") and sys.platform == "linux"
+
+
+def tcp_counts(handle: socket.socket) -> TcpCounts | None:
+    """What the kernel knows about a connection; None if it counts no bytes. Raises `OSError`."""
+    of_macos = getattr(socket, "TCP_CONNECTION_INFO", None)
+    if of_macos is not None:
+        info = handle.getsockopt(socket.IPPROTO_TCP, of_macos, _TCP_CONNECTION_INFO.size)
+        if len(info) == _TCP_CONNECTION_INFO.size:
+            return TcpCounts(_TCP_CONNECTION_INFO.unpack(info)[0], None)
+    elif _has_tcp_info():
+        info = handle.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        if len(info) == _TCP_INFO.size:
+            silent_ms, received = _TCP_INFO.unpack(info)
+            return TcpCounts(received, silent_ms)
+    return None
