@@ -1,5 +1,7 @@
 # Three nodes with keys:   docker compose -f docker-compose.cluster.yml up --build --detach
 # A command as a client:   docker compose -f docker-compose.cluster.yml run --rm client topic list
+# As brokers for Kafka's clients, too, at 127.0.0.1:9092 to 9094 and without a login:
+#                          AEGIS_KAFKA=yes docker compose -f docker-compose.cluster.yml up --build --detach
 #
 # Every node makes its own key pair at its first start, in its own volume; only public keys are
 # shared. `format` runs first, once for all nodes: it gives empty volumes their identity.
@@ -10,6 +12,8 @@ x-node: &node
   init: true
   restart: unless-stopped
   stop_grace_period: 20s
+  environment:
+    AEGIS_ETC: /etc/aegis${AEGIS_KAFKA:+/kafka}
   depends_on:
     format:
       condition: service_completed_successfully
@@ -40,6 +44,7 @@ services:
     <<: *node
     hostname: node-1
     command: ["run", "node-1"]
+    ports: ["127.0.0.1:${AEGIS_KAFKA:+9092}:19092"]
     healthcheck:
       <<: *health
       test: ["CMD", "aegis-entrypoint", "health", "node-1"]
@@ -51,6 +56,7 @@ services:
     <<: *node
     hostname: node-2
     command: ["run", "node-2"]
+    ports: ["127.0.0.1:${AEGIS_KAFKA:+9093}:19092"]
     healthcheck:
       <<: *health
       test: ["CMD", "aegis-entrypoint", "health", "node-2"]
@@ -62,6 +68,7 @@ services:
     <<: *node
     hostname: node-3
     command: ["run", "node-3"]
+    ports: ["127.0.0.1:${AEGIS_KAFKA:+9094}:19092"]
     healthcheck:
       <<: *health
       test: ["CMD", "aegis-entrypoint", "health", "node-3"]

@@ -227,6 +227,15 @@ class HostPort(NamedTuple):
         return f"{_bracketed(self.host)}:{self.port}"
 
 
+class KafkaListener(NamedTuple):
+    """Another address for clients of Kafka. A client that comes through it is told the addresses
+    that the listeners of this name have on all nodes."""
+
+    name: str
+    address: HostPort
+    advertised: HostPort | None = None
+
+
 def _bracketed(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
@@ -288,6 +297,11 @@ def is_wildcard(host: str) -> bool:
     """Whether this stands for all addresses of this machine, 0.0.0.0 or ::."""
     address = _ip(host)
     return address is not None and address.is_unspecified
+
+
+def from_here(address: HostPort) -> HostPort:
+    """The address at which programs of this machine reach what listens at `address`."""
+    return address._replace(host="127.0.0.1") if is_wildcard(address.host) else address
 
 
 def host_of(endpoint: str) -> str | None:
@@ -373,6 +387,21 @@ def _node_name(value: object) -> str:
     return value
 
 
+def _listener(value: object) -> KafkaListener:
+    written = KafkaListener(**value)  # type: ignore[arg-type]  # others raise a TypeError
+    advertised = None if written.advertised is None else _reached_at(written.advertised)
+    return KafkaListener(_node_name(written.name), _served_at(written.address), advertised)
+
+
+def _listeners(value: object) -> tuple[KafkaListener, ...]:
+    if not isinstance(value, list) or len(value) > limits.KAFKA_LISTENERS_MAX:
+        raise TypeError(value)
+    listeners = tuple(map(_listener, value))
+    if len({listener.name for listener in listeners}) != len(listeners):
+        raise ValueError(value)
+    return listeners
+
+
 NODE_NAME: Final = Kind('letters, digits, ".", "_" and "-", at most 63 of them', _node_name)
 HOST: Final = Kind(HOST_ALLOWED, _host)
 BIND: Final = Kind('an address, such as "10.0.0.5", or "0.0.0.0" for all of them', _bind_address)
@@ -385,6 +414,12 @@ SERVED_HERE: Final = Kind(
     _served_here,
 )
 REACHED_AT: Final = Kind('"host:port", such as "10.0.0.5:9092"', _reached_at)
+LISTENERS: Final = Kind(
+    f"up to {limits.KAFKA_LISTENERS_MAX} listeners with different names, such as"
+    ' [{name = "host", address = "0.0.0.0:19092", advertised = "127.0.0.1:9092"}]; `advertised` may'
+    " be left out",
+    _listeners,
+)
 PEERS: Final = Kind(
     'the base address of every node, this one included, once each: ["127.0.0.1:7100", …] or '
     '["[::1]:7100", …]',
@@ -457,6 +492,8 @@ class NodeConfig:
     """Whether a topic is created when a client of Kafka names it."""
     kafka_partitions: int = setting(_PARTITIONS, default=limits.KAFKA_PARTITIONS_DEFAULT)
     """The partitions of a topic that such a client creates without giving a number."""
+    kafka_listeners: tuple[KafkaListener, ...] = setting(LISTENERS, default=())
+    """More addresses for these clients, beside `kafka`."""
 
     @property
     def address(self) -> NodeAddress:
@@ -471,11 +508,28 @@ class NodeConfig:
     @property
     def kafka_reached_at(self) -> HostPort | None:
         """The address at which clients of Kafka reach it; None: it serves none."""
-        if self.kafka is None:
-            return None
-        if self.kafka_advertised is not None:
-            return self.kafka_advertised
-        return self.kafka._replace(host=self.host) if is_wildcard(self.kafka.host) else self.kafka
+        return self.kafka and (self.kafka_advertised or self._told_of(self.kafka))
+
+    @property
+    def listeners_reached_at(self) -> dict[str, HostPort]:
+        """The same for each of `kafka_listeners`, by its name."""
+        return {
+            name: advertised or self._told_of(address)
+            for name, address, advertised in self.kafka_listeners
+        }
+
+    def _told_of(self, address: HostPort) -> HostPort:
+        """What clients are told of a listener that advertises nothing else."""
+        if (address.host, self.host) == ("0.0.0.0", "::1"):  # it listens at no address of IPv6
+            return from_here(address)
+        return address._replace(host=self.host) if is_wildcard(address.host) else address
+
+    @property
+    def gateway_addresses(self) -> list[tuple[str, HostPort]]:
+        """The addresses at which its gateways listen, each with its key in the file."""
+        addresses = [("kafka", self.kafka), ("http", self.http)]
+        addresses += [("kafka_listeners", listener.address) for listener in self.kafka_listeners]
+        return [(key, address) for key, address in addresses if address is not None]
 
     @property
     def has_keys(self) -> bool:
@@ -563,12 +617,14 @@ def _check_gateways(config: NodeConfig, file: Path) -> None:
         )
     has_login = config.kafka_users and config.tls.certificate is not None
     login = " let clients log in over TLS (`kafka_users = true` and `[node.tls]`), or,"
-    for name, served_at, is_guarded, guard in (
-        ("kafka", config.kafka, has_login, login),
-        ("http", config.http, False, ""),
-    ):
-        if served_at is None:
-            continue
+    if config.kafka_listeners and config.kafka is None:
+        raise ConfigError(
+            f"{file}: `node.kafka` is missing; `node.kafka_listeners` adds addresses to that one",
+            file=str(file),
+            key="node.kafka",
+        )
+    for name, served_at in config.gateway_addresses:
+        is_guarded, guard = (False, "") if name == "http" else (has_login, login)
         if config.has_keys and config.security.gateway is None:
             raise ConfigError(
                 f"{file}: `node.security.gateway` is missing; `node.{name}` needs it, because this"

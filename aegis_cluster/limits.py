@@ -286,6 +286,8 @@ STREAM_CYCLE_RECORDS_MAX: Final = 20_000
 
 # The gateway for Kafka's clients
 KAFKA_REQUEST_BYTES_MAX: Final = 60 * MIB
+KAFKA_LISTENERS_MAX: Final = 8
+"""Addresses of a gateway beside its first one."""
 KAFKA_LOGIN_BYTES_MAX: Final = 64 * KIB
 """One request of a client that has not logged in yet."""
 KAFKA_REQUEST_ITEMS_MAX: Final = 200_000

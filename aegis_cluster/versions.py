@@ -158,6 +158,9 @@ KAFKA_CONFIGS: Final = Addition(
 UNDERSCORED_TOPICS: Final = Addition(
     "topics in `__cluster` and its snapshots", "users' topics whose names begin with `__`", 2
 )
+KAFKA_LISTENERS: Final = Addition(
+    "announcements of nodes in the cluster view", "the addresses of `kafka_listeners`", 3, True
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -6,13 +6,16 @@ import asyncio
 import gc
 import logging
 import signal
+import socket
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics import system
 from aegis_cluster.client.gateway_start import gateway_start
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.kafka.assembly import assemble
+from aegis_cluster.kafka.gateway import FIRST_LISTENER
 from aegis_cluster.kafka.server import GREETING_S
 from aegis_cluster.network.gateway_arguments import EXIT_CONFIG
 
@@ -31,16 +34,23 @@ async def serve(start: GatewayStart, tls: ssl.SSLContext | None) -> None:
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
     system.on_signal(loop, signal.SIGTERM, stop.set)
     server = assemble(start.arguments)
-    listening = await loop.create_server(
-        server.accept,
-        sock=start.listener,
-        backlog=BACKLOG,
-        ssl=tls,
-        ssl_handshake_timeout=None if tls is None else GREETING_S,
-    )
-    _log.info("Clients of Kafka are served at %s.", start.advertised)
+    others = start.arguments.others
+    sockets = {other.name: socket.socket(fileno=other.descriptor) for other in others}
+    listening = [
+        await loop.create_server(
+            partial(server.accept, name),
+            sock=listener,
+            backlog=BACKLOG,
+            ssl=tls,
+            ssl_handshake_timeout=None if tls is None else GREETING_S,
+        )
+        for name, listener in {FIRST_LISTENER: start.listener, **sockets}.items()
+    ]
+    addresses = [start.advertised, *(other.advertised for other in others)]
+    _log.info("Clients of Kafka are served at %s.", " and ".join(map(str, addresses)))
     await stop.wait()
-    listening.close()
+    for listener in listening:
+        listener.close()
     server.close()
     await server.gateway.close()
     await server.gateway.cluster.close()

@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 def assemble(given: GatewayArguments) -> Server:
     """The server of a gateway and its client of the cluster, for the running event loop."""
     cluster = cluster_of(given)
-    brokers = Brokers(
-        Broker(given.node, *given.advertised), cluster, given.nodes[0], given.nodes[1:]
-    )
+    others = {other.name: other.advertised for other in given.others}
+    own = Broker(given.node, *given.advertised, others)
+    brokers = Brokers(own, cluster, given.nodes[0], given.nodes[1:])
     security = ("SASL_" if given.users else "") + ("SSL" if given.certificate else "PLAINTEXT")
     settings = Settings(given.create_topics, given.partitions, given.first_join_ms, security)
     return Server(Gateway(cluster, given.node, brokers, settings), HANDLERS, users=given.users)

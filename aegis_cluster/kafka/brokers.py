@@ -14,11 +14,13 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.client.connection.first_answer import first_answer
 from aegis_cluster.errors import AegisError, NotReady
 from aegis_cluster.ids import NodeId
+from aegis_cluster.kafka.gateway import FIRST_LISTENER
 from aegis_cluster.wire.messages.records import AskView
 
 if TYPE_CHECKING:
@@ -36,11 +38,20 @@ AGAIN_S: Final = 0.1
 
 
 class Broker(NamedTuple):
-    """A node with a gateway, and the address of that."""
+    """A node with a gateway, and the address of that. others: those of its other listeners."""
 
     node: NodeId
     host: str
     port: int
+    others: Mapping[str, Sequence[Any]] = MappingProxyType({})
+
+    def reached_by(self, listener: str) -> tuple[NodeId, str, int] | None:
+        """The node, host and port for a client that has come through a listener; None if this
+        broker has none of that name."""
+        if listener == FIRST_LISTENER:
+            return self.node, self.host, self.port
+        address = self.others.get(listener)
+        return None if address is None else (self.node, address[0], address[1])
 
 
 class Brokers:
@@ -65,6 +76,10 @@ class Brokers:
         """Return all brokers, by node. The own one is always among them."""
         return sorted(self._known.values())
 
+    def reached_by(self, listener: str) -> list[tuple[NodeId, str, int]]:
+        """Return the brokers that a client of this listener is told of."""
+        return [address for broker in self.all() if (address := broker.reached_by(listener))]
+
     def of(self, leader: NodeId) -> Broker:
         """Return the broker that serves what this node leads."""
         found = self._known.get(leader)
@@ -87,7 +102,8 @@ class Brokers:
         known = {self._own.node: self._own}
         for said in view["nodes"]:
             if said["up"] and said.get("kafka"):
-                known.setdefault(said["node"], Broker(NodeId(said["node"]), *said["kafka"]))
+                (host, port), others = said["kafka"], said.get("kafka_listeners", {})
+                known.setdefault(said["node"], Broker(NodeId(said["node"]), host, port, others))
         self._known = known
         self._down = {said["node"] for said in view["nodes"] if not said["up"]} - {self._own.node}
 

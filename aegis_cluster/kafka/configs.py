@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import limits
+from aegis_cluster.config import HostPort
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.gateway import Settings
@@ -126,10 +127,12 @@ def _broker_configs(gateway: Gateway, broker: str) -> dict[str, object]:
     replicas = max(1, min(DEFAULT_REPLICAS, len(gateway.cluster.metadata.nodes)))
     topic = configs_of(DEFAULTS, replicas)
     own = gateway.brokers.of(gateway.node)
-    host = f"[{own.host}]" if ":" in own.host else own.host
+    listeners = {gateway.settings.security: (own.host, own.port), **own.others}
     return {
         **_chosen_configs(gateway.settings),
-        "advertised.listeners": f"{gateway.settings.security}://{host}:{own.port}",
+        "advertised.listeners": ",".join(
+            f"{name}://{HostPort(*address)}" for name, address in listeners.items()
+        ),
         "broker.id": broker,
         "compression.type": topic["compression.type"],
         "default.replication.factor": replicas,

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -29,6 +29,9 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.brokers import Brokers
 
 S = TypeVar("S")
+
+FIRST_LISTENER: Final = ""
+"""The name of the listener at the address `kafka` of a node's file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +64,8 @@ class Peer:
     number: int = 0
     sends_bare_tokens: bool = False
     """Whether the messages of its login come without headers, as after SaslHandshake 0."""
+    listener: str = FIRST_LISTENER
+    """The name of the listener through which it has come."""
     refusal: str = ""
     """Why the connection ends once its requests are answered; "": it does not."""
 

@@ -38,7 +38,7 @@ from aegis_cluster.wire.topic_rules import is_topic_name
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import GroupId, NodeId
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
     from aegis_cluster.kafka.leaders import Lead
     from aegis_cluster.kafka.messages.base import Request
@@ -61,15 +61,27 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
     except AegisError as error:
         # The response has no code for this, and a list without topics would say that none exists.
         raise HangUp(f"The cluster's topics are not known: {error}") from error
+    listener = caller.connection.listener
+    brokers = gateway.brokers.reached_by(listener)
+    if len(brokers) < len(gateway.brokers.all()):
+        _hide_leaders(topics, {node for node, _, _ in brokers}, caller.version)
     for topic in topics if request.include_topic_authorized_operations else ():
         topic.topic_authorized_operations = ON_TOPICS
     return MetadataResponse(
-        brokers=[MetadataResponseBroker(*broker) for broker in gateway.brokers.all()],
+        brokers=[MetadataResponseBroker(*broker) for broker in brokers],
         cluster_id=gateway.cluster.metadata.cluster_id,
-        controller_id=_controller(gateway),
+        controller_id=_controller(gateway, listener),
         topics=topics,
         cluster_authorized_operations=_operations(request),
     )
+
+
+def _hide_leaders(topics: list[MetadataResponseTopic], reached: set[NodeId], version: int) -> None:
+    """Mark the partitions whose leaders lack the client's listener, as Kafka does."""
+    code = ErrorCode.LISTENER_NOT_FOUND if version >= 6 else ErrorCode.LEADER_NOT_AVAILABLE
+    for partition in (partition for topic in topics for partition in topic.partitions):
+        if partition.leader_id >= 0 and partition.leader_id not in reached:
+            partition.error_code, partition.leader_id = code, -1
 
 
 async def _all(gateway: Gateway) -> list[MetadataResponseTopic]:
@@ -153,14 +165,15 @@ def _partition(
     )
 
 
-def _controller(gateway: Gateway) -> int:
+def _controller(gateway: Gateway, listener: str) -> int:
     """Return the broker for changes of topics. Any broker forwards them, so it only has to live."""
     node = gateway.cluster.metadata.controller
-    return gateway.brokers.of(node).node if node else gateway.node
+    broker = gateway.brokers.of(node or gateway.node)
+    return broker.node if broker.reached_by(listener) else gateway.node
 
 
 async def describe_cluster(
-    gateway: Gateway, _: Caller, request: DescribeClusterRequest
+    gateway: Gateway, caller: Caller, request: DescribeClusterRequest
 ) -> DescribeClusterResponse:
     if request.endpoint_type != _BROKERS:
         why = "This address is a broker's. There are no addresses for controllers."
@@ -168,10 +181,11 @@ async def describe_cluster(
     await gateway.brokers.renew()
     with contextlib.suppress(AegisError):
         await gateway.state(Leaders).topics([])
+    listener = caller.connection.listener
     return DescribeClusterResponse(
         cluster_id=gateway.cluster.metadata.cluster_id,
-        controller_id=_controller(gateway),
-        brokers=[DescribeClusterBroker(*broker) for broker in gateway.brokers.all()],
+        controller_id=_controller(gateway, listener),
+        brokers=[DescribeClusterBroker(*broker) for broker in gateway.brokers.reached_by(listener)],
         cluster_authorized_operations=_operations(request),
     )
 
@@ -184,7 +198,7 @@ async def find_coordinator(
     gateway: Gateway, caller: Caller, request: FindCoordinatorRequest
 ) -> FindCoordinatorResponse:
     keys = request.coordinator_keys if caller.version >= 4 else [request.key]
-    found = await _coordinators(gateway, request.key_type, list(keys))
+    found = await _coordinators(gateway, request.key_type, list(keys), caller.connection.listener)
     if caller.version >= 4:
         return FindCoordinatorResponse(coordinators=found)
     (one,) = found
@@ -193,7 +207,7 @@ async def find_coordinator(
     )
 
 
-async def _coordinators(gateway: Gateway, key_type: int, keys: list[str]) -> list[Coordinator]:
+async def _coordinators(gateway: Gateway, key_type: int, keys: list[str], listener: str) -> list[Coordinator]:
     """Name the brokers whose nodes lead the partitions with the state of these keys."""
     home = _HOMES.get(key_type)
     if home is None:
@@ -210,7 +224,11 @@ async def _coordinators(gateway: Gateway, key_type: int, keys: list[str]) -> lis
         lead = leads.get(info.partitions[partition_for(key.encode(), len(info.partitions))].group)
         if lead is None:
             return _nobody(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, "It is being elected.")
-        return Coordinator(key, *gateway.brokers.of(lead.node))
+        broker = gateway.brokers.of(lead.node)
+        if (address := broker.reached_by(listener)) is None:
+            why = f"Its broker, node {broker.node}, has no {listener!r} in `kafka_listeners`."
+            return _nobody(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, why)
+        return Coordinator(key, *address)
 
     return list(map(coordinator, keys))
 

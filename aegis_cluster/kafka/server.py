@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.kafka.connection import Connection
-from aegis_cluster.kafka.gateway import HangUp, Peer
+from aegis_cluster.kafka.gateway import FIRST_LISTENER, HangUp, Peer
 from aegis_cluster.kafka.messages.records import ProduceRequest
 from aegis_cluster.kafka.outlet import Outlet
 from aegis_cluster.kafka.produce import Writer
@@ -57,8 +57,8 @@ class Server:
         self._numbers = itertools.count()
         self._quiet_until = 0.0
 
-    def accept(self) -> Client:
-        return Client(self, Peer(user=self._user, number=next(self._numbers)))
+    def accept(self, listener: str = FIRST_LISTENER) -> Client:
+        return Client(self, Peer(user=self._user, number=next(self._numbers), listener=listener))
 
     def make_room(self) -> None:
         """Close the connections that hold most, until all of them are within the limit."""
@@ -101,7 +101,8 @@ class Client(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         vars(transport)["max_size"] = READ_BYTES  # asyncio has no call for this
         self._outlet = Outlet(self._transport)
-        self._peer.host = (transport.get_extra_info("peername") or ("",))[0]
+        host: str = (transport.get_extra_info("peername") or ("",))[0]
+        self._peer.host = host.removeprefix("::ffff:")  # how a socket for IPv6 shows IPv4
         self._timer = self._loop.call_later(GREETING_S, self._check_silence)
         self._server.clients.add(self)
         if len(self._server.clients) > limits.CONNECTIONS_MAX:

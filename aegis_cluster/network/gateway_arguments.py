@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from importlib.util import find_spec
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -14,6 +14,14 @@ from aegis_cluster.limits import KAFKA_PARTITIONS_DEFAULT
 
 EXIT_CONFIG: Final = 3
 """The exit code of a gateway whose settings are wrong, as that of a shard."""
+
+
+class Listening(NamedTuple):
+    """Another listening socket of a gateway."""
+
+    name: str
+    descriptor: int
+    advertised: HostPort
 
 
 class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -30,6 +38,8 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     gateway starts again, and no other program can take the port meanwhile."""
     advertised: HostPort = HostPort("", 0)
     """The address at which clients reach it."""
+    others: tuple[Listening, ...] = ()
+    """The sockets of `kafka_listeners`."""
     data: str = ""
     """The data endpoint of an embedded node; "": the nodes are in the metadata."""
     insecure: bool = False

@@ -18,6 +18,7 @@ import socket
 import subprocess
 import threading
 import time
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -25,7 +26,7 @@ from msgspec.structs import replace
 from aegis_cluster import limits
 from aegis_cluster.config import HostPort, control_endpoint
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.network.gateway_arguments import EXIT_CONFIG, GatewayArguments
+from aegis_cluster.network.gateway_arguments import EXIT_CONFIG, GatewayArguments, Listening
 from aegis_cluster.node.python_command import python_command, with_large_buffers
 from aegis_cluster.node.supervision import backoff_ms, exit_reason
 from aegis_cluster.security.keys import load_pair
@@ -55,6 +56,8 @@ class Gateway(NamedTuple):
     """The address for clients; None: where it listens."""
     users: bool = False
     """Whether clients must log in."""
+    others: tuple[tuple[str, HostPort, HostPort], ...] = ()
+    """More listeners: the name of each, where it listens, and where it is reached."""
 
 
 KAFKA_MODULE: Final = "aegis_cluster.kafka"
@@ -65,11 +68,10 @@ def gateways_of(config: NodeConfig) -> list[Gateway]:
     """Return the gateways that a node's file asks for."""
     found = []
     if config.kafka is not None:
-        found.append(
-            Gateway(
-                "kafka", KAFKA_MODULE, config.kafka, config.kafka_reached_at, config.kafka_users
-            )
-        )
+        told = config.listeners_reached_at
+        others = tuple((name, address, told[name]) for name, address, _ in config.kafka_listeners)
+        reached_at, users = config.kafka_reached_at, config.kafka_users
+        found.append(Gateway("kafka", KAFKA_MODULE, config.kafka, reached_at, users, others))
     if config.http is not None:
         found.append(Gateway("http", HTTP_MODULE, config.http))
     return found
@@ -101,23 +103,31 @@ class GatewayProcess:
     def __init__(
         self, gateway: Gateway, arguments: GatewayArguments, *, tell: Callable[[str], None]
     ) -> None:
-        """Open its port. Raises `ConfigError` if that is impossible.
+        """Open its ports. Raises `ConfigError` if that is impossible.
 
         tell: writes a line to the log. The gateway's own thread calls it.
         """
         self._gateway = gateway
         self._tell = tell
         self._give_up: Callable[[str], None] = tell
-        self._listener = _listen(gateway)
+        with ExitStack() as opened:
+            first = opened.enter_context(_listen(gateway.name, gateway.listens_at))
+            others = tuple(
+                Listening(name, opened.enter_context(_listen(name, address)).fileno(), reached_at)
+                for name, address, reached_at in gateway.others
+            )
+            self._ports = opened.pop_all()
+        self._descriptors = (first.fileno(), *(other.descriptor for other in others))
         self.reached_at = gateway.reached_at or gateway.listens_at._replace(
-            port=self._listener.getsockname()[1]
+            port=first.getsockname()[1]
         )
         """The address for clients."""
         own = replace(
             arguments,
             parent=os.getpid(),
-            listener=self._listener.fileno(),
+            listener=first.fileno(),
             advertised=self.reached_at,
+            others=others,
             users=gateway.users,
         )
         self._command = [*python_command(gateway.module), own.written()]
@@ -145,7 +155,7 @@ class GatewayProcess:
                 self._process.terminate()
 
     def end(self) -> None:
-        """End the gateway, and close its port."""
+        """End the gateway, and close its ports."""
         self.terminate()
         if self._thread.is_alive():
             self._thread.join(STOP_S)
@@ -154,7 +164,7 @@ class GatewayProcess:
                 if self._process is not None:
                     self._process.kill()
             self._thread.join()
-        self._listener.close()
+        self._ports.close()
 
     # ---- the thread
 
@@ -188,7 +198,7 @@ class GatewayProcess:
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.PIPE,
                     stderr=subprocess.STDOUT,
-                    pass_fds=(self._listener.fileno(),),
+                    pass_fds=self._descriptors,
                     env=with_large_buffers(),
                 )
             except OSError as error:  # out of memory, for example
@@ -213,19 +223,21 @@ def end_all(gateways: Sequence[GatewayProcess]) -> None:
         gateway.end()
 
 
-def _listen(gateway: Gateway) -> socket.socket:
+def _listen(name: str, place: HostPort) -> socket.socket:
     """Open a gateway's port, and wait a moment for a process that is ending. Raises
     `ConfigError`."""
-    place = gateway.listens_at
     deadline = time.monotonic() + BIND_S
     while True:
         try:
             (family, *_, address), *_ = socket.getaddrinfo(*place, type=socket.SOCK_STREAM)
-            return socket.create_server(address, family=family, backlog=BACKLOG)
+            both = place.host == "::" and socket.has_dualstack_ipv6()  # "all addresses"
+            return socket.create_server(
+                address, family=family, backlog=BACKLOG, dualstack_ipv6=both
+            )
         except OSError as error:
             if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
                 raise ConfigError(
-                    f"The address {place} of `{gateway.name}` cannot be used:"
+                    f"The address {place} of `{name}` cannot be used:"
                     f" {error.strerror or error}. Stop the program that has it, or choose another"
                     " port.",
                     address=str(place),

@@ -6,6 +6,8 @@ import socket
 import struct
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.config import from_here
+
 if TYPE_CHECKING:
     from aegis_cluster.config import HostPort, NodeConfig
 
@@ -22,7 +24,7 @@ _ANSWER: Final = struct.Struct(">iii")
 def brokers_at(address: HostPort, timeout_s: float) -> int:
     """Return the number of brokers that the gateway at this address knows. Raises `OSError` if it
     does not answer in time."""
-    with socket.create_connection(address, timeout_s) as connection:
+    with socket.create_connection(from_here(address), timeout_s) as connection:
         connection.sendall(struct.pack(">i", len(_REQUEST)) + _REQUEST)
         with connection.makefile("rb") as incoming:
             answer = incoming.read(_ANSWER.size)
@@ -37,7 +39,7 @@ def is_served(address: HostPort, timeout_s: float) -> bool:
     The node accepts connections before its gateway runs, but only the gateway closes them in order.
     """
     try:
-        with socket.create_connection(address, timeout_s) as connection:
+        with socket.create_connection(from_here(address), timeout_s) as connection:
             connection.shutdown(socket.SHUT_WR)
             connection.recv(1)
     except OSError:
@@ -47,9 +49,12 @@ def is_served(address: HostPort, timeout_s: float) -> bool:
 
 def serves(config: NodeConfig, brokers: int, timeout_s: float) -> bool:
     """Return whether a node's gateway for Kafka answers, and knows so many brokers. One with logins
-    or TLS tells strangers nothing, so it only has to run."""
-    address = config.kafka_reached_at
-    assert address is not None
+    or TLS tells strangers nothing, so it only has to run.
+
+    It is asked where it listens: perhaps only its clients can reach the address that it advertises.
+    """
+    assert config.kafka is not None
+    address = config.kafka
     if config.kafka_users or config.tls.certificate is not None:
         return is_served(address, timeout_s)
     try:

@@ -57,7 +57,7 @@ from aegis_cluster.node.supervisor import STOP_SIGNALS
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
     from pathlib import Path
 
     from aegis_cluster.config import HostPort, NodeAddress, NodeConfig
@@ -150,7 +150,7 @@ class LocalCluster:
                 wanted = self._with_free_ports(wanted)
                 new = new_nodes(self._directory, wanted)
                 for config in new:
-                    _require_gateway_ports(config.name, new_gateways(config, wanted, new))
+                    _require_gateway_ports(config.name, new_gateways(config, wanted, new).items())
                     self._require_ports(config)
                 nodes = ensure_nodes(self._directory, wanted)
             finally:
@@ -161,7 +161,7 @@ class LocalCluster:
                 self._require_ports(node.config, cluster_id_in(node.config.data))
             changes = changes_for(nodes, wanted)
             for change in changes:
-                _require_gateway_ports(change.node.name, change.gateways)
+                _require_gateway_ports(change.node.name, change.gateways.items())
             prepare(changes)
             if any(change.brings_keys for change in changes):
                 self._stop(nodes, hand_over=False)
@@ -205,7 +205,7 @@ class LocalCluster:
     def _require_ports(self, config: NodeConfig, own: str = "") -> None:
         """Raise an error if one of the node's ports is taken. own: id of the cluster that its data
         belongs to."""
-        _require_gateway_ports(config.name, {"kafka": config.kafka, "http": config.http})
+        _require_gateway_ports(config.name, config.gateway_addresses)
         port = self._taken_port(config.address._replace(host=config.listens_at), config.shards)
         if port is None:
             return
@@ -315,8 +315,8 @@ class LocalCluster:
         brokers = sum(node.config.kafka is not None for node in nodes)
         for node in nodes:
             config = node.config
-            if (address := config.kafka_reached_at) is not None:
-                _wait_for_gateway(node, address, partial(serves, config, brokers), deadline)
+            if config.kafka is not None:
+                _wait_for_gateway(node, config.kafka, partial(serves, config, brokers), deadline)
             if config.http is not None:
                 _wait_for_gateway(node, config.http, partial(is_served, config.http), deadline)
 
@@ -388,11 +388,11 @@ def _require_neighbours(programs: Mapping[str, str]) -> None:
                 raise UnsupportedVersion(versions.skipped(name, program), node=name)
 
 
-def _require_gateway_ports(name: str, gateways: Mapping[str, HostPort | None]) -> None:
+def _require_gateway_ports(name: str, gateways: Iterable[tuple[str, HostPort]]) -> None:
     """Raise `Unavailable` if the port of a gateway is taken."""
-    for key, served_at in gateways.items():
-        if served_at is not None and is_taken(*served_at):
-            option = "aegis kafka up --port" if key == "kafka" else "--http-port"
+    for key, served_at in gateways:
+        if is_taken(*served_at):
+            option = "--http-port" if key == "http" else "aegis kafka up --port"
             raise Unavailable(
                 f"Port {served_at.port}, which {name} needs for `{key}`, is taken by another"
                 " program; `ss -ltnp` shows which. Stop that, or choose another port: with"

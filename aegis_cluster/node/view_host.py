@@ -82,6 +82,8 @@ class ViewHost:
             "base_port": config.base_port,
             "kafka": config.kafka_reached_at and tuple(config.kafka_reached_at),
         }
+        if listeners := config.listeners_reached_at:
+            self._who["kafka_listeners"] = {name: tuple(at) for name, at in listeners.items()}
         self._inbox: Inbox[Callable[[], None]] = Inbox()
         """Calls from the main thread, to be made in this one."""
         self._stopping = False

@@ -5,10 +5,12 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tomllib
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,9 +18,12 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
+from aegis_cluster.config import load_node_config
+from aegis_cluster.kafka.messages.cluster import MetadataRequest
 from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.security.keys import load_pair, load_public
 from tests import needs
+from tests.kafka.wire import Wire, ask_until
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -26,6 +31,7 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).resolve().parents[2]
 COMPOSE = ROOT / "docker-compose.cluster.yml"
+ETC = ROOT / "nodes" / "docker"
 NODES = ("node-1", "node-2", "node-3")
 
 
@@ -46,7 +52,7 @@ def test_each_of_the_three_nodes_has_its_own_volume_and_health_check() -> None:
         assert service["depends_on"] == {"format": {"condition": "service_completed_successfully"}}
         mounted = {volume.split(":")[0] for volume in service["volumes"]}
         assert mounted == {name, "public"}, "a node must not see the secret of another"
-        assert "ports" not in service
+        assert [port.split(":")[0] for port in service["ports"]] == ["127.0.0.1"]
         assert "build" not in service, "one service builds the image that all of them use"
         assert service["image"] == services["format"]["image"]
         node = tomllib.loads((ROOT / "nodes" / "docker" / f"{name}.toml").read_text("utf-8"))
@@ -63,11 +69,28 @@ def test_each_of_the_three_nodes_has_its_own_volume_and_health_check() -> None:
     assert "COPY nodes/entrypoint" in dockerfile.read_text(encoding="utf-8")
 
 
+@pytest.mark.parametrize("name", NODES)
+def test_the_brokers_differ_from_the_plain_nodes_only_in_their_gateways(name: str) -> None:
+    plain, broker = (load_node_config(etc / f"{name}.toml") for etc in (ETC, ETC / "kafka"))
+    assert plain.kafka is None
+    keys = replace(broker.security, gateway=None)
+    assert replace(broker, kafka=None, kafka_listeners=(), insecure=False, security=keys) == plain
+
+
 @needs.needs_compose
-def test_docker_compose_accepts_the_file() -> None:
-    command = [needs.COMPOSE, "--file", str(COMPOSE), "config", "--quiet"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+@pytest.mark.parametrize("option", ["", "yes"])
+def test_docker_compose_publishes_what_the_brokers_advertise(option: str) -> None:
+    command = [needs.COMPOSE, "--file", str(COMPOSE), "config", "--format", "json"]
+    environment = os.environ | {"AEGIS_KAFKA": option}
+    done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
     assert done.returncode == 0, done.stderr
+    for name in NODES:
+        service = json.loads(done.stdout)["services"][name]
+        (port,) = service["ports"]
+        etc = ETC / Path(service["environment"]["AEGIS_ETC"]).relative_to("/etc/aegis")
+        listeners = load_node_config(etc / f"{name}.toml").kafka_listeners
+        mapped = [(port["target"], f"{port['host_ip']}:{port['published']}")] if option else []
+        assert [(one.address.port, str(one.advertised)) for one in listeners] == mapped
 
 
 class Containers:
@@ -79,7 +102,10 @@ class Containers:
         self.etc = home / "etc"
         self.etc.mkdir(parents=True)
         for name in NODES:
-            text = (ROOT / "nodes" / "docker" / f"{name}.toml").read_text(encoding="utf-8")
+            text = (ETC / "kafka" / f"{name}.toml").read_text(encoding="utf-8")
+            own, listener = f"127.0.0.{name[-1]}", self.base_port + 21
+            text = text.replace("0.0.0.0:9092", f"{own}:{self.base_port + 20}")
+            text = re.sub(r"0.0.0.0:19092|127.0.0.1:909\d", f"{own}:{listener}", text)
             text = text.replace('bind = "0.0.0.0"', "").replace("/var/lib/aegis", str(home))
             text = text.replace("7100", str(self.base_port))
             for number, host in enumerate(NODES, start=1):
@@ -172,6 +198,13 @@ def test_the_entry_point_creates_keys_once_and_starts_the_nodes(containers: Cont
     assert not list(public.rglob("*.key")), "the shared volume must not hold secret keys"
     code, said = containers.run("topic", "create", "orders", "--partitions", "2")
     assert code == 0, said
+    for port in (containers.base_port + 20, containers.base_port + 21):
+        with Wire(f"127.0.0.2:{port}") as wire:
+            told = ask_until(wire, MetadataRequest(None), lambda answer: len(answer.brokers) == 3)
+        assert [(one.host, one.port) for one in told.brokers] == [
+            (f"127.0.0.{number}", port) for number in (1, 2, 3)
+        ]
+        assert "orders" in [topic.name for topic in told.topics]
     containers.down()
     containers.up()
     code, said = containers.run("topic", "describe", "orders", "--json", "--timeout", "60s")
