@@ -342,8 +342,8 @@ class StreamingEngine(EarlierCalls):
     def kafka_address(self) -> str:
         """The `bootstrap.servers` for clients of Kafka. Raises `Misuse` unless the engine is open
         and was made by `open(…, kafka=…)`."""
-        address = None if self._node is None else self._node.kafka
-        if address is None:
+        address = self._kafka if self._node is None else self._node.kafka
+        if address is None or not self.session.is_open:
             raise Misuse("This engine serves no clients of Kafka; open it with `kafka=`.")
         return str(address)
 

@@ -140,7 +140,8 @@ EVERYWHERE = {
     " set_wakeup_fd signal",
     "socket": "AF_INET AF_INET6 AF_UNSPEC IPPROTO_TCP SHUT_RDWR SHUT_WR SOCK_STREAM SOL_SOCKET"
     " SO_ERROR SO_KEEPALIVE SO_LINGER SO_RCVBUF SO_REUSEADDR SO_SNDBUF TCP_NODELAY AddressFamily"
-    " create_connection create_server gaierror getaddrinfo gethostname socket socketpair",
+    " create_connection create_server gaierror getaddrinfo gethostname socket socketpair"
+    " has_dualstack_ipv6",
 }
 SYSTEM_METHODS = {"add_reader", "add_signal_handler", "recvmsg", "sendmsg"}
 SYSTEM_NAMES = ("sys.platform", "time.CLOCK_", "time.clock_", "time.tzset")

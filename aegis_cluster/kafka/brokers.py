@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.client.connection.first_answer import first_answer
 from aegis_cluster.errors import AegisError, NotReady
 from aegis_cluster.ids import NodeId
-from aegis_cluster.kafka.gateway import FIRST_LISTENER
 from aegis_cluster.wire.messages.records import AskView
 
 if TYPE_CHECKING:
@@ -28,6 +27,8 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.connection.cluster import ClusterClient
 
+FIRST_LISTENER: Final = ""
+"""The name of the listener at the address `kafka` of a node's file."""
 FRESH_S: Final = 1.0
 """Seconds for which the addresses are used without asking again."""
 ASK_S: Final = 0.5

@@ -15,10 +15,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
 
+from aegis_cluster.kafka.brokers import FIRST_LISTENER
 from aegis_cluster.limits import KAFKA_PARTITIONS_DEFAULT
 
 if TYPE_CHECKING:
@@ -29,9 +30,6 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.brokers import Brokers
 
 S = TypeVar("S")
-
-FIRST_LISTENER: Final = ""
-"""The name of the listener at the address `kafka` of a node's file."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -207,7 +207,9 @@ async def find_coordinator(
     )
 
 
-async def _coordinators(gateway: Gateway, key_type: int, keys: list[str], listener: str) -> list[Coordinator]:
+async def _coordinators(
+    gateway: Gateway, key_type: int, keys: list[str], listener: str
+) -> list[Coordinator]:
     """Name the brokers whose nodes lead the partitions with the state of these keys."""
     home = _HOMES.get(key_type)
     if home is None:

@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
+from aegis_cluster.kafka.brokers import FIRST_LISTENER
 from aegis_cluster.kafka.connection import Connection
-from aegis_cluster.kafka.gateway import FIRST_LISTENER, HangUp, Peer
+from aegis_cluster.kafka.gateway import HangUp, Peer
 from aegis_cluster.kafka.messages.records import ProduceRequest
 from aegis_cluster.kafka.outlet import Outlet
 from aegis_cluster.kafka.produce import Writer

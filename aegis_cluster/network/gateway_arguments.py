@@ -42,6 +42,8 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """The sockets of `kafka_listeners`."""
     data: str = ""
     """The data endpoint of an embedded node; "": the nodes are in the metadata."""
+    directory: str = ""
+    """The files of that node, if it runs in the gateway's process, as that of a test does."""
     insecure: bool = False
     """Whether to connect to other machines without keys."""
     key: str = ""

@@ -19,13 +19,15 @@ from aegis_cluster.node.node_files import PORTS_PER_NODE
 
 BLOCKS: Final = range(10_000, 32_000, 1_000)
 """Blocks that avoid the default ports and those that the kernel assigns (from 32,768)."""
+NODES_MAX: Final = BLOCKS.step // PORTS_PER_NODE - 1
+"""The nodes that have room in a block."""
 
 _taken: dict[int, int] = {}
 """The blocks reserved by this process, each with the descriptor that keeps it reserved."""
 
 
 def free_base_port(nodes: int = 3, shards: int = 1) -> int:
-    """Return a base port for a cluster of this size (up to 9 nodes) that no other process gets.
+    """Return a base port for a cluster of this size (up to `NODES_MAX`) that no other process gets.
 
     A block of this process is used again as soon as nothing listens in it.
 

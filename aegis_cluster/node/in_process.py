@@ -17,7 +17,7 @@ import uuid
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 import zmq
 
@@ -29,6 +29,7 @@ from aegis_cluster.config import NodeAddress, NodeConfig
 from aegis_cluster.errors import ConfigError, CorruptLog, InvariantBroken
 from aegis_cluster.ids import METADATA_GROUP, NodeId, ShardId
 from aegis_cluster.limits import RAFT_TICK_MS
+from aegis_cluster.node.embedded_gateways import ONLY_NODE
 from aegis_cluster.node.identity import (
     Founder,
     Identity,
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.loop import ShardLoop
     from aegis_cluster.broker.network.workers import Workers
     from aegis_cluster.broker.shard import Shard
+    from aegis_cluster.node.embedded_gateways import OneNodeEndpoints
     from aegis_cluster.storage.files.disk import Lock
 
 CONTROL_ENDPOINT: Final = "inproc://aegis-control"
@@ -54,25 +56,12 @@ DATA_ENDPOINT: Final = "inproc://aegis-data"
 _PEERS_ENDPOINT: Final = "inproc://aegis-peers"
 """Not used, because this node has no peers."""
 NODE_NAME: Final = "node-1"
-ONLY_NODE: Final = NodeId(1)
 FIRST_ADDRESS: Final = NodeAddress("127.0.0.1", 7100)
 """The address of a node without a node file. Nothing listens there."""
 CATCH_UP_MS: Final = 30_000
 """The time limit between recovery and serving. Usually this takes only a few syncs."""
 
 log = logging.getLogger(__name__)
-
-
-class OneNodeEndpoints(NamedTuple):
-    """The addresses of a node with one shard."""
-
-    control: str
-    data: str
-
-    @classmethod
-    def in_directory(cls, path: str) -> OneNodeEndpoints:
-        """Return addresses at which only those can connect who may enter this directory."""
-        return cls(f"ipc://{path}/control", f"ipc://{path}/data")
 
 
 class InProcessNode:

@@ -240,6 +240,25 @@ class LocalCluster:
             raise NotReady(f"{name} does not run", node=name)
         return node
 
+    def stop(self, name: str) -> None:
+        """Stop a node in order, if it runs."""
+        self._stop([_named(load_nodes(self._directory), name)], hand_over=True)
+
+    def start(self, name: str) -> None:
+        """Start a node, unless it runs. This does not wait, since it may lack a majority."""
+        node = _named(load_nodes(self._directory), name)
+        if running_mark(node.config.data) is None:
+            with tempfile.TemporaryFile() as output:
+                self._start(node, output)
+
+    def wait_until_ready(self, nodes: list[LocalNode], *, seconds: float = UP_SECONDS) -> None:
+        """Return when these nodes and their gateways serve, and all have caught up."""
+        deadline = time.monotonic() + seconds
+        self._wait_until_serving(nodes, {}, deadline)
+        for node in nodes:
+            self._wait_until_caught_up(node, deadline)
+        self._wait_for_gateways(nodes, deadline)
+
     def restart(self, name: str, *, seconds: float = UP_SECONDS) -> LocalNode:
         """Stop a node in order if it runs, start it, and return when it serves and has caught up.
 

@@ -124,6 +124,14 @@ def kill(mark: ProcessMark, timeout_ms: int) -> bool:
     return True
 
 
+def suspend(mark: ProcessMark, *, is_paused: bool) -> None:
+    """Let the process and its children stand still, or go on."""
+    if (process := find(mark)) is not None:
+        for member in _with_children(process):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                (member.suspend if is_paused else member.resume)()
+
+
 @contextlib.contextmanager
 def _permitted(pid: int) -> Iterator[None]:
     try:

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from aegis_cluster.config import load_node_config
+from aegis_cluster.config import HostPort, load_node_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages.cluster import (
@@ -14,9 +14,8 @@ from aegis_cluster.kafka.messages.cluster import (
     FindCoordinatorRequest,
     MetadataRequest,
 )
-from aegis_cluster.node.gateways import Gateway, GatewayProcess
-from aegis_cluster.config import HostPort
 from aegis_cluster.network.gateway_arguments import GatewayArguments
+from aegis_cluster.node.gateways import Gateway, GatewayProcess
 from tests.gateway_nodes import GatewayNodes
 from tests.kafka.requests import create
 from tests.kafka.wire import Wire, ask_until
@@ -26,7 +25,9 @@ KAFKA = 'kafka = "127.0.0.1:9092"\n'
 
 def loaded(tmp_path, lines, host="127.0.0.1"):
     peer = HostPort(host, 7100)
-    head = f'[node]\nname = "a"\nbase_port = 7100\ndata = "d"\nhost = "{host}"\npeers = ["{peer}"]\n'
+    head = (
+        f'[node]\nname = "a"\nbase_port = 7100\ndata = "d"\nhost = "{host}"\npeers = ["{peer}"]\n'
+    )
     (file := tmp_path / "node.toml").write_text(head + lines)
     return load_node_config(file)
 
@@ -97,7 +98,7 @@ def test_each_listener_has_its_own_brokers_leaders_and_coordinators(tmp_path):
     try:
         nodes.up()
         with Wire(nodes.addresses[0]) as first, Wire(inner) as second:
-            create(first, "orders", partitions=6)
+            first.ask(create("orders", partitions=6))
             for wire, host, count in ((first, "127.0.0.8", 3), (second, "127.0.0.9", 2)):
                 check_what_is_told(wire, {node: (host, node) for node in range(1, count + 1)})
     finally:

@@ -1,0 +1,72 @@
+"""The gateways of a node that runs in a thread, and so has no ports.
+
+They reach it through sockets in a directory that only this user may enter.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import tempfile
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster.ids import NodeId
+from aegis_cluster.network.gateway_arguments import GatewayArguments
+from aegis_cluster.node.gateways import GatewayProcess, end_all
+
+if TYPE_CHECKING:
+    from aegis_cluster.config import HostPort, KafkaSettings
+    from aegis_cluster.node.gateways import Gateway
+
+ONLY_NODE: Final = NodeId(1)
+_TEMPORARY_PATH_MAX: Final = 103 - len("/aegis-12345678/control")
+"""The path of a socket has at most 103 bytes on some systems."""
+
+log = logging.getLogger("aegis_cluster.embedded")
+
+
+class OneNodeEndpoints(NamedTuple):
+    """The addresses of a node with one shard."""
+
+    control: str
+    data: str
+
+
+class EmbeddedGateways:
+    """endpoints: where the node has to listen for them."""
+
+    def __init__(self, settings: KafkaSettings) -> None:
+        self._settings = settings
+        is_short = len(os.fsencode(tempfile.gettempdir())) <= _TEMPORARY_PATH_MAX
+        self._sockets = tempfile.mkdtemp(prefix="aegis-", dir=None if is_short else "/tmp")
+        self.endpoints = OneNodeEndpoints(
+            f"ipc://{self._sockets}/control", f"ipc://{self._sockets}/data"
+        )
+        self._processes: list[GatewayProcess] = []
+
+    def start(self, gateway: Gateway, directory: str = "") -> HostPort:
+        """Start one, and return its address. It may start before the node. Raises `ConfigError` if
+        its port is taken. directory: see `GatewayArguments`."""
+        arguments = GatewayArguments(
+            node=ONLY_NODE,
+            nodes=(self.endpoints.control,),
+            data=self.endpoints.data,
+            directory=directory,
+            first_join_ms=self._settings.first_join_ms,
+            create_topics=self._settings.create_topics,
+            partitions=self._settings.partitions,
+        )
+        process = GatewayProcess(gateway, arguments, tell=_log_line)
+        self._processes.append(process)
+        process.start(log.error)
+        return process.reached_at
+
+    def close(self) -> None:
+        end_all(self._processes)
+        shutil.rmtree(self._sockets, ignore_errors=True)
+
+
+def _log_line(line: str) -> None:
+    """Log what a gateway writes, and how it ends."""
+    log.log(logging.INFO if line.startswith("INFO ") else logging.WARNING, "%s", line.rstrip())
