@@ -161,6 +161,12 @@ UNDERSCORED_TOPICS: Final = Addition(
 KAFKA_LISTENERS: Final = Addition(
     "announcements of nodes in the cluster view", "the addresses of `kafka_listeners`", 3, True
 )
+ASSIGNMENT_EPOCHS: Final = Addition(
+    "members of Kafka's groups in `__groups`",
+    "the epochs since which they hold their partitions",
+    3,
+    True,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -126,6 +126,11 @@ def a_partition_is_given_before_it_is_given_up(patch):
     edit(patch, consumer.ConsumerGroup._advance, "target.difference(*others)", "target")
 
 
+def an_earlier_epoch_counts_for_partitions_that_were_given_up(patch):
+    check = consumer.ConsumerGroup.check_commit
+    edit(patch, check, " and frozenset().union(*held).issuperset(places)", "")
+
+
 # Transactions
 
 
@@ -150,8 +155,7 @@ def a_group_never_joins_the_transaction(patch):
 
 
 def offsets_are_committed_outside_their_transaction(patch):
-    within = "replace(sender, producer_id=producer, producer_epoch=epoch, turn=turn)"
-    edit(patch, group_offsets.txn_offset_commit, within, "sender")
+    edit(patch, group_offsets._admit, ", *within or ()", "")
 
 
 def pending_offsets_are_not_waited_for(patch):

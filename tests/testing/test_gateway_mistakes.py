@@ -44,6 +44,7 @@ MISTAKES = {
         planted.a_rebalance_does_not_wait_for_the_members,
         planted.a_changed_member_is_not_stored,
         planted.a_partition_is_given_before_it_is_given_up,
+        planted.an_earlier_epoch_counts_for_partitions_that_were_given_up,
         planted.an_aborted_commit_is_answered_as_done,
         planted.offsets_are_taken_for_a_group_that_never_joined_the_transaction,
         planted.a_group_never_joins_the_transaction,

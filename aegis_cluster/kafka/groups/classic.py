@@ -27,6 +27,7 @@ from aegis_cluster.kafka.groups.protocol import (
     STABLE,
     Group,
     Member,
+    Sender,
     Summary,
 )
 from aegis_cluster.kafka.messages.groups import (
@@ -39,6 +40,7 @@ from aegis_cluster.wire.messages.rosters import Guest
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from aegis_cluster.ids import TopicPartition
     from aegis_cluster.kafka.messages.groups import HeartbeatRequest, SyncGroupRequest
     from aegis_cluster.wire.messages.rosters import Heading
 
@@ -160,13 +162,14 @@ class ClassicGroup(Group[ClassicMember]):
         return ErrorCode.NONE
 
     def check_commit(
-        self, name: str, instance: str | None, epoch: int, now_ms: int, *, is_transactional: bool
-    ) -> None:
-        member = self._current(name, instance, epoch)
-        if self._phase == COMPLETING and not is_transactional:
+        self, sender: Sender, places: Iterable[TopicPartition], now_ms: int, *, within: bool
+    ) -> int:
+        member = self._current(*sender)
+        if self._phase == COMPLETING and not within:
             raise Refusal(ErrorCode.REBALANCE_IN_PROGRESS)
-        if not is_transactional:
+        if not within:
             self._heard(member, now_ms)
+        return member.generation
 
     # ---- time
 

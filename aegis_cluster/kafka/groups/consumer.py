@@ -27,6 +27,7 @@ from aegis_cluster.kafka.groups.protocol import (
     Client,
     Group,
     Member,
+    Sender,
     Summary,
 )
 from aegis_cluster.kafka.messages.groups import (
@@ -64,9 +65,10 @@ EAGER_HEARTBEAT_MS: Final = 200
 """For a member that waits for partitions."""
 
 
-class ConsumerMember(Member, frozen=True):
+class ConsumerMember(Member, frozen=True, omit_defaults=True):
     """last_epoch: the one before, which it still sends if an answer was lost. assigned, revoking,
-    target: by `topic_key`."""
+    target: by `topic_key`. kept: the partitions that it has held since an earlier epoch, by that
+    epoch."""
 
     rack: str | None = None
     topics: tuple[str, ...] = ()
@@ -77,6 +79,7 @@ class ConsumerMember(Member, frozen=True):
     assigned: Places = msgspec.field(default_factory=dict)
     revoking: Places = msgspec.field(default_factory=dict)
     target: Places = msgspec.field(default_factory=dict)
+    kept: dict[int, Places] = msgspec.field(default_factory=dict)
 
     @property
     def held(self) -> frozenset[TopicPartition]:
@@ -176,11 +179,23 @@ class ConsumerGroup(Group[ConsumerMember]):
         )
 
     def check_commit(
-        self, name: str, instance: str | None, epoch: int, now_ms: int, *, is_transactional: bool
-    ) -> None:
-        if not JOINS < epoch == self._member(name, instance).epoch:
-            stale = ErrorCode.STALE_MEMBER_EPOCH
-            raise Refusal(ErrorCode.ILLEGAL_GENERATION if is_transactional else stale)
+        self, sender: Sender, places: Iterable[TopicPartition], now_ms: int, *, within: bool
+    ) -> int:
+        """An earlier epoch counts for partitions that the member has held ever since (KIP-1251): a
+        transaction's producer does not hear of the heartbeats that raise it."""
+        member = self._member(sender.name, sender.instance)
+        held = (places_from(kept) for since, kept in member.kept.items() if since <= sender.epoch)
+        is_earlier = JOINS < sender.epoch < member.epoch
+        if JOINS < sender.epoch == member.epoch or (
+            is_earlier and frozenset().union(*held).issuperset(places)
+        ):
+            return member.epoch
+        raise Refusal(ErrorCode.ILLEGAL_GENERATION if within else ErrorCode.STALE_MEMBER_EPOCH)
+
+    def check_fetch(self, name: str, epoch: int) -> None:
+        """Raise `Refusal` unless a member that asks for offsets is at this epoch."""
+        if not JOINS < epoch == self._member(name, None).epoch:
+            raise Refusal(ErrorCode.STALE_MEMBER_EPOCH)
 
     # ---- time
 
@@ -286,7 +301,7 @@ class ConsumerGroup(Group[ConsumerMember]):
             step = replace(member, assigned=places_to(target.difference(*others)), revoking={})
             self._revokes_until_ms.pop(member.name, None)
             if member.epoch != self.epoch:
-                step = replace(step, epoch=self.epoch, last_epoch=epoch)
+                step = replace(step, epoch=self.epoch, last_epoch=epoch, kept=_kept(member, step))
         if step != member:
             self.members[member.name] = step
         return step
@@ -347,6 +362,18 @@ def _ranges(
         for number in range(count):
             targets[names[number * len(names) // count]].add(TopicPartition(key, number))
     return {name: frozenset(places) for name, places in targets.items()}
+
+
+def _kept(before: ConsumerMember, after: ConsumerMember) -> dict[int, Places]:
+    """Return the partitions that a member takes into its next epoch, by their first one."""
+    if before.epoch == JOINS:  # it has given up everything, or is another process
+        return {}
+    left, kept = places_from(before.assigned) & places_from(after.assigned), {}
+    for since, places in (*before.kept.items(), (before.epoch, before.assigned)):
+        if staying := left & places_from(places):
+            kept[since] = places_to(staying)
+            left -= staying
+    return kept
 
 
 def _check_epoch(member: ConsumerMember, epoch: int, owned: Owned | None) -> None:

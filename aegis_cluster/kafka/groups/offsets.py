@@ -1,7 +1,8 @@
 """Answers the requests that commit, read and delete a group's offsets.
 
 The rule it protects: a member's commit names its epoch and its host, and the coordinator checks
-both when it appends. So a commit that was under way during a rebalance or a failover is refused.
+both when it appends. So a commit that was under way during a rebalance or a failover is not stored
+on a decision that no longer holds.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, GroupNotEmpty, MemberFenced, OutcomeUnknown
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of
-from aegis_cluster.kafka.groups.consumer import ConsumerGroup
+from aegis_cluster.kafka.groups.consumer import ConsumerGroup, topic_key
 from aegis_cluster.kafka.groups.host import ASK_S, Host, Hosts
-from aegis_cluster.kafka.groups.protocol import CONSUMER, Summary, check_name
+from aegis_cluster.kafka.groups.protocol import CONSUMER, Sender, Summary, check_name
 from aegis_cluster.kafka.groups.topics import Topics
 from aegis_cluster.kafka.messages.groups import (
     OffsetCommitRequest,
@@ -50,7 +51,7 @@ from aegis_cluster.wire.messages.rosters import AskRoster, CommitHosted, NotedPo
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
     from aegis_cluster.kafka.messages.base import Request
@@ -58,11 +59,16 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.messages.transactions import TxnOffsetCommitRequestTopic
 
     Codes = dict[TopicPartition, ErrorCode]
+    Within = tuple[int, int, int]
+    """A transaction: its producer's id and epoch, and its turn."""
 
 ROW_BYTES: Final = 64
 """The most bytes of a position in a request, besides its texts."""
 PLACES_AT_ONCE: Final = 500
 """The coordinator's reply has room for so many offsets with the longest notes."""
+TRIES_MAX: Final = 3
+_OVERTAKEN: Final = ErrorCode.STALE_MEMBER_EPOCH
+"""For an offset whose member had another epoch when the coordinator got it."""
 
 
 class Offset(NamedTuple):
@@ -79,13 +85,9 @@ class Offset(NamedTuple):
 async def offset_commit(
     gateway: Gateway, _: Caller, request: OffsetCommitRequest
 ) -> OffsetCommitResponse:
-    offsets = _offsets_in(request.topics)
-    member = request.member_id, request.group_instance_id, request.generation_id_or_member_epoch
-    try:
-        sender, stale = await _admit(gateway, request.group_id, *member, is_transactional=False)
-        codes = await _commit(gateway, sender, offsets, stale)
-    except Refusal as refusal:
-        codes = dict.fromkeys(offsets, refusal.code)
+    epoch = request.generation_id_or_member_epoch
+    sender = Sender(request.member_id, request.group_instance_id, epoch)
+    codes = await _commit_as(gateway, request.group_id, sender, _offsets_in(request.topics))
     return OffsetCommitResponse(
         topics=[
             OffsetCommitResponseTopic(name, list(starmap(OffsetCommitResponsePartition, rows)))
@@ -99,14 +101,12 @@ async def txn_offset_commit(
 ) -> TxnOffsetCommitResponse:
     """Commit offsets that count once the producer's transaction is committed."""
     group, offsets = request.group_id, _offsets_in(request.topics)
-    member = request.member_id, request.group_instance_id, request.generation_id
+    sender = Sender(request.member_id, request.group_instance_id, request.generation_id)
     producer, epoch = request.producer_id, request.producer_epoch
     try:
         check_name(group, may_be_empty=True)
         turn = await steps.open_turn(gateway, request.transactional_id, producer, epoch, group)
-        sender, stale = await _admit(gateway, group, *member, is_transactional=True)
-        sender = replace(sender, producer_id=producer, producer_epoch=epoch, turn=turn)
-        codes = await _commit(gateway, sender, offsets, stale)
+        codes = await _commit_as(gateway, group, sender, offsets, (producer, epoch, turn))
     except Refusal as refusal:
         codes = dict.fromkeys(offsets, refusal.code)
     return TxnOffsetCommitResponse(
@@ -140,64 +140,88 @@ def _by_topic(codes: Mapping[TopicPartition, ErrorCode]) -> dict[str, list[tuple
     return rows
 
 
+async def _commit_as(
+    gateway: Gateway,
+    group: str,
+    sender: Sender,
+    offsets: Mapping[TopicPartition, Offset],
+    within: Within | None = None,
+) -> Codes:
+    """Commit for a member or an outsider, and return the code of each offset. If the member's epoch
+    ends before they are stored, the group decides on them again."""
+    codes: Codes = {}
+    try:
+        await _renew_topics(gateway)
+        for _ in range(TRIES_MAX):
+            commit = await _admit(gateway, group, sender, offsets, within)
+            codes |= await _commit(gateway, commit, offsets)
+            offsets = {at: offsets[at] for at in offsets if codes[at] == _OVERTAKEN}
+            if not offsets:
+                break
+        return codes | dict.fromkeys(offsets, ErrorCode.NOT_COORDINATOR)
+    except Refusal as refusal:
+        return codes | dict.fromkeys(offsets, refusal.code)
+
+
+async def _renew_topics(gateway: Gateway) -> None:
+    """An offset for the log of a topic that was just deleted and created again would be lost."""
+    try:
+        await gateway.state(Topics).renew(gateway.cluster.now() + ASK_S, now=True)
+    except AegisError as error:
+        raise Refusal(coordinator_code_of(error)) from error
+
+
 async def _admit(
     gateway: Gateway,
     group: str,
-    member: str,
-    instance: str | None,
-    epoch: int,
-    *,
-    is_transactional: bool,
-) -> tuple[CommitHosted, ErrorCode]:
-    """Return a commit of this sender, without offsets, and the code for it if its epoch ends before
-    it is stored. Raises `Refusal`."""
-    outsider = CommitHosted(group, "", "", 0, 0, ()), ErrorCode.ILLEGAL_GENERATION
+    sender: Sender,
+    places: Iterable[TopicPartition],
+    within: Within | None,
+) -> CommitHosted:
+    """Return a commit of this sender, without offsets. Raises `Refusal`."""
+    known, hosts = gateway.state(Topics).known, gateway.state(Hosts)
+    keys = (
+        TopicPartition(topic_key(name, known[name][0]), number)
+        for name, number in places
+        if name in known and 0 <= number < known[name][1]
+    )
+    commit = CommitHosted(group, "", "", 0, 0, (), *within or ())
 
-    def check(host: Host, _: object) -> tuple[CommitHosted, ErrorCode]:
-        found = host.group
-        if epoch < 0 and not found.members:  # a client of KIP-848 has a name before it joins
-            return outsider
-        found.check_commit(member, instance, epoch, host.now_ms, is_transactional=is_transactional)
-        can_retry = found.kind == CONSUMER and not is_transactional
-        stale = ErrorCode.STALE_MEMBER_EPOCH if can_retry else ErrorCode.ILLEGAL_GENERATION
-        return CommitHosted(group, host.token, member, epoch, next(host.numbers), ()), stale
+    def check(host: Host, _: object) -> CommitHosted:
+        if sender.epoch < 0 and not host.group.members:
+            return commit  # a client of KIP-848 has a name before it joins
+        epoch = host.group.check_commit(sender, keys, host.now_ms, within=within is not None)
+        number = next(host.numbers)
+        return replace(commit, host=host.token, member=sender.name, epoch=epoch, number=number)
 
     check_name(group, may_be_empty=True)
-    hosts = gateway.state(Hosts)
-    if member or epoch >= 0:
+    if sender.name or sender.epoch >= 0:
         return await hosts.ask(group, check, is_fenced_later=True)
     await hosts.check_release()
-    return outsider
+    return commit
 
 
 async def _commit(
-    gateway: Gateway,
-    sender: CommitHosted,
-    offsets: Mapping[TopicPartition, Offset],
-    stale: ErrorCode,
+    gateway: Gateway, commit: CommitHosted, offsets: Mapping[TopicPartition, Offset]
 ) -> Codes:
-    """Store offsets, and return the code of each. See `_admit` for the arguments."""
+    """Store offsets in the topics as they were last renewed, and return the code of each."""
     cluster, topics = gateway.cluster, gateway.state(Topics)
     deadline = cluster.now() + ASK_S
-    codes: Codes = dict.fromkeys(offsets, ErrorCode.NONE)
+    codes = {place: _check_offset(topics, place, one) for place, one in offsets.items()}
+    rows = [
+        NotedPosition(*place, log, **one._asdict())
+        for place, one in offsets.items()
+        if not codes[place] and (log := topics.log_of(place)) is not None
+        # A reader of the empty topic commits its beginning, which need not be stored.
+        and place.topic != OFFSETS_TOPIC
+    ]
     stored: set[TopicPartition] = set()
     try:
-        # An offset for the log of a topic that was just deleted and created again would be lost.
-        await topics.renew(deadline, now=True)
-        codes |= {place: _check_offset(topics, place, one) for place, one in offsets.items()}
-        rows = [
-            NotedPosition(*place, log, **one._asdict())
-            for place, one in offsets.items()
-            if not codes[place]
-            and (log := topics.log_of(place)) is not None
-            # A reader of the empty topic commits its beginning, which need not be stored.
-            and place.topic != OFFSETS_TOPIC
-        ]
         for part in _parts(rows):
-            await ask_coordinator(cluster, replace(sender, positions=part), deadline)
+            await ask_coordinator(cluster, replace(commit, positions=part), deadline)
             stored.update(row.place for row in part)
     except AegisError as error:
-        failed = _commit_code(error, stale)
+        failed = _commit_code(error)
         return {place: code if place in stored else code or failed for place, code in codes.items()}
     return codes
 
@@ -224,11 +248,11 @@ def _parts(rows: list[NotedPosition]) -> Iterator[tuple[NotedPosition, ...]]:
         yield tuple(part)
 
 
-def _commit_code(error: AegisError, stale: ErrorCode) -> ErrorCode:
+def _commit_code(error: AegisError) -> ErrorCode:
     if isinstance(error, OutcomeUnknown) or error.details.get("replaced"):
         return ErrorCode.NOT_COORDINATOR
     if isinstance(error, MemberFenced) and error.details.get("stale"):
-        return stale
+        return _OVERTAKEN
     if isinstance(error, GroupNotEmpty):
         return ErrorCode.UNKNOWN_MEMBER_ID
     return coordinator_code_of(error)
@@ -273,7 +297,8 @@ async def _delete(gateway: Gateway, group: str, places: list[TopicPartition]) ->
     read = {name for one in roster.guests for name in (*one.topics, *one.assigned, *one.target)}
     sender = CommitHosted(group, roster.host if roster.guests else "", "", 0, 0, ())
     unread = {place: Offset() for place in places if place.topic not in read}
-    codes = await _commit(gateway, sender, unread, ErrorCode.NOT_COORDINATOR)
+    await _renew_topics(gateway)
+    codes = await _commit(gateway, sender, unread)
     if ErrorCode.NOT_COORDINATOR in codes.values():
         raise Refusal(ErrorCode.NOT_COORDINATOR)
     return dict.fromkeys(places, ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC) | codes
@@ -309,7 +334,7 @@ async def _fetch(
 
     def check(host: Host, _: object) -> bool:
         if isinstance(host.group, ConsumerGroup):
-            host.group.check_commit(member or "", None, epoch, host.now_ms, is_transactional=False)
+            host.group.check_fetch(member or "", epoch)
         return True
 
     try:

@@ -13,6 +13,7 @@ from aegis_cluster.wire.messages.rosters import Heading
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.messages.rosters import Guest
 
 EMPTY: Final = "Empty"
@@ -30,6 +31,14 @@ class Client(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.name}@{self.host}"
+
+
+class Sender(NamedTuple):
+    """The member that a commit names, and the epoch at which it believes to be."""
+
+    name: str
+    instance: str | None
+    epoch: int
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True):
@@ -101,9 +110,12 @@ class Group(Generic[M]):
         raise NotImplementedError
 
     def check_commit(
-        self, name: str, instance: str | None, epoch: int, now_ms: int, *, is_transactional: bool
-    ) -> None:
-        """Raise `Refusal` unless this member may commit at this epoch."""
+        self, sender: Sender, places: Iterable[TopicPartition], now_ms: int, *, within: bool
+    ) -> int:
+        """Return the member's present epoch, if it may commit. Raises `Refusal`.
+
+        places: by `consumer.topic_key`. within: the commit is a part of a transaction.
+        """
         raise NotImplementedError
 
     def heading(self) -> Heading:

@@ -10,7 +10,7 @@ import pytest
 
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.classic import ClassicGroup, ClassicMember
-from aegis_cluster.kafka.groups.protocol import Client
+from aegis_cluster.kafka.groups.protocol import Client, Sender
 from aegis_cluster.kafka.messages import groups as m
 from aegis_cluster.wire.messages.rosters import Heading
 
@@ -179,7 +179,7 @@ class World:
 
     def may_commit(self, one: Process) -> bool:
         try:
-            self.group.check_commit(one.name, None, one.generation, 0, is_transactional=True)
+            self.group.check_commit(Sender(one.name, None, one.generation), (), 0, within=True)
         except Refusal:
             return False
         return True

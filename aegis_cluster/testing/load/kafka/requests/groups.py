@@ -240,9 +240,7 @@ class ConsumerMembers(Conversation):
         await line.ask("a last commit", self.commit(4, first.name, before))
         await self._beat(first, kept)
         expect("the others' partitions", await self._beat(second, set()), everything - kept)
-        stale = ErrorCode.STALE_MEMBER_EPOCH
-        await line.ask("an old commit", self.commit(5, first.name, before), stale)
-        expect("the group's offset", (await self.committed(line)).committed_offset, 4)
+        await self._commit_late(first, before, kept)
         old = self._request(Member(line, b"", first.name, before), everything)
         await line.ask("an old heartbeat", old, ErrorCode.FENCED_MEMBER_EPOCH)
         leaves = groups.ConsumerGroupHeartbeatRequest(self.name, first.name, -1)
@@ -253,6 +251,20 @@ class ConsumerMembers(Conversation):
         )
         leaves.member_id = second.name
         await line.ask("the last member leaves", leaves)
+
+    async def _commit_late(self, member: Member, epoch: int, kept: set[int]) -> None:
+        """An earlier epoch counts for the partitions that the member still has."""
+        for partition in range(PARTITIONS):
+            codes = () if partition in kept else (ErrorCode.STALE_MEMBER_EPOCH,)
+            request = self.commit(5, member.name, epoch, partition=partition)
+            await member.line.ask("a commit of an earlier epoch", request, *codes)
+        producer = await begin(member.line, self.name)
+        await member.line.ask("a group is added", AddOffsetsToTxnRequest(*producer, self.name))
+        within = self.commit_within(producer, 6, member.name, epoch)
+        await member.line.ask("its offsets in a transaction", within, *() if 0 in kept else [TOO_OLD])
+        await member.line.ask("an abort", EndTxnRequest(*producer, False))
+        found = await self.committed(member.line)
+        expect("the group's offset", found.committed_offset, 5 if 0 in kept else 4)
 
     def _request(self, member: Member, owned: set[int]) -> groups.ConsumerGroupHeartbeatRequest:
         return groups.ConsumerGroupHeartbeatRequest(
