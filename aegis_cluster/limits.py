@@ -31,7 +31,9 @@ PAYLOAD_DEPTH_MAX: Final = 64
 ANNOTATION_BYTES_MAX: Final = 60 * KIB
 FRAME_BYTES_MAX: Final = BATCH_BYTES_MAX + ANNOTATION_BYTES_MAX + KIB
 CONTROL_PART_BYTES_MAX: Final = 4 * MIB
-"""The largest msgpack part of a request or reply, and so the largest metadata reply."""
+"""The largest msgpack part of a reply that clients of releases 0.1 and 0.2 read."""
+REPLY_FIELDS_BYTES_MAX: Final = 48 * MIB
+"""The largest one that is read now: the members of a large group, or a list of long names."""
 REQUEST_PARTS_MAX: Final = 1_024
 REQUEST_BYTES_MAX: Final = 64 * MIB
 FETCH_BYTES_DEFAULT: Final = 4 * MIB
@@ -296,6 +298,8 @@ KAFKA_WRITES_IN_FLIGHT_MAX: Final = 16
 """Produce requests of one connection that are under way together."""
 KAFKA_WRITES_IN_FLIGHT_BYTES_MAX: Final = 8 * MIB
 """No more of them begin while they have so many bytes."""
+KAFKA_NAME_BYTES_MAX: Final = 32_767
+"""Of a group, a member or a transactional id: the longest text in Kafka's protocol."""
 KAFKA_PARTITIONS_DEFAULT: Final = 4
 """Of a topic that a client creates without giving a number."""
 KAFKA_GROUPS_MAX: Final = 10_000

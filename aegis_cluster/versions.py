@@ -167,6 +167,11 @@ ASSIGNMENT_EPOCHS: Final = Addition(
     3,
     True,
 )
+LONG_NAMES: Final = Addition(
+    "requests, `__groups` and `__transactions`",
+    "groups and transactional ids of more than 255 characters",
+    3,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

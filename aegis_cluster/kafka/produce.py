@@ -289,6 +289,6 @@ def _refusal(version: int, request: ProduceRequest) -> tuple[ErrorCode, str] | N
         return ErrorCode.UNSUPPORTED_VERSION, "Records must be in the format of Kafka 0.11."
     if request.acks not in _ACKS:
         return ErrorCode.INVALID_REQUIRED_ACKS, f"acks is {request.acks}; use -1, 0 or 1."
-    if len(request.transactional_id or "") > limits.TRANSACTIONAL_ID_CHARS_MAX:
+    if len(request.transactional_id or "") > limits.KAFKA_NAME_BYTES_MAX:
         return ErrorCode.INVALID_REQUEST, "The transactional id is too long."
     return None

@@ -206,7 +206,7 @@ def decode_request(message: Sequence[Part]) -> Request:
 
 def decode_reply(message: Sequence[Part]) -> Reply:
     """Decode a reply. Raises `PeerViolation`."""
-    fields = _decode_message(message, limits.CONTROL_PART_BYTES_MAX)
+    fields = _decode_message(message, limits.REPLY_FIELDS_BYTES_MAX)
     return Reply(fields[0], fields[1], fields[2], fields[3], fields[4:], list(message[1:]))
 
 

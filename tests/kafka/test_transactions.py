@@ -207,12 +207,12 @@ def test_an_operators_abort_fences_the_producer(client, engine):
 def test_bad_requests_are_refused_with_their_codes(client):
     for timeout_ms in (0, TRANSACTION_TIMEOUT_MS_MAX + 1):
         assert client.init(timeout_ms=timeout_ms) == ErrorCode.INVALID_TRANSACTION_TIMEOUT
-    assert client.init(name="") == client.init(name="x" * 300) == ErrorCode.INVALID_REQUEST
+    assert client.init(name="") == client.init(name="x" * 2**15) == ErrorCode.INVALID_REQUEST
     assert client.init((5, -1)) == ErrorCode.INVALID_REQUEST
     assert client.describe().error_code == ErrorCode.TRANSACTIONAL_ID_NOT_FOUND
     for client.identity in ((-1, -1), (123_456, 0)):
         assert [client.end(), *client.add(0)] == [ErrorCode.INVALID_PRODUCER_ID_MAPPING] * 2
-    client.name = "x" * 300
+    client.name = "x" * 2**15
     assert client.produce(batch((1, 0), 0))[0] == ErrorCode.INVALID_REQUEST
 
 

@@ -148,7 +148,7 @@ def test_a_reply_may_be_larger_than_a_request() -> None:
     data = bytes(protocol.REQUEST_CONTROL_BYTES_MAX)
     assert decode_reply(encode_reply(1, [data], correlation=1)).fields == [data]
     with pytest.raises(PeerViolation):
-        decode_reply(encode_reply(1, [bytes(limits.CONTROL_PART_BYTES_MAX)], correlation=1))
+        decode_reply(encode_reply(1, [bytes(limits.REPLY_FIELDS_BYTES_MAX)], correlation=1))
 
 
 def test_message_parts_may_be_memoryviews() -> None:

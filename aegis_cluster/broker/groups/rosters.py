@@ -35,6 +35,10 @@ class Roster(NamedTuple):
         """How long the roster outlives a silent host."""
         return max((guest.timeout_ms for guest in self.guests.values()), default=0)
 
+    @property
+    def state_bytes(self) -> int:
+        return sum(len(guest.state) for guest in self.guests.values())
+
     def after(self, host: str, change: Change) -> Roster:
         guests = {**self.guests, **{guest.name: guest for guest in change.put}}
         for name in change.dropped:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.broker.command_log import FoldAhead
 from aegis_cluster.broker.groups.commands import (
@@ -40,13 +40,15 @@ from aegis_cluster.wire.messages.groups import places_from, places_to
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+T = TypeVar("T")
+
 GROUPS: Final = "groups"
 POSITIONS: Final = "positions"
 PENDING: Final = "pending"
 SLICE_GROUPS = 50
 SLICE_POSITIONS = 1_000
 SLICE_BYTES: Final = 64 * KIB
-"""A slice ends with the group whose packed offsets exceed this size."""
+"""A slice ends with the row that lets it exceed this size."""
 
 
 @dataclass(slots=True)
@@ -304,14 +306,27 @@ def _slices(
     positions: list[tuple[str, Callable[[], bytes]]],
     pending: list[tuple[ProducerId, int, list[tuple[tuple[str, TopicPartition], Committed]]]],
 ) -> Iterator[list[Any]]:
-    for start in range(0, len(groups), SLICE_GROUPS):
-        yield [GROUPS, [_group_to_fields(one) for one in groups[start : start + SLICE_GROUPS]]]
+    for some in _cut(groups, SLICE_GROUPS, lambda group: group.roster.state_bytes):
+        yield [GROUPS, list(map(_group_to_fields, some))]
     yield from _packed_slices(positions)
     for producer, epoch, found in pending:
-        for start in range(0, len(found), SLICE_POSITIONS):
-            part = found[start : start + SLICE_POSITIONS]
+        for part in _cut(found, SLICE_POSITIONS, lambda row: len(row[0][0])):
             values = [[group, *place, *_pending_to_fields(one)] for (group, place), one in part]
             yield [PENDING, producer, epoch, values]
+
+
+def _cut(rows: list[T], count: int, size_of: Callable[[T], int]) -> Iterator[list[T]]:
+    """Yield so many rows at a time, or fewer if they are large."""
+    part: list[T] = []
+    size = 0
+    for row in rows:
+        part.append(row)
+        size += size_of(row)
+        if len(part) >= count or size >= SLICE_BYTES:
+            yield part
+            part, size = [], 0
+    if part:
+        yield part
 
 
 def _packed_slices(positions: list[tuple[str, Callable[[], bytes]]]) -> Iterator[list[Any]]:

@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from msgspec import UNSET
 
+from aegis_cluster import versions
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, GroupNotFound, OutcomeUnknown
 from aegis_cluster.ids import GROUPS_TOPIC, GroupId, TopicPartition
+from aegis_cluster.limits import GROUP_NAME_CHARS_MAX
 from aegis_cluster.wire.messages.base import Message, Place, ToCoordinator
 from aegis_cluster.wire.messages.groups import (
     AskOffsets,
@@ -76,6 +78,8 @@ async def ask_coordinator(
     """
     if missing is not None and not await exists(cluster, deadline, request.home):
         raise missing
+    if len(request.key) > GROUP_NAME_CHARS_MAX:
+        await _require_long_names(cluster, deadline)
 
     async def find() -> TopicInfo:
         return await internal_topic(cluster, deadline, request.home)
@@ -90,6 +94,15 @@ async def ask_coordinator(
         is_question=request.is_question,
         knows_repeats=request.knows_repeats,
     )
+
+
+async def _require_long_names(cluster: ClusterClient, deadline: float) -> None:
+    """Raise `UnsupportedVersion` while a node may run a release that refuses them."""
+    if not versions.may_write(versions.LONG_NAMES, cluster.metadata.release):
+        await cluster.refresh([], deadline)
+    if not await cluster.may_write(versions.LONG_NAMES, deadline):
+        what = f"Names of more than {GROUP_NAME_CHARS_MAX} characters"
+        raise versions.not_finalized(what, cluster.metadata.release)
 
 
 async def ask_all(

@@ -35,7 +35,8 @@ from aegis_cluster.kafka.messages.groups import (
     HeartbeatAssignment,
     HeartbeatPartitions,
 )
-from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, KAFKA_GROUP_TOPICS_MAX
+from aegis_cluster.kafka.names import fits
+from aegis_cluster.limits import KAFKA_GROUP_TOPICS_MAX, KAFKA_NAME_BYTES_MAX, TOPIC_NAME_CHARS_MAX
 from aegis_cluster.wire.messages.groups import Places, places_from, places_to
 from aegis_cluster.wire.messages.rosters import Guest
 
@@ -106,8 +107,8 @@ def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
     why = ""
     if not request.member_id or request.instance_id == "":
         why = "A member id or an instance id cannot be empty."
-    elif any(len(name or "") > GROUP_NAME_CHARS_MAX for name in names):
-        why = f"The id of a member, instance or rack has at most {GROUP_NAME_CHARS_MAX} characters."
+    elif not all(map(fits, names)):
+        why = f"The id of a member, instance or rack has at most {KAFKA_NAME_BYTES_MAX} bytes."
     elif len(topics or ()) > KAFKA_GROUP_TOPICS_MAX:
         why = f"A member subscribes to at most {KAFKA_GROUP_TOPICS_MAX} topics by name."
     elif epoch < AWAY or (epoch == AWAY and request.instance_id is None):
@@ -236,7 +237,7 @@ class ConsumerGroup(Group[ConsumerMember]):
         name, instance = request.member_id, request.instance_id
         known, static = self.members.get(name), self._static(instance)
         if static is not None and static is not known and static.epoch != AWAY:
-            why = f"Another running member has the instance id {instance}. Stop that one first."
+            why = f"Another running member has the instance id {instance!s:.300}. Stop it first."
             raise Refusal(ErrorCode.UNRELEASED_INSTANCE_ID, why)
         if known is not None and known.instance != instance:
             raise Refusal(ErrorCode.INVALID_REQUEST, "A member cannot change its instance id.")
@@ -393,7 +394,7 @@ def _is_full(request: ConsumerGroupHeartbeatRequest) -> bool:
 
 
 def _names(topics: Iterable[str]) -> tuple[str, ...]:
-    return tuple(sorted({name for name in topics if len(name) <= GROUP_NAME_CHARS_MAX}))
+    return tuple(sorted({name for name in topics if len(name) <= TOPIC_NAME_CHARS_MAX}))
 
 
 def _owned_in(request: ConsumerGroupHeartbeatRequest) -> Owned | None:

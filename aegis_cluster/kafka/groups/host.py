@@ -29,7 +29,7 @@ from aegis_cluster.kafka.groups.classic import ClassicGroup
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup
 from aegis_cluster.kafka.groups.protocol import CONSUMER, Group, Summary
 from aegis_cluster.kafka.release import can_store
-from aegis_cluster.limits import KAFKA_GROUP_BYTES_MAX, KAFKA_GROUPS_MAX
+from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, KAFKA_GROUP_BYTES_MAX, KAFKA_GROUPS_MAX
 from aegis_cluster.wire.messages.rosters import AskRoster, Change, KeepRoster
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class Hosts:
         is_fenced_later: the coordinator checks what is done with the answer, so that it need not
         confirm it.
         """
-        await self.check_release()
+        await self.check_release(name)
         host = self._hosts.get(name)
         if host is None:
             if len(self._hosts) >= KAFKA_GROUPS_MAX:
@@ -93,15 +93,17 @@ class Hosts:
             raise found
         return found
 
-    async def check_release(self) -> None:
-        """Raise `Refusal` while a node may run a release that cannot read what groups store."""
-        cluster = self._gateway.cluster
+    async def check_release(self, name: str) -> None:
+        """Raise `Refusal` while a node may run a release that cannot read what a group stores."""
+        cluster, is_long = self._gateway.cluster, len(name) > GROUP_NAME_CHARS_MAX
+        needed = versions.LONG_NAMES if is_long else versions.KAFKA_GROUPS
         try:
-            if await can_store(cluster, versions.KAFKA_GROUPS, cluster.now() + ASK_S):
+            if await can_store(cluster, needed, cluster.now() + ASK_S):
                 return
         except AegisError as error:
             raise Refusal(ErrorCode.NOT_COORDINATOR, str(error)) from error
-        why = "Kafka's groups need a finalized cluster. Run `aegis cluster finalize`."
+        which = " with such long names" if is_long else ""
+        why = f"Kafka's groups{which} need a finalized cluster. Run `aegis cluster finalize`."
         if not self._has_warned:
             self._has_warned = True
             _log.warning(why)

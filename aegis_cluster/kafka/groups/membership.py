@@ -26,9 +26,9 @@ from aegis_cluster.kafka.messages.groups import (
     SyncGroupRequest,
     SyncGroupResponse,
 )
+from aegis_cluster.kafka.names import fits
 from aegis_cluster.limits import (
     GROUP_MEMBERS_MAX,
-    GROUP_NAME_CHARS_MAX,
     KAFKA_GROUP_BYTES_MAX,
     SESSION_TIMEOUT_MS_MAX,
     SESSION_TIMEOUT_MS_MIN,
@@ -150,7 +150,7 @@ def _check_join(request: JoinGroupRequest) -> None:
         raise Refusal(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
     names = [request.group_instance_id or "", request.protocol_type]
     names += (one.name for one in request.protocols)
-    if max(map(len, names)) > GROUP_NAME_CHARS_MAX:
+    if not all(map(fits, names)):
         raise Refusal(ErrorCode.INVALID_REQUEST)
     _check_size(one.metadata for one in request.protocols)
 

@@ -197,7 +197,7 @@ async def _admit(
     check_name(group, may_be_empty=True)
     if sender.name or sender.epoch >= 0:
         return await hosts.ask(group, check, is_fenced_later=True)
-    await hosts.check_release()
+    await hosts.check_release(group)
     return commit
 
 
@@ -286,7 +286,7 @@ async def offset_delete(
 async def _delete(gateway: Gateway, group: str, places: list[TopicPartition]) -> Codes:
     """Delete offsets, except in topics that a member reads."""
     check_name(group)
-    await gateway.state(Hosts).check_release()
+    await gateway.state(Hosts).check_release(group)
     cluster = gateway.cluster
     roster = await ask_coordinator(cluster, AskRoster(group), cluster.now() + ASK_S)
     if not roster.exists:

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, ClassVar, Final, Generic, NamedTuple, Self, Ty
 import msgspec
 
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
-from aegis_cluster.limits import GROUP_MEMBERS_MAX, GROUP_NAME_CHARS_MAX
+from aegis_cluster.kafka.names import fits
+from aegis_cluster.limits import GROUP_MEMBERS_MAX, KAFKA_NAME_BYTES_MAX
 from aegis_cluster.wire.messages.rosters import Heading
 
 if TYPE_CHECKING:
@@ -137,7 +138,7 @@ class Group(Generic[M]):
         if member is not None and instance in (None, member.instance):
             return member
         if self._static(instance) is not None:
-            why = f"Another member has taken over the instance id {instance}."
+            why = f"Another member has taken over the instance id {instance!s:.300}."
             raise Refusal(ErrorCode.FENCED_INSTANCE_ID, why)
         raise Refusal(ErrorCode.UNKNOWN_MEMBER_ID, "The group has no such member. Join again.")
 
@@ -149,6 +150,6 @@ class Group(Generic[M]):
 
 def check_name(group: str, *, may_be_empty: bool = False) -> None:
     """Raise `Refusal` if no group can have this name."""
-    if len(group) > GROUP_NAME_CHARS_MAX or not (group or may_be_empty):
-        why = f"A group id has 1 to {GROUP_NAME_CHARS_MAX} characters; this one has {len(group)}."
+    if not (fits(group) and (group or may_be_empty)):
+        why = f"A group id has 1 to {KAFKA_NAME_BYTES_MAX} bytes, not {len(group.encode())}."
         raise Refusal(ErrorCode.INVALID_GROUP_ID, why)

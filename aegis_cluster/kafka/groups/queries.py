@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import NodeId
-from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of
+from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, refusal_of
 from aegis_cluster.kafka.groups import consumer_format
 from aegis_cluster.kafka.groups.classic import PREPARING, ClassicMember
 from aegis_cluster.kafka.groups.consumer import UNIFORM, ConsumerMember, id_in, name_in
@@ -161,7 +161,7 @@ async def consumer_group_describe(
         try:
             group = _consumer_group(name, await _roster(gateway, name, deadline))
         except (Refusal, AegisError) as error:
-            group = DescribedConsumerGroup(_code(error), str(error), name)
+            group = DescribedConsumerGroup(_code(error), refusal_of(error)[1], name)
         if request.include_authorized_operations:
             group.authorized_operations = ON_GROUPS
         groups.append(group)
@@ -171,7 +171,7 @@ async def consumer_group_describe(
 def _consumer_group(name: str, roster: RosterState) -> DescribedConsumerGroup:
     summary = Summary.read(roster.heading.state)
     if roster.natives or summary.kind != CONSUMER:  # clients then ask for the classic form
-        raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND, f"There is no consumer group {name}.")
+        raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND, f"There is no consumer group {name:.300}.")
     return DescribedConsumerGroup(
         group_id=name,
         group_state=summary.phase if roster.guests else EMPTY,

@@ -30,10 +30,8 @@ from aegis_cluster.kafka.messages.transactions import (
     EndTxnRequest,
     EndTxnResponse,
 )
-from aegis_cluster.limits import (
-    TRANSACTION_PARTICIPANTS_MAX,
-    TRANSACTIONAL_ID_CHARS_MAX,
-)
+from aegis_cluster.kafka.names import fits
+from aegis_cluster.limits import TRANSACTION_PARTICIPANTS_MAX
 from aegis_cluster.wire.messages.transactions import EndTransaction, Identity, Phase
 from aegis_cluster.wire.topic_rules import is_topic_name
 
@@ -61,7 +59,7 @@ def _code_for(caller: Caller, refusal: Refusal) -> ErrorCode:
 
 def is_valid_id(name: str) -> bool:
     """Whether this can be a transactional id."""
-    return 0 < len(name) <= TRANSACTIONAL_ID_CHARS_MAX
+    return bool(name) and fits(name)
 
 
 async def add_partitions(

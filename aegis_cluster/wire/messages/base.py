@@ -17,11 +17,7 @@ from msgspec import UNSET, Meta
 from msgspec.structs import astuple
 
 from aegis_cluster.ids import GroupId, TopicPartition
-from aegis_cluster.limits import (
-    GROUP_NAME_CHARS_MAX,
-    TOPIC_NAME_CHARS_MAX,
-    TRANSACTIONAL_ID_CHARS_MAX,
-)
+from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, KAFKA_NAME_BYTES_MAX, TOPIC_NAME_CHARS_MAX
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.protocol import NUMBER_MAX, TEXT_BYTES_MAX, Api, convert
@@ -39,8 +35,10 @@ Token = Annotated[str, Meta(max_length=64)]
 """Chosen by the sender for one call, so that a repeat of the call is recognised."""
 TopicName = Annotated[str, Meta(max_length=TOPIC_NAME_CHARS_MAX)]
 Name = Annotated[str, Meta(max_length=GROUP_NAME_CHARS_MAX)]
-"""A group, a subscription, a member or a client."""
-TransactionalId = Annotated[str, Meta(max_length=TRANSACTIONAL_ID_CHARS_MAX)]
+"""A subscription, a member or a client."""
+GroupName = Annotated[str, Meta(max_length=KAFKA_NAME_BYTES_MAX)]
+TransactionalId = Annotated[str, Meta(max_length=KAFKA_NAME_BYTES_MAX)]
+"""Kafka's clients may choose longer ones than ours; see `versions.LONG_NAMES`."""
 
 
 class Message(msgspec.Struct, array_like=True):
@@ -118,6 +116,10 @@ class ListRequest(ToCoordinator[R]):
 
     is_question = True
     partition: Number
+
+    @property
+    def key(self) -> str:
+        return ""
 
     def partition_of(self, count: int) -> int:
         return self.partition

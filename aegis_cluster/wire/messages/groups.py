@@ -15,6 +15,7 @@ from aegis_cluster.limits import (
     TOPIC_PATTERN_CHARS_MAX,
 )
 from aegis_cluster.wire.messages.base import (
+    GroupName,
     ListRequest,
     Log,
     Message,
@@ -56,7 +57,7 @@ def places_to(places: Iterable[TopicPartition]) -> Places:
 
 class GroupRequest(ToCoordinator[R]):
     home: ClassVar = GROUPS_TOPIC
-    group: Name
+    group: GroupName
 
     @property
     def key(self) -> str:

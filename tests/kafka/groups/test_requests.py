@@ -111,11 +111,31 @@ def test_a_join_that_cannot_work_is_refused_and_disturbs_nobody(member):
     stranger.name = "made-up"
     assert stranger.join().error_code == ErrorCode.UNKNOWN_MEMBER_ID
     assert beat(stranger, version=0).error_code == ErrorCode.GROUP_ID_NOT_FOUND
-    for name in ("", "g" * 256):
-        nameless = member(3)
+    for name in ("", "ü" * 16_384):
+        nameless = member()
         nameless.group = name
         assert nameless.join().error_code == ErrorCode.INVALID_GROUP_ID
     assert first.heartbeat() == 0
+
+
+@pytest.mark.parametrize("name", ["g" * 256, "ü" * 16_383 + "g"], ids=["256", "longest"])
+def test_names_are_as_long_as_the_protocol_allows(member, engine, name):
+    one = member(group_instance_id=name)
+    one.group = name
+    assert joined(one).commit("orders", 5) == 0
+    assert one.describe().members[0].group_instance_id == name
+    assert [group.group_id for group in one.wire.ask(m.ListGroupsRequest(), 0).groups] == [name]
+    begun = one.ask(t.InitProducerIdRequest(name, 60_000))
+    identity = begun.producer_id, begun.producer_epoch
+    assert one.ask(t.AddOffsetsToTxnRequest(name, *identity, name)).error_code == 0
+    topics = [t.TxnOffsetCommitRequestTopic("orders", [t.TxnOffsetCommitRequestPartition(0, 6)])]
+    one.ask(t.TxnOffsetCommitRequest(name, name, *identity, topics=topics))
+    assert one.ask(t.EndTxnRequest(name, *identity, True)).error_code == 0
+    assert one.fetch("orders").committed_offset == 6
+    assert name in [listed.transactional_id for listed in engine.list_transactions()]
+    assert [listed.name for listed in engine.list_groups()] == [name]
+    assert one.leave().error_code == 0
+    assert one.ask(m.DeleteGroupsRequest([name])).results[0].error_code == 0
 
 
 def test_a_tool_moves_and_deletes_offsets_only_where_nobody_reads(broker, member, engine):
