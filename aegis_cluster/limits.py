@@ -304,8 +304,12 @@ KAFKA_PARTITIONS_DEFAULT: Final = 4
 """Of a topic that a client creates without giving a number."""
 KAFKA_GROUPS_MAX: Final = 10_000
 """Groups with members that one gateway coordinates."""
-KAFKA_GROUP_BYTES_MAX: Final = 1_000 * KIB
-"""The subscriptions and assignments of all members of a group, which are stored in one request."""
+KAFKA_GROUP_BYTES_MAX: Final = 30 * MIB
+"""The subscriptions and assignments of all members of a group, which are stored in one frame."""
+KAFKA_GROUP_PACKED_BYTES_MAX: Final = 7 * MIB
+"""The same, compressed."""
+KAFKA_GROUP_PLAIN_BYTES_MAX: Final = 1_000 * KIB
+"""The same, in a cluster that cannot store them compressed yet."""
 KAFKA_GROUP_TOPICS_MAX: Final = 10_000
 """The topics that one member subscribes to by name."""
 KAFKA_OFFSET_NOTE_BYTES_MAX: Final = 4_096
@@ -334,6 +338,8 @@ invariant(FRAME_BYTES_MAX <= RAFT_IN_FLIGHT_BYTES_MAX, "the largest frame can be
 invariant(FETCH_BYTES_MAX <= REQUEST_BYTES_MAX, "a fetch's answer fits a message")
 invariant(FETCH_BYTES_MAX <= CLIENT_ANSWER_BYTES_MAX, "one answer fits a client's share")
 invariant(KAFKA_REQUEST_BYTES_MAX < REQUEST_BYTES_MAX, "a gateway can forward any request")
+invariant(KAFKA_GROUP_PACKED_BYTES_MAX < BATCH_BYTES_MAX, "a group's members fit a frame")
+invariant(KAFKA_GROUP_BYTES_MAX < REPLY_FIELDS_BYTES_MAX < REQUEST_BYTES_MAX, "and a reply")
 invariant(REQUEST_BYTES_MAX < READ_AHEAD_BYTES_MAX, "the largest request is never cut")
 invariant(REQUEST_BYTES_MAX <= SHARD_IN_FLIGHT_BYTES_OWN, "the largest request finds room")
 invariant(

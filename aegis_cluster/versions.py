@@ -172,6 +172,11 @@ LONG_NAMES: Final = Addition(
     "groups and transactional ids of more than 255 characters",
     3,
 )
+LARGE_GROUPS: Final = Addition(
+    "requests about Kafka's groups, and commands in `__groups`",
+    "compressed changes of members; more than 1,000 KiB of their data",
+    3,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -220,11 +220,11 @@ class Coordinator(Generic[F]):
     def close(self) -> None:
         """Called when leadership is lost; refers waiting clients to the next coordinator."""
 
-    def write(self, commands: Sequence[Any]) -> Placed:
+    def write(self, commands: Sequence[Any], compression: str = "none") -> Placed:
         """Append one decision to the log. Raises `NotLeader`, `Throttled`."""
         now_ms = self.partition.time.now()
         rows: list[Row] = [(now_ms, None, self.fold.encode(one), []) for one in commands]
-        batch = encode_batch(rows)
+        batch = encode_batch(rows, compression=compression)
         return self.partition.append(batch, batch_header(batch))
 
     def answer_at(
@@ -274,9 +274,9 @@ class CoordinatorAhead(Coordinator[G]):
     def at(self, now_ms: int) -> None:
         self._now_ms = now_ms
 
-    def append(self, name: str, commands: Sequence[Any]) -> LogIndex:
+    def append(self, name: str, commands: Sequence[Any], compression: str = "none") -> LogIndex:
         """Append a decision about one name to the log. Raises `NotLeader`, `Throttled`."""
-        placed = self.write(commands)
+        placed = self.write(commands, compression)
         self.fold.appended(placed.index, name, commands, placed.time_ms)
         return placed.index
 

@@ -27,6 +27,7 @@ from aegis_cluster.errors import GroupNotEmpty, GroupNotFound, NotReady, PeerVio
 from aegis_cluster.ids import GroupId, ProducerId, RecordOffset
 from aegis_cluster.limits import REBALANCE_TIMEOUT_MS
 from aegis_cluster.wire.messages.groups import places_from, places_to
+from aegis_cluster.wire.messages.rosters import PACKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -192,7 +193,8 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
             self.refuse(name, exchange, refusal)
             return
         if change is not None:
-            self.append(name, [ChangeRoster(name, request.host, change)])
+            compression = PACKING if request.is_packed is True else "none"
+            self.append(name, [ChangeRoster(name, request.host, change)], compression)
         self._host_is_alive(name)
         if request.change is None:
             self.read(exchange, lambda: [node])

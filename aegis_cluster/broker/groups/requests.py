@@ -18,6 +18,7 @@ from aegis_cluster.ids import GROUPS_TOPIC, GroupId, TopicPartition, is_internal
 from aegis_cluster.wire.messages import groups as messages
 from aegis_cluster.wire.messages import rosters
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING, NO_POSITION
+from aegis_cluster.wire.protocol import take_part
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -80,7 +81,10 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     # ---- rosters
 
     def _keep_roster(self, exchange: Exchange, request: rosters.KeepRoster) -> None:
-        self.of(request).keep_roster(exchange, request, self._node)
+        coordinator = self.of(request)
+        if request.is_packed is True:
+            request.change = rosters.Change.unpacked(take_part(exchange.parts, 0, "change"))
+        coordinator.keep_roster(exchange, request, self._node)
 
     def _roster(
         self, coordinator: GroupCoordinator, request: rosters.AskRoster

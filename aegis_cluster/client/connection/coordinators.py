@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.protocol import Part
 
 R = TypeVar("R", bound=Message)
 
@@ -70,6 +71,7 @@ async def ask_coordinator(
     *,
     ask_s: float = ASK_S,
     missing: AegisError | None = None,
+    parts: Sequence[Part] = (),
 ) -> R:
     """Send a request to its coordinator until there is a reply. Raises the coordinator's refusal,
     `RequestTimeout`, `OutcomeUnknown`.
@@ -88,7 +90,7 @@ async def ask_coordinator(
         cluster,
         find,
         request.partition_of(len((await find()).partitions)),
-        lambda leader, _, until: cluster.ask(leader.control, request, until),
+        lambda leader, _, until: cluster.ask(leader.control, request, until, parts=parts),
         deadline,
         try_s=ask_s,
         is_question=request.is_question,

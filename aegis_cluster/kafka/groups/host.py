@@ -29,7 +29,14 @@ from aegis_cluster.kafka.groups.classic import ClassicGroup
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup
 from aegis_cluster.kafka.groups.protocol import CONSUMER, Group, Summary
 from aegis_cluster.kafka.release import can_store
-from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, KAFKA_GROUP_BYTES_MAX, KAFKA_GROUPS_MAX
+from aegis_cluster.limits import (
+    GROUP_NAME_CHARS_MAX,
+    KAFKA_GROUP_BYTES_MAX,
+    KAFKA_GROUP_PACKED_BYTES_MAX,
+    KAFKA_GROUP_PLAIN_BYTES_MAX,
+    KAFKA_GROUPS_MAX,
+    KIB,
+)
 from aegis_cluster.wire.messages.rosters import AskRoster, Change, KeepRoster
 
 if TYPE_CHECKING:
@@ -47,6 +54,8 @@ ASK_S: Final = 4.0
 """The longest wait for the coordinator. An election takes less, and clients wait longer."""
 RENEW_SHARE: Final = 3
 """The coordinator hears from a host at least so often within a session timeout."""
+PACKS_FROM: Final = 16 * KIB
+"""A change of this size is compressed."""
 
 
 class _Request(NamedTuple):
@@ -169,10 +178,10 @@ class Host:
                 self._decide(request)
             self.group.tick(self.now_ms)
             answers, self.group.answers = self.group.answers, []
-            change = self._change(arrived)
+            change = self._change()
             is_due = bool(answers) or self.now_ms >= self._renew_at_ms
             if change is not None or (self.group.members and is_due):
-                await self._keep(change)
+                await self._keep(change, arrived)
             for ticket, answer in answers:
                 self._answer(cast("asyncio.Future[Any]", ticket), answer)
             if not self.group.members and not self._arrived:
@@ -222,8 +231,8 @@ class Host:
             for guest in roster.guests
         }
 
-    def _change(self, causes: list[_Request]) -> Change | None:
-        """Return what the roster lacks, which counts as stored from now on. Raises `Refusal`."""
+    def _change(self) -> Change | None:
+        """Return what the roster lacks, which counts as stored from now on."""
         group, stored = self.group, self._stored
         put = tuple(
             group.guest(member)
@@ -239,22 +248,42 @@ class Host:
             del stored[name]
         for guest in put:
             stored[guest.name] = group.members[guest.name], len(msgspec.msgpack.encode(guest))
-        size = sum(size for _, size in stored.values()) + sum(map(len, map(str.encode, dropped)))
-        if put and size > KAFKA_GROUP_BYTES_MAX:
-            why = f"The members' data would take more than {KAFKA_GROUP_BYTES_MAX} bytes."
-            refusal = Refusal(ErrorCode.GROUP_MAX_SIZE_REACHED, why)
-            for request in causes:
-                self._answer(request.answer, refusal)
-            raise refusal
         self._heading = heading
         return Change(heading, put, dropped)
 
-    async def _keep(self, change: Change | None) -> None:
+    async def _pack(self, change: Change) -> list[bytes]:
+        """Return the raw parts for a change: none unless it is large. Raises `Refusal`."""
+        cluster, stored = self._gateway.cluster, self._stored
+        dropped = sum(len(name.encode()) for name in change.dropped)
+        size = dropped + sum(size for _, size in stored.values())
+        can_pack = versions.may_write(versions.LARGE_GROUPS, cluster.metadata.release)
+        if size > KAFKA_GROUP_PLAIN_BYTES_MAX and not can_pack:
+            if not await can_store(cluster, versions.LARGE_GROUPS, cluster.now() + ASK_S):
+                raise _too_large(KAFKA_GROUP_PLAIN_BYTES_MAX, " before `aegis cluster finalize`")
+            can_pack = True
+        if change.put and size > KAFKA_GROUP_BYTES_MAX:
+            raise _too_large(KAFKA_GROUP_BYTES_MAX)
+        if not can_pack or dropped + sum(stored[one.name][1] for one in change.put) < PACKS_FROM:
+            return []
+        packed = change.packed()
+        if len(packed) > KAFKA_GROUP_PACKED_BYTES_MAX:
+            raise _too_large(KAFKA_GROUP_PACKED_BYTES_MAX, " when it is compressed")
+        return [packed]
+
+    async def _keep(self, change: Change | None, causes: list[_Request]) -> None:
+        try:
+            parts = [] if change is None else await self._pack(change)
+        except Refusal as refusal:
+            for cause in causes:
+                self._answer(cause.answer, refusal)
+            raise
         cluster, members = self._gateway.cluster, self.group.members.values()
         timeout_ms = max((member.session_timeout_ms for member in members), default=0)
         self._renew_at_ms = self.now_ms + timeout_ms // RENEW_SHARE
         request = KeepRoster(self.name, self.token, self._last_host, self._revision, change)
-        kept = await ask_coordinator(cluster, request, cluster.now() + ASK_S)
+        if parts:
+            request.change, request.is_packed = None, True
+        kept = await ask_coordinator(cluster, request, cluster.now() + ASK_S, parts=parts)
         if change is not None:
             self._last_host, self._revision = self.token, self._revision + 1
         await self._check_place(kept.coordinator)
@@ -266,3 +295,8 @@ class Host:
             await gateway.brokers.renew()
             if gateway.brokers.of(NodeId(coordinator)).node != gateway.node:
                 raise Refusal(ErrorCode.NOT_COORDINATOR, f"Node {coordinator} coordinates it.")
+
+
+def _too_large(limit: int, when: str = "") -> Refusal:
+    why = f"The members' data would take more than {limit} bytes, the limit{when}."
+    return Refusal(ErrorCode.GROUP_MAX_SIZE_REACHED, why)

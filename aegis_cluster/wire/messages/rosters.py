@@ -4,14 +4,21 @@ That gateway is the group's *host*, and the members are its *guests*. The group'
 them in a *roster*, which is changed only by the host that knows its latest revision.
 """
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import UNSET, Meta, UnsetType, field
 
+from aegis_cluster.errors import CorruptRecord, PeerViolation
 from aegis_cluster.limits import (
     GROUP_COMMIT_POSITIONS_MAX,
     GROUP_MEMBERS_MAX,
     SESSION_TIMEOUT_MS_MAX,
+)
+from aegis_cluster.wire.compression import (
+    CODEC_OF_NAME,
+    DECOMPRESSED_BYTES_MAX,
+    compress,
+    decompress,
 )
 from aegis_cluster.wire.messages.base import (
     Log,
@@ -23,9 +30,13 @@ from aegis_cluster.wire.messages.base import (
     Text,
     Token,
     Turn,
+    read,
 )
 from aegis_cluster.wire.messages.groups import NO_POSITION, GroupRequest, Places
-from aegis_cluster.wire.protocol import NUMBER_MAX, Api
+from aegis_cluster.wire.protocol import NUMBER_MAX, Api, Part, decode_fields, encode_fields
+
+PACKING: Final = "zstd"
+"""For large changes. Members mostly name the same topics, so these shrink to a hundredth."""
 
 
 class Guest(Message):
@@ -64,6 +75,18 @@ class Change(Message):
     put: Annotated[tuple[Guest, ...], Meta(max_length=GROUP_MEMBERS_MAX)] = ()
     dropped: Annotated[tuple[Text, ...], Meta(max_length=GROUP_MEMBERS_MAX)] = ()
 
+    def packed(self) -> bytes:
+        return compress(CODEC_OF_NAME[PACKING], encode_fields(self))
+
+    @classmethod
+    def unpacked(cls, part: Part) -> "Change":
+        """Raises `PeerViolation`."""
+        try:
+            data = decompress(CODEC_OF_NAME[PACKING], bytes(part), before=0, after=0)
+        except CorruptRecord as error:
+            raise PeerViolation("A packed change of a roster does not decompress.") from error
+        return read(cls, decode_fields(data, DECOMPRESSED_BYTES_MAX))
+
 
 class RosterState(Message):
     """A group's roster.
@@ -96,7 +119,7 @@ class KeepRoster(GroupRequest[Kept]):
     """Change a roster and become its host or, without a change, show that its host is alive.
 
     host: chosen by a gateway each time that it takes up a group. last_host, revision: of the roster
-    as the sender knows it.
+    as the sender knows it. is_packed: the change is the raw part instead; see `Change.packed`.
     """
 
     api = Api.ROSTER_KEEP
@@ -104,6 +127,7 @@ class KeepRoster(GroupRequest[Kept]):
     last_host: Token
     revision: Number
     change: Change | None
+    is_packed: bool | UnsetType = UNSET
 
 
 class NotedPosition(Place):

@@ -8,10 +8,9 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from aegis_cluster.kafka.errors import ErrorCode
-from aegis_cluster.kafka.groups import consumer_format
+from aegis_cluster.kafka.groups import consumer_format, host
 from aegis_cluster.kafka.messages import groups as m
 from aegis_cluster.kafka.messages import transactions as t
-from aegis_cluster.limits import KAFKA_GROUP_BYTES_MAX
 from tests.kafka.groups.members import Member
 from tests.kafka.groups.readers import Readers, produce
 from tests.kafka.wire import await_coordinators
@@ -96,9 +95,10 @@ def test_a_silent_member_is_removed_and_cannot_commit(broker, member):
     assert one.commit("orders", 1) == ErrorCode.UNKNOWN_MEMBER_ID
 
 
-def test_a_join_that_cannot_work_is_refused_and_disturbs_nobody(member):
+def test_a_join_that_cannot_work_is_refused_and_disturbs_nobody(member, monkeypatch):
+    monkeypatch.setattr(host, "KAFKA_GROUP_BYTES_MAX", 10_000)
     first = joined(member(3))
-    big = [m.JoinGroupRequestProtocol("sessioned", bytes(KAFKA_GROUP_BYTES_MAX - 10))]
+    big = [m.JoinGroupRequestProtocol("sessioned", bytes(9_990))]
     for fields, code in [
         ({"session_timeout_ms": 1}, ErrorCode.INVALID_SESSION_TIMEOUT),
         ({"protocol_type": "other"}, ErrorCode.INCONSISTENT_GROUP_PROTOCOL),
