@@ -177,6 +177,9 @@ LARGE_GROUPS: Final = Addition(
     "compressed changes of members; more than 1,000 KiB of their data",
     3,
 )
+FORGOTTEN_TOPICS: Final = Addition(
+    "commands in `__groups`", "a group forgets topics that were deleted", 3
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

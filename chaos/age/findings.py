@@ -62,9 +62,5 @@ KNOWN: Final = {
         rf"|memory: node \d: log of {_COMPACTED}, "
         r"(PartitionLog\.segments|Landmarks\.terms|Segment\.\w+|RaftLog\._run_(starts|terms)) grow"
     ),
-    "a group keeps what it knew of deleted topics": (
-        r"memory: node \d: (Group.first_seen|Group.logs|Positions\.\w+) grow"
-        r"|disk: node \d: bytes of snapshots of __groups grow"
-    ),
 }
 """Each known fault, with a pattern for the findings that show it."""

@@ -8,6 +8,7 @@ the group's coordinator. Members send heartbeats and commits, and get their assi
 - `decisions`: pure functions that decide on heartbeats and changes of topics. `handover`:
   computes the next step of one member towards the assignment that `basics.assignor` computes.
 - `rosters`: pure functions that decide on the groups whose members a gateway coordinates.
+- `forgetting`: removes what groups know of deleted topics.
 - `coordinator`: turns requests and timeouts into commands. `requests`: handles the clients'
   requests.
 

@@ -148,9 +148,16 @@ class ChangeRoster(Command, frozen=True, tag="change_roster"):
     change: Change
 
 
-GroupCommand = (
-    PutMember | DropMember | SetTarget | CommitOffsets | PendOffsets | DropGroup | ChangeRoster
-)
+class ForgetTopics(Command, frozen=True, tag="forget_topics"):
+    """A group forgets its offsets in these deleted logs, and that it has followed these topics."""
+
+    group: str
+    logs: tuple[GroupId, ...]
+    topics: tuple[str, ...]
+
+
+GroupChange = PutMember | DropMember | SetTarget | ChangeRoster | ForgetTopics
+GroupCommand = GroupChange | CommitOffsets | PendOffsets | DropGroup
 
 
 def _typed(_: type[Places], by_topic: Any) -> Places:

@@ -20,6 +20,7 @@ from aegis_cluster.broker.groups.commands import (
     Position,
 )
 from aegis_cluster.broker.groups.decisions import Topics
+from aegis_cluster.broker.groups.forgetting import Forgetting
 from aegis_cluster.broker.groups.handover import Seen
 from aegis_cluster.broker.groups.sessions import Session, Sessions, deadline_of
 from aegis_cluster.broker.groups.table import GroupFold
@@ -59,6 +60,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         super().__init__(partition, partition.state.of(GroupFold), now_ms)
         self._expire_at_ms = now_ms
         self.sessions = Sessions()
+        self.forgetting = Forgetting(self)
         self._topics = Topics({}, GroupId(0))
         for name, group in sorted(self.fold.table.groups.items()):
             for _, member in sorted(group.members.items()):
@@ -205,6 +207,8 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
 
     def topics_are(self, topics: Topics) -> None:
         """Update the assignments of groups whose topics were created, deleted or changed."""
+        if not self._topics.known.items() <= topics.known.items():
+            self.forgetting.hurry()
         self._topics = topics
         for name in [name for name, group in self.fold.table.groups.items() if group.members]:
             waiting = self.sessions.waiting(name)

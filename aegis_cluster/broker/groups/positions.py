@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 FIELDS: Final = 7
 """The integers in a packed position. Two are indexes into the lists of topics and sessions."""
+_LOG_FIELD: Final = 3
 
 
 class Committed(NamedTuple):
@@ -62,6 +63,12 @@ class Positions:
             assert self._packed is not None
             self._rows = unpack(self._packed)
         return self._rows
+
+    def logs(self) -> set[GroupId]:
+        """Return the logs that have an offset. Packed offsets stay packed."""
+        if self._rows is not None:
+            return {one.log for one in self._rows.values()}
+        return set(msgpack.unpackb(self._packed)[2][_LOG_FIELD::FIELDS])
 
     def to_change(self) -> Rows:
         """Return the offsets for a change, which must be made at once."""

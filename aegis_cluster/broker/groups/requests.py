@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster import versions
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.groups.commands import NO_NOTE
 from aegis_cluster.broker.groups.coordinator import GroupCoordinator
@@ -66,6 +67,12 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         for coordinator in self:
             if coordinator.is_current:
                 coordinator.topics_are(topics)
+
+    def tick(self) -> None:
+        super().tick()
+        if versions.may_write(versions.FORGOTTEN_TOPICS, self._env.table.release):
+            for coordinator in self:
+                coordinator.forgetting.tick(self._env.now_ms, self._is_gone)
 
     def make(self, partition: Partition, clients_are_gone: bool) -> GroupCoordinator:
         made = GroupCoordinator(

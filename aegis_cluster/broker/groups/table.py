@@ -19,6 +19,8 @@ from aegis_cluster.broker.groups.commands import (
     CommitOffsets,
     DropGroup,
     DropMember,
+    ForgetTopics,
+    GroupChange,
     GroupCommand,
     GroupMember,
     Note,
@@ -121,7 +123,7 @@ class Group:
                 found[place] = name
         return found
 
-    def apply(self, command: PutMember | DropMember | SetTarget | ChangeRoster) -> None:
+    def apply(self, command: GroupChange) -> None:
         match command:
             case ChangeRoster(_, host, change):
                 self.roster = self.roster.after(host, change)
@@ -137,6 +139,11 @@ class Group:
                 self.partitions = dict(partitions)
                 self.first_seen |= first_seen
                 self.logs |= logs
+            case ForgetTopics(_, _, topics):
+                for topic in topics:
+                    self.partitions.pop(topic, None)
+                    self.first_seen.pop(topic, None)
+                    self.logs.pop(topic, None)
 
     def is_later(self, place: TopicPartition) -> bool:
         """Whether the partition was created after the group began to follow its topic."""
@@ -182,6 +189,8 @@ class GroupTable:
                 self.groups.pop(name, None)
                 self._positions.pop(name, None)
                 self._drop_pending(name, self.pending_places(name))
+            case ForgetTopics():
+                self._forget(command)
             case PutMember() | DropMember() | SetTarget() | ChangeRoster():
                 self.group(command.group).apply(command)
 
@@ -208,6 +217,18 @@ class GroupTable:
         """Return the committed offsets of a group by partition."""
         found = self._positions.get(group)
         return {} if found is None else found.rows
+
+    def logs_of(self, group: str) -> set[GroupId]:
+        """Return the logs in which a group has committed offsets."""
+        found = self._positions.get(group)
+        return set() if found is None else found.logs()
+
+    def _forget(self, command: ForgetTopics) -> None:
+        self.get(command.group).apply(command)
+        if command.logs and command.group in self._positions:
+            rows, gone = self._positions_to_change(command.group), set(command.logs)
+            for place in [place for place, one in rows.items() if one.log in gone]:
+                del rows[place]
 
     def _positions_to_change(self, group: str) -> dict[TopicPartition, Committed]:
         found = self._positions.get(group)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 
+from aegis_cluster.broker.groups.forgetting import Forgetting
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.transactions import coordinator
 from aegis_cluster.broker.upkeep.compaction import Compaction
@@ -85,6 +86,10 @@ def each_reader_leaves_a_connection(patch):
 
 def transactional_ids_are_never_forgotten(patch):
     patch.setattr(coordinator, "FORGET_EVERY_MS", 10**15)
+
+
+def a_group_keeps_what_it_knew_of_deleted_topics(patch):
+    patch.setattr(Forgetting, "tick", lambda *_: None)
 
 
 def a_producer_keeps_the_lanes_of_deleted_topics(patch):

@@ -53,6 +53,11 @@ MISTAKES = [
         Plan(nodes=1, visitors=(visitors.producer,)),
         "memory: node 1: TransactionTable.transactions",
     ),
+    (
+        planted.a_group_keeps_what_it_knew_of_deleted_topics,
+        Plan(nodes=1, residents=(residents.Member,), visitors=(visitors.topic,)),
+        "memory: node 1: Group.logs",
+    ),
     (planted.a_producer_keeps_the_lanes_of_deleted_topics, TOPICS, "memory: host: Producer._lanes"),
     (
         planted.a_gateway_keeps_the_leaders_of_deleted_topics,

@@ -1,0 +1,77 @@
+"""Lets groups forget deleted topics, so that their size follows the topics that exist.
+
+The idea: a coordinator goes through its groups, a few at a time: when it begins, after a topic was
+deleted, and every hour for what late commits and members that leave have left behind.
+
+The rule it protects: a member that waits for a topic by name reads it from its beginning when it is
+created again, so the group remembers such a topic.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.broker.groups.commands import ForgetTopics
+from aegis_cluster.errors import Refused
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from aegis_cluster.broker.groups.coordinator import GroupCoordinator
+    from aegis_cluster.broker.groups.table import Group
+    from aegis_cluster.ids import GroupId
+
+EVERY_MS: Final = 3_600_000
+WORK_PER_TICK: Final = 2_000
+"""The offsets and topics that one tick looks at; it always finishes its last group."""
+WORK_OF_GROUP: Final = 20
+NAMED_MAX: Final = 10_000
+"""The logs, and the topics, in one command."""
+
+
+class Forgetting:
+    """The rounds of one coordinator."""
+
+    def __init__(self, coordinator: GroupCoordinator) -> None:
+        self._coordinator = coordinator
+        self._left: list[str] = []
+        self._next_round_ms = 0
+
+    def hurry(self) -> None:
+        """Begin another round as soon as this one is over."""
+        self._next_round_ms = 0
+
+    def tick(self, now_ms: int, is_gone: Callable[[GroupId], bool]) -> None:
+        """Look at the next groups. is_gone: whether a log's topic was deleted."""
+        fold = self._coordinator.fold
+        if not self._left and now_ms >= self._next_round_ms:
+            self._left, self._next_round_ms = list(fold.table.groups), now_ms + EVERY_MS
+        work = 0
+        while self._left and work < WORK_PER_TICK:
+            name = self._left[-1]
+            group, logs = fold.get(name), fold.table.logs_of(name)
+            work += WORK_OF_GROUP + len(logs) + len(group.logs)
+            command = to_forget(group, logs, is_gone)
+            if command is not None:
+                try:
+                    self._coordinator.append(name, [command])
+                except Refused:
+                    return  # a later tick decides again
+                if NAMED_MAX in (len(command.logs), len(command.topics)):
+                    self.hurry()
+            self._left.pop()
+
+
+def to_forget(
+    group: Group, logs: Iterable[GroupId], is_gone: Callable[[GroupId], bool]
+) -> ForgetTopics | None:
+    """Return what a group no longer needs. logs: those in which it has offsets."""
+    topics = {name for name, log in group.logs.items() if is_gone(log)}
+    for member in group.members.values() if topics else ():
+        topics.difference_update(member.topics, (place.topic for place in member.held))
+    if group.members:
+        topics -= group.partitions.keys()  # their assignment has yet to change
+    gone = sorted(filter(is_gone, logs))
+    if not (gone or topics):
+        return None
+    return ForgetTopics(group.name, tuple(gone[:NAMED_MAX]), tuple(sorted(topics)[:NAMED_MAX]))
