@@ -180,6 +180,15 @@ LARGE_GROUPS: Final = Addition(
 FORGOTTEN_TOPICS: Final = Addition(
     "commands in `__groups`", "a group forgets topics that were deleted", 3
 )
+JOINING_WRITES: Final = Addition(
+    "requests to write, and to verify a transaction",
+    "a batch adds its partition to its transaction",
+    3,
+    True,
+)
+RAISED_EPOCHS: Final = Addition(
+    "requests to end a transaction", "one of Kafka's producers gets its next epoch", 3
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

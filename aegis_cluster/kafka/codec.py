@@ -28,7 +28,7 @@ from typing import (
 )
 
 from aegis_cluster.errors import PeerViolation
-from aegis_cluster.kafka.messages.base import Fixed, Part, versions
+from aegis_cluster.kafka.messages.base import Fixed, Part, Tag, versions
 from aegis_cluster.limits import KAFKA_REQUEST_ITEMS_MAX
 
 if TYPE_CHECKING:
@@ -129,14 +129,21 @@ def has_field(kind: type[Part], version: int, name: str) -> bool:
 
 def skip_tags(data: memoryview, at: int) -> int:
     """Return the place behind the optional fields of a compact message."""
+    return _read_tags(data, at)[1] if data[at] else at + 1
+
+
+def _read_tags(data: memoryview, at: int) -> tuple[dict[int, memoryview], int]:
+    """Return the bytes of the optional fields by their tags, and the place behind them."""
     count, at = read_varint(data, at)
     if count > _TAGS_MAX:
         raise PeerViolation(f"A message has {count} optional fields.")
+    fields = {}
     for _ in range(count):
-        _, at = read_varint(data, at)
-        size, at = read_varint(data, at)
-        at = _end(data, at, size)
-    return at
+        tag, at = read_varint(data, at)
+        size, start = read_varint(data, at)
+        at = _end(data, start, size)
+        fields[tag] = data[start:at]
+    return fields, at
 
 
 @cache
@@ -148,8 +155,11 @@ def _part(kind: type[Part], version: int, flexible: bool) -> Coder:
     """A message, or a row in one."""
     hints = get_type_hints(kind, include_extras=True)
     names = [name for name in kind.__struct_fields__ if version in _versions(hints[name])]
+    optional = {name: tag for name in names if (tag := _tag(hints[name])) is not None}
+    names = [name for name in names if name not in optional]
     has_all = len(names) == len(kind.__struct_fields__)
     steps = list(_steps({name: hints[name] for name in names}, version, flexible))
+    ends = flexible and not optional
     reads = [coder.read for _, coder in steps]
     writes = [(attrgetter(*fields), coder.write) for fields, coder in steps]
 
@@ -158,16 +168,45 @@ def _part(kind: type[Part], version: int, flexible: bool) -> Coder:
         for read_fields in reads:
             at = read_fields(data, at, own, budget)
         values.append(kind(*own) if has_all else kind(**dict(zip(names, own, strict=True))))
-        return skip_tags(data, at) if flexible else at
+        return skip_tags(data, at) if ends else at
 
     def write(out: Output, part: Part) -> None:
         for fields, write_fields in writes:
             write_fields(out, fields(part))
-        if flexible:
+        if ends:
             out += NO_TAGS
 
     tags = len(NO_TAGS) if flexible else 0
-    return Coder(read, write, tags + sum(coder.smallest for _, coder in steps))
+    coder = Coder(read, write, tags + sum(coder.smallest for _, coder in steps))
+    coders = {name: _single(hints[name], version, flexible) for name in optional}
+    return _with_tags(coder, kind(), optional, coders) if optional else coder
+
+
+def _with_tags(
+    rest: Coder, defaults: Part, tags: Mapping[str, int], coders: Mapping[str, Coder]
+) -> Coder:
+    """A message whose other fields are followed by these optional ones."""
+
+    def read(data: memoryview, at: int, values: list[Any], budget: Budget) -> int:
+        sent, at = _read_tags(data, rest.read(data, at, values, budget))
+        for name, tag in tags.items():
+            if tag in sent:
+                own: list[Any] = []
+                coders[name].read(sent[tag], 0, own, budget)
+                setattr(values[-1], name, own[0])
+        return at
+
+    def write(out: Output, part: Part) -> None:
+        rest.write(out, part)
+        sent = [name for name in tags if getattr(part, name) != getattr(defaults, name)]
+        _write_varint(out, len(sent))
+        for name in sent:
+            coders[name].write(field := Output(), getattr(part, name))
+            _write_varint(out, tags[name])
+            _write_varint(out, len(field))
+            out += field
+
+    return Coder(read, write, rest.smallest)
 
 
 def _steps(
@@ -196,12 +235,22 @@ def _versions(hint: Any) -> range:
     return next((versions(note) for note in _split(hint)[1] if isinstance(note, str)), _ALL)
 
 
+def _tag(hint: Any) -> int | None:
+    return next((note.number for note in _split(hint)[1] if isinstance(note, Tag)), None)
+
+
 def _code(hint: Any) -> str:
     """The letter in `struct` for values of fixed size; "" for others."""
     kind, notes = _split(hint)
     if kind is bool:
         return "?"
     return next((note.code for note in notes if isinstance(note, Fixed)), "")
+
+
+def _single(hint: Any, version: int, flexible: bool) -> Coder:
+    """One value of any type."""
+    code = _code(hint)
+    return _numbers([code]) if code else _value(hint, version, flexible)
 
 
 def _value(hint: Any, version: int, flexible: bool) -> Coder:
@@ -219,8 +268,7 @@ def _value(hint: Any, version: int, flexible: bool) -> Coder:
         return _sized(size, nullable, bytes, _write_bytes)
     if get_origin(kind) is Sequence:
         (item,) = get_args(kind)
-        code = _code(item)
-        return _array(size, nullable, _numbers([code]) if code else _value(item, version, flexible))
+        return _array(size, nullable, _single(item, version, flexible))
     row = _part(kind, version, flexible)
     return _nullable(row) if nullable else row
 

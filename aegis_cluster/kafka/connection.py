@@ -18,13 +18,8 @@ import msgspec
 from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.kafka import codec, single_batch
-from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.gateway import Caller
-from aegis_cluster.kafka.messages.cluster import (
-    ApiVersion,
-    ApiVersionsRequest,
-    ApiVersionsResponse,
-)
+from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest, ApiVersionsResponse
 from aegis_cluster.kafka.messages.records import ProduceRequest, ProduceResponse
 from aegis_cluster.kafka.messages.security import (
     SaslAuthenticateRequest,
@@ -63,9 +58,9 @@ class Connection:
     and send what `take_output` returns."""
 
     def __init__(self, kinds: Iterable[type[Request[Any]]], peer: Peer) -> None:
-        """kinds: the requests that are answered, besides ApiVersions and Produce."""
+        """kinds: the requests that are answered, besides Produce."""
         self.peer = peer
-        offered: list[type[Request[Any]]] = [*kinds, ApiVersionsRequest, ProduceRequest]
+        offered: list[type[Request[Any]]] = [*kinds, ProduceRequest]
         self._kinds = {kind.api.key: kind for kind in offered}
         self._pieces: list[Buffer] = []
         """What has arrived and is no call yet."""
@@ -107,24 +102,21 @@ class Connection:
             if self.is_idle:
                 raise PeerViolation(self.peer.refusal)
             return None
-        while True:
-            call = self._next
-            if call is None:
-                # An answer may log the client in, which decides what the next request may be.
-                if self.unread < self._wanted or (self.peer.user is None and self._calls):
-                    return None
-                frame = self._next_frame()
-                if frame is None:
-                    return None
-                call = self._next = self._read(frame)
-            if self._calls and not self._may_overlap(call):
+        call = self._next
+        if call is None:
+            # An answer may log the client in, which decides what the next request may be.
+            if self.unread < self._wanted or (self.peer.user is None and self._calls):
                 return None
-            self._next = None
-            self._calls.append(call)
-            self._calls_bytes += call.size
-            if not isinstance(call.request, ApiVersionsRequest):
-                return call
-            self._tell_versions(call)
+            frame = self._next_frame()
+            if frame is None:
+                return None
+            call = self._next = self._read(frame)
+        if self._calls and not self._may_overlap(call):
+            return None
+        self._next = None
+        self._calls.append(call)
+        self._calls_bytes += call.size
+        return call
 
     def answer(self, call: Call, response: Response | None) -> None:
         """Take the response to a call; None: the client expects none."""
@@ -198,17 +190,6 @@ class Connection:
             request = codec.decode(kind, version, frame, at, tags=kind.api.is_flexible(version))
         return Call(request, caller, correlation, len(frame))
 
-    def _tell_versions(self, call: Call) -> None:
-        """Answer with all APIs. A client that is too new gets them in the oldest version."""
-        listed = [
-            ApiVersion(key, kind.api.versions[0], kind.api.versions[-1])
-            for key, kind in sorted(self._kinds.items())
-        ]
-        code = ErrorCode.NONE
-        if call.caller.version not in ApiVersionsRequest.api.versions:
-            code, call.caller = ErrorCode.UNSUPPORTED_VERSION, Caller(0)
-        self.answer(call, ApiVersionsResponse(code, listed))
-
 
 def _framed(call: Call, response: Response) -> list[Buffer]:
     if call.correlation is None:  # such a login tells of its failure only by closing
@@ -219,6 +200,8 @@ def _framed(call: Call, response: Response) -> list[Buffer]:
     if isinstance(response, ProduceResponse) and (body := single_batch.encode(response, version)):
         size = _RESPONSE_HEADER.size - _SIZE.size + len(body)
         return [_RESPONSE_HEADER.pack(size, call.correlation) + body]
+    if version not in response.api.versions:
+        version = 0  # a client that is too new reads the versions in the oldest encoding
     out = codec.Output()
     out += bytes(_RESPONSE_HEADER.size)
     # A client reads the versions before it knows which header the broker has.

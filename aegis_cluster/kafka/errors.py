@@ -103,6 +103,7 @@ class ErrorCode(IntEnum):
     UNRELEASED_INSTANCE_ID = 111
     UNSUPPORTED_ASSIGNOR = 112
     STALE_MEMBER_EPOCH = 113
+    TRANSACTION_ABORTABLE = 120
     INVALID_REGULAR_EXPRESSION = 128
 
 
@@ -205,6 +206,8 @@ def coordinator_code_of(error: AegisError) -> ErrorCode:
 
 def _code(codes: Codes, error: AegisError) -> ErrorCode:
     """Return the code of the error's class, or of its nearest parent that has one."""
+    if isinstance(error, errors.ProducerFenced) and error.details.get("stranger"):
+        return ErrorCode.INVALID_PRODUCER_ID_MAPPING
     return next(codes[kind] for kind in type(error).__mro__ if kind in codes)
 
 

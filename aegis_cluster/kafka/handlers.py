@@ -1,11 +1,12 @@
 """The table of all requests that are answered, each with the function that answers it.
 
-Clients are told of these requests, and of the two that each connection answers without a task:
-ApiVersions and Produce. Each module brings a table of its own.
+Clients are told of these requests, and of Produce, which each connection answers without a task.
+Each module brings a table of its own.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.kafka import (
@@ -18,9 +19,11 @@ from aegis_cluster.kafka import (
     rights,
     topics,
 )
+from aegis_cluster.kafka.api_versions import api_versions
 from aegis_cluster.kafka.groups import membership
 from aegis_cluster.kafka.groups import offsets as group_offsets
 from aegis_cluster.kafka.groups import queries as group_queries
+from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest
 from aegis_cluster.kafka.transactions import partitions, producers, queries, steps
 
 if TYPE_CHECKING:
@@ -29,7 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Handler
     from aegis_cluster.kafka.messages.base import Request
 
-HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {
+_OTHERS: Final[Mapping[type[Request[Any]], Handler]] = {
     **metadata.HANDLERS,
     **fetch.HANDLERS,
     **offsets.HANDLERS,
@@ -45,4 +48,8 @@ HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {
     **steps.HANDLERS,
     **queries.HANDLERS,
     **partitions.HANDLERS,
+}
+HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {
+    **_OTHERS,
+    ApiVersionsRequest: partial(api_versions, _OTHERS),
 }

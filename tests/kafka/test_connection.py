@@ -22,12 +22,12 @@ from aegis_cluster.kafka.messages.cluster import (
 )
 from aegis_cluster.kafka.messages.records import ProduceRequest, ProduceResponse
 from tests.kafka.messages import REQUESTS, random_message
-from tests.kafka.wire import framed, response_in
+from tests.kafka.wire import framed
 
 OFFERED = {
-    0: (0, 9), 1: (4, 12), 2: (1, 7), 3: (0, 12), 8: (2, 9), 9: (1, 9), 10: (0, 4), 11: (0, 9),
-    12: (0, 4), 13: (0, 5), 14: (0, 5), 15: (0, 5), 16: (0, 5), 17: (0, 1), 18: (0, 3), 19: (2, 7),
-    20: (1, 6), 21: (0, 2), 22: (0, 4), 23: (2, 4), 24: (0, 3), 25: (0, 3), 26: (0, 3), 28: (0, 3),
+    0: (0, 12), 1: (4, 12), 2: (1, 7), 3: (0, 12), 8: (2, 9), 9: (1, 9), 10: (0, 4), 11: (0, 9),
+    12: (0, 4), 13: (0, 5), 14: (0, 5), 15: (0, 5), 16: (0, 5), 17: (0, 1), 18: (0, 4), 19: (2, 7),
+    20: (1, 6), 21: (0, 2), 22: (0, 5), 23: (2, 4), 24: (0, 3), 25: (0, 4), 26: (0, 5), 28: (0, 5),
     29: (1, 3), 30: (1, 3), 31: (1, 3), 32: (1, 4), 33: (0, 2), 35: (1, 4), 36: (0, 2), 37: (0, 3),
     42: (0, 2), 44: (0, 1), 47: (0, 0), 48: (0, 1), 49: (0, 1), 50: (0, 0),
     60: (0, 1), 61: (0, 0), 65: (0, 0),
@@ -59,19 +59,16 @@ def correlations(connection) -> list[int]:
     return [int.from_bytes(body[:4], "big") for body in bodies(connection)]
 
 
-@pytest.mark.parametrize("version", range(4))
-def test_all_apis_are_offered_in_the_versions_that_clients_need(version):
-    connection = fed(framed(ApiVersionsRequest(), version))
-    assert calls(connection) == []
-    answer = response_in(*bodies(connection), ApiVersionsRequest(), version)
+@pytest.mark.parametrize("version", range(5))
+def test_all_apis_are_offered_in_the_versions_that_clients_need(wire, version):
+    answer = wire.ask(ApiVersionsRequest(), version)
     assert {one.api_key: (one.min_version, one.max_version) for one in answer.api_keys} == OFFERED
 
 
-def test_a_client_that_is_too_new_gets_the_versions_in_the_oldest_encoding():
+def test_a_client_that_is_too_new_gets_the_versions_in_the_oldest_encoding(wire):
     header = struct.pack(">hhih", 18, 99, 7, -1) + b"anything"
-    connection = fed(struct.pack(">i", len(header)) + header)
-    assert calls(connection) == []
-    answer = response_in(*bodies(connection), ApiVersionsRequest(), 0)
+    wire.write(struct.pack(">i", len(header)) + header)
+    answer = wire.receive(ApiVersionsRequest(), 0)
     assert answer.error_code == 35
     assert answer.api_keys
 
@@ -165,7 +162,7 @@ def test_damaged_requests_raise_nothing_but_one_error(seed):
 
 
 def test_before_its_login_a_client_can_only_ask_for_versions():
-    assert calls(fed(framed(ApiVersionsRequest()), user=None)) == []
+    assert len(calls(fed(framed(ApiVersionsRequest()), user=None))) == 1
     with pytest.raises(PeerViolation, match="logged in"):
         fed(framed(MetadataRequest()), user=None).next_call()
     with pytest.raises(PeerViolation, match="at most"):

@@ -25,7 +25,10 @@ def batch(identity, sequence, value=b"1", *, attributes=0, count=1):
 
 
 class Client:
-    """Sends requests about one topic and a transactional id of the same name."""
+    """Sends requests about one topic and a transactional id of the same name, in the first
+    transaction protocol."""
+
+    produce_version, end_version = 10, 4
 
     def __init__(self, wire, name):
         self.wire, self.name = wire, name
@@ -53,7 +56,7 @@ class Client:
         return records.ProduceRequest(self.name, -1, 30_000, [topic])
 
     def produce(self, data):
-        self.wire.send(self.request(data))
+        self.wire.send(self.request(data), self.produce_version)
         return self.produced()
 
     def produced(self):
@@ -68,7 +71,10 @@ class Client:
 
     def end(self, committed=True, version=None):
         request = messages.EndTxnRequest(self.name, *self.identity, committed)
-        return self.wire.ask(request, version).error_code
+        found = self.wire.ask(request, self.end_version if version is None else version)
+        if found.producer_id >= 0:
+            self.identity, self.sequence = (found.producer_id, found.producer_epoch), 0
+        return found.error_code
 
     def describe(self):
         return self.wire.ask(messages.DescribeTransactionsRequest([self.name])).transaction_states[
@@ -138,12 +144,12 @@ def test_a_first_batch_is_awaited_only_until_one_is_stored():
     assert not firsts.sending(1, second)
 
 
-@pytest.mark.parametrize("version", range(4))
+@pytest.mark.parametrize("version", range(5))
 def test_transactions_share_an_epoch_and_a_repeated_end_succeeds(client, engine, version):
     assert client.init(version=version) == 0
     assert client.end(version=version) == ErrorCode.INVALID_TXN_STATE
     for committed in (True, False, True):
-        assert client.add(0, 1, version=version) == [0, 0]
+        assert client.add(0, 1, version=min(version, 3)) == [0, 0]
         assert (client.add_offsets(version), client.write()) == (0, 0)
         assert [client.end(committed, version) for _ in range(2)] == [0, 0]
         assert client.end(not committed, version) == ErrorCode.INVALID_TXN_STATE

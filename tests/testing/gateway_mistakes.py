@@ -9,6 +9,8 @@ import __future__
 import inspect
 import textwrap
 
+from aegis_cluster.broker.transactions import decisions as transaction_decisions
+from aegis_cluster.broker.transactions.table import Transaction
 from aegis_cluster.http.schemas import decisions, store
 from aegis_cluster.kafka import fetch, offsets, produce
 from aegis_cluster.kafka.groups import classic, consumer, host
@@ -135,7 +137,7 @@ def an_earlier_epoch_counts_for_partitions_that_were_given_up(patch):
 
 
 def an_aborted_commit_is_answered_as_done(patch):
-    edit(patch, steps.end_transaction, "outcome.committed and request", "request")
+    edit(patch, steps._end_turn, "outcome.committed and request", "request")
 
 
 def the_commit_of_a_fenced_producer_is_answered_as_done(patch):
@@ -143,7 +145,7 @@ def the_commit_of_a_fenced_producer_is_answered_as_done(patch):
 
 
 def an_abort_commits(patch):
-    edit(patch, steps.end_transaction, "*identity, request.committed", "*identity, True")
+    edit(patch, steps._end_turn, "*identity, request.committed", "*identity, True")
 
 
 def offsets_are_taken_for_a_group_that_never_joined_the_transaction(patch):
@@ -164,6 +166,21 @@ def pending_offsets_are_not_waited_for(patch):
 
 def a_replaced_producer_takes_its_id_back(patch):
     edit(patch, producers._begin, "if request.producer_id >= 0:", "if False:")
+
+
+def a_late_end_counts_for_the_next_transaction(patch):
+    owner = "check_owner(name, one, identity)"
+    edit(patch, transaction_decisions.end_epoch, f"one = {owner}", "identity = one.identity")
+
+
+def an_abort_of_nothing_lets_a_late_write_in(patch):
+    follower = "*_after(identity, fresh_id)"
+    kept = "*(identity if one.phase is Phase.IDLE else _after(identity, fresh_id))"
+    edit(patch, transaction_decisions.end_epoch, follower, kept)
+
+
+def a_takeover_is_taken_for_the_result_of_an_end(patch):
+    edit(patch, Transaction.has_just_left, "bool(self.turn)", "bool(self.outcomes)")
 
 
 # The registry

@@ -50,6 +50,9 @@ MISTAKES = {
         planted.a_group_never_joins_the_transaction,
         planted.pending_offsets_are_not_waited_for,
         planted.a_replaced_producer_takes_its_id_back,
+        planted.a_late_end_counts_for_the_next_transaction,
+        planted.an_abort_of_nothing_lets_a_late_write_in,
+        planted.a_takeover_is_taken_for_the_result_of_an_end,
     ],
     "schemas": [
         planted.a_door_decides_before_it_is_the_owner,

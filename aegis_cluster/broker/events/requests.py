@@ -118,7 +118,7 @@ class EventRequests:
             self._decide(appending)
             return
         go = partial(call.attempt, slot, partial(self._decide_within, appending))
-        self._admit(partition, header, item.transactional_id, go)
+        self._admit(partition, header, item.transactional_id, go, False)
 
     def _decide_within(self, one: _Appending) -> None:
         """Append the batch of a transaction. Its producer's sequence number identifies a repeat."""

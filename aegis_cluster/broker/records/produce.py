@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages import records as messages
 
     Go = Callable[[AegisError | None], None]
-    Admit = Callable[[Partition, BatchHeader, str | None, Go], None]
+    Admit = Callable[[Partition, BatchHeader, str | None, Go, bool], None]
 
 FEED_KIND: Final = "cdc"
 """The kind of topics that are change feeds."""
@@ -56,6 +56,7 @@ class ProduceCall(Results):
         super().__init__(count, self._answer)
         self.acks = Acks.QUORUM
         self.any_sequence = False
+        self.joins = False
         self.size = sum(map(len, exchange.parts))
         self._exchange = exchange
         self._clients = clients
@@ -137,6 +138,7 @@ class Produce:
         if isinstance(request.acks, Acks):
             call.acks = request.acks
         call.any_sequence = request.any_sequence is True
+        call.joins = request.joins
         for slot, one in enumerate(request.batches):
             try:
                 partition = self._env.replica(one.group)
@@ -169,7 +171,7 @@ class Produce:
         try:
             if header.attributes & TRANSACTIONAL_BIT:
                 place = partial(call.place, slot, partition, batch, header, stamps)
-                self._admit(partition, header, name, partial(call.attempt, slot, place))
+                self._admit(partition, header, name, partial(call.attempt, slot, place), call.joins)
             else:
                 call.place(slot, partition, batch, header, stamps)
         except AegisError as error:

@@ -8,7 +8,10 @@ a client sends and however late.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final
+
+from msgspec import UNSET
 
 from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.errors import AegisError, InvalidBatch, NotReady
@@ -37,15 +40,20 @@ class Admission:
         self._waiting: dict[tuple[GroupId, ProducerId, int], list[Go]] = {}
         """Batches that wait for the same answer, in order. Clients' credits limit their number."""
 
-    def admit(self, partition: Partition, batch: BatchHeader, name: str | None, go: Go) -> None:
-        """Call `go` with None once the batch may be appended, or with the error that forbids it."""
+    def admit(
+        self, partition: Partition, batch: BatchHeader, name: str | None, go: Go, joins: bool
+    ) -> None:
+        """Call `go` with None once the batch may be appended, or with the error that forbids it.
+
+        joins: the partition is added to the transaction by this (KIP-890, part 2).
+        """
         producer, epoch = ProducerId(batch.producer_id), batch.producer_epoch
         key = (partition.group, producer, epoch)
         if key in self._waiting:
             self._waiting[key].append(go)
         elif partition.serving and partition.state.producers.opens(batch):
             self._waiting[key] = [go]
-            self._ask(partition, name, producer, epoch, lambda error: self._settle(key, error))
+            self._ask(partition, name, batch, joins, partial(self._settle, key))
         else:
             go(None)
 
@@ -54,9 +62,9 @@ class Admission:
             go(error)
 
     def _ask(
-        self, partition: Partition, name: str | None, producer: ProducerId, epoch: int, done: Go
+        self, partition: Partition, name: str | None, batch: BatchHeader, joins: bool, done: Go
     ) -> None:
-        env = self._env
+        env, producer, epoch = self._env, ProducerId(batch.producer_id), batch.producer_epoch
         if name is None:
             done(InvalidBatch("A transaction's batch comes with its transactional id."))
             return
@@ -78,7 +86,7 @@ class Admission:
                 self._leaders.failed(log, reply)
             done(reply)
 
-        request = VerifyTransaction(name, producer, epoch, partition.group)
+        request = VerifyTransaction(name, producer, epoch, partition.group, joins or UNSET)
         env.call(key, request, answered, wait_ms=CALL_MS)
 
 

@@ -24,7 +24,7 @@ from aegis_cluster.broker.transactions.markers import MarkerToSend
 from aegis_cluster.broker.transactions.table import TransactionFold
 from aegis_cluster.errors import AegisError, NoOpenTransaction, NotReady, Refused
 from aegis_cluster.wire.markers import Marker
-from aegis_cluster.wire.messages.transactions import Phase
+from aegis_cluster.wire.messages.transactions import Phase, VerifyTransaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
         EndTransaction,
         Identity,
         JoinTransaction,
-        VerifyTransaction,
     )
 
 EXPIRE_EVERY_MS: Final = 100
@@ -137,11 +136,12 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
     def join(
         self,
         exchange: Exchange,
-        request: JoinTransaction,
+        request: JoinTransaction | VerifyTransaction,
         participants: Sequence[Participant],
         deadline_ms: int | None = None,
     ) -> None:
-        """Reply [] once all these logs have joined the transaction."""
+        """Reply once all these logs have joined the transaction: [turn] to a log that verifies it,
+        and [] to a producer."""
         name, deadline_ms = request.key, deadline_ms or self._now_ms + exchange.wait_ms
         try:
             commands = decisions.join(name, self.fold.get(name), request.identity, participants)
@@ -152,7 +152,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         except Refused as refusal:
             self.refuse(name, exchange, refusal)
         else:
-            self.answer(name, exchange, [], own=True)
+            is_log = isinstance(request, VerifyTransaction)
+            self.answer(name, exchange, [self.fold.get(name).turn or 0] if is_log else [], own=True)
 
     def end(self, exchange: Exchange, request: EndTransaction) -> None:
         """Reply [committed, reason, producer id, epoch]: the decision and the next transaction's
@@ -163,10 +164,9 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         """
         name, identity = request.key, request.identity
         one, turn = self.fold.get(name), request.turn if isinstance(request.turn, int) else None
+        end = decisions.end_epoch if request.raises_epoch is True else partial(decisions.end, turn=turn)
         try:
-            commands, decided = decisions.end(
-                name, one, identity, self._fresh_id, committed=request.committed, turn=turn
-            )
+            commands, decided = end(name, one, identity, self._fresh_id, committed=request.committed)
             self._append(name, commands)
         except Refused as refusal:
             self.refuse(name, exchange, refusal)
@@ -179,7 +179,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         if not after.is_decided:
             self.answer(name, exchange, fields, own=True)
             return
-        reply = partial(self._answer_decided, name, identity, turn, exchange, fields)
+        reply = partial(self._answer_decided, name, identity, after.turn, exchange, fields)
         self._askers[name].append(_Waiting(exchange, self._now_ms + PATIENCE_MS, reply))
 
     def abort(self, exchange: Exchange, request: AbortTransaction) -> None:
@@ -215,6 +215,13 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
             exchange.reply(answer())
         else:
             self.read(exchange, answer)
+
+    def refuse(self, name: str, exchange: Exchange, error: AegisError) -> None:
+        """Confirm the leadership first: a replaced leader would fence an epoch that it has missed.
+
+        Raises `NotLeader`.
+        """
+        self.partition.on_read(partial(super().refuse, name, exchange, error), exchange.refuse)
 
     def _takes_part(self, request: VerifyTransaction) -> bool:
         one = self.fold.table.transactions.get(request.key)

@@ -17,7 +17,13 @@ from aegis_cluster.broker.transactions.commands import (
     Forget,
     Join,
 )
-from aegis_cluster.errors import NoOpenTransaction, ProducerFenced, Throttled, TransactionAborted
+from aegis_cluster.errors import (
+    NoOpenTransaction,
+    NotReady,
+    ProducerFenced,
+    Throttled,
+    TransactionAborted,
+)
 from aegis_cluster.ids import ProducerId
 from aegis_cluster.limits import TRANSACTION_PARTICIPANTS_MAX, TRANSACTIONAL_ID_EXPIRY_MS
 from aegis_cluster.wire.messages.transactions import Identity, Phase
@@ -88,13 +94,11 @@ def join(
     """
     if one is not None and one.is_decided and identity == one.follower:
         raise Unfinished("Its last transaction is being ended.")
+    if one is not None and one.is_decided and one.turn is not None:
+        raise _fenced(name, one, identity)
     one = check_owner(name, one, identity)
-    if one.turn == LAST_TURN and one.phase is Phase.IDLE:
-        raise ProducerFenced(
-            f"The producer of {name!r} has had {LAST_TURN} transactions. Create a new one.",
-            transactional_id=name,
-        )
-    new = tuple(sorted(set(wanted) - set(one.participants)))
+    _check_turns(one)
+    new = tuple(sorted({part for part in wanted if not one.includes(part)}))
     if len(one.participants) + len(new) > TRANSACTION_PARTICIPANTS_MAX:
         raise Throttled(
             f"A transaction of {name!r} has {TRANSACTION_PARTICIPANTS_MAX} partitions, the most it"
@@ -133,6 +137,32 @@ def end(
     decision = _decide(one, fresh_id, committed=committed, reason=reason)
     if one.phase is Phase.IDLE:  # without participants there are no markers to wait for
         return [decision, Finish(name, *identity)], None
+    return [decision], None
+
+
+def end_epoch(
+    name: str, one: Transaction | None, identity: Identity, fresh_id: FreshId, *, committed: bool
+) -> tuple[list[TransactionCommand], Outcome | None]:
+    """The same for a producer that may keep its epoch, and gives it up now (KIP-890).
+
+    An abort does so also without a transaction, because a write may be on its way to open one.
+    Raises `ProducerFenced`, `NoOpenTransaction`, `NotReady`.
+    """
+    if one is not None and one.turn is not None:
+        if one.is_decided and identity == one.follower:
+            raise NotReady(f"The last transaction of {name!r} is being ended; ask again.")
+        if one.has_just_left(identity) or (one.is_decided and identity == one.identity):
+            return [], one.outcomes[-1]
+    one = check_owner(name, one, identity)
+    if one.turn is None:
+        raise _fenced(name, one, identity)
+    if one.phase is Phase.IDLE and committed:
+        raise NoOpenTransaction(f"{name!r} has no transaction to commit.", transactional_id=name)
+    _check_turns(one)
+    reason = "" if committed else BY_PRODUCER
+    decision = Decide(name, *identity, committed, reason, *_after(identity, fresh_id))
+    if one.phase is Phase.IDLE:  # it takes a turn, by which a repeat is recognised
+        return [Join(name, *identity, ()), decision, Finish(name, *identity)], None
     return [decision], None
 
 
@@ -183,7 +213,7 @@ def _is_still(one: Transaction, known: Identity, keeps_epoch: bool) -> bool:
     if outcome is None:
         return one.identity == known
     if keeps_epoch and one.identity != known and _is_own(outcome.reason):
-        return False  # this outcome has not raised the epoch, so a takeover has
+        return one.has_just_left(known)  # or else a takeover has raised the epoch
     return follower_of(one, outcome) != NO_IDENTITY
 
 
@@ -193,6 +223,14 @@ def _decide(one: Transaction, fresh_id: FreshId, *, committed: bool, reason: str
     stays = one.turn and _is_own(reason)
     follower = one.identity if stays else _after(one.identity, fresh_id)
     return Decide(one.name, *one.identity, committed, reason, *follower)
+
+
+def _check_turns(one: Transaction) -> None:
+    if one.turn == LAST_TURN and one.phase is Phase.IDLE:
+        raise ProducerFenced(
+            f"The producer of {one.name!r} has had {LAST_TURN} transactions. Create a new one.",
+            transactional_id=one.name,
+        )
 
 
 def _is_own(reason: str) -> bool:
@@ -217,6 +255,7 @@ def check_owner(name: str, one: Transaction | None, identity: Identity) -> Trans
             f"The transactional id {name!r} is unknown, or was unused for a long time. Create a new"
             " producer.",
             transactional_id=name,
+            stranger=True,
         )
     if one.identity == identity and not one.is_decided:
         return one
@@ -241,4 +280,5 @@ def _fenced(name: str, one: Transaction, identity: Identity) -> ProducerFenced:
         transactional_id=name,
         have=one.identity.epoch,
         got=identity.epoch,
+        stranger=identity.producer != one.identity.producer,
     )

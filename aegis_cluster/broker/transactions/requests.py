@@ -61,7 +61,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         self.peer_handlers = handlers(
             {
                 messages.WriteMarkers: partial(markers.write_markers, env),
-                messages.VerifyTransaction: self.passes(TransactionCoordinator.verify),
+                messages.VerifyTransaction: self._verify,
             }
         )
 
@@ -71,6 +71,16 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
             raise NotReady("This node does not know the newest topics yet; ask again.")
         participants = [self._participant(*place) for place in request.places]
         coordinator.join(exchange, request, participants)
+
+    def _verify(self, exchange: Exchange, request: messages.VerifyTransaction) -> None:
+        coordinator = self.of(request)
+        if request.joins is not True:
+            coordinator.verify(exchange, request)
+            return
+        found = self._env.table.partition_of(request.log)
+        if found is None:
+            raise NotReady("The coordinator's node does not know this partition; ask again.")
+        coordinator.join(exchange, request, [self._participant(found[0].name, found[1].partition)])
 
     # ---- coordinators
 

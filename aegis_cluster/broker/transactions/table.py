@@ -8,6 +8,7 @@ Each id has one of these phases (KIP-98), and commands lead from one to the next
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -86,6 +87,16 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
         """Whether the last transaction was committed; None if there has been none."""
         return self.outcomes[-1].committed if self.outcomes and self.turn != 0 else None
 
+    def includes(self, participant: Participant) -> bool:
+        at = bisect_left(self.participants, participant)
+        return self.participants[at : at + 1] == (participant,)
+
+    def has_just_left(self, identity: Identity) -> bool:
+        """Whether a producer that keeps its epoch had this identity until its latest transaction
+        ended. A takeover would have reset the turn."""
+        is_between = bool(self.turn) and self.phase is Phase.IDLE
+        return is_between and self.outcomes[-1].identity == identity != self.identity
+
     def outcome_of(self, identity: Identity) -> Outcome | None:
         """Return the last outcome of an identity; None if it is undecided or too long ago."""
         if identity == self.identity and self.phase is Phase.OPEN:
@@ -131,7 +142,11 @@ def moved(
 
 def _joined(one: Transaction, participants: tuple[Participant, ...], time_ms: int) -> Transaction:
     invariant(not one.is_decided, "a decided transaction takes nobody in", at=one.name)
-    together = tuple(sorted({*one.participants, *participants}))
+    listed = list(one.participants)
+    for participant in set(participants):  # often one at a time, so nothing is sorted again
+        if not one.includes(participant):
+            insort(listed, participant)
+    together = tuple(listed)
     if one.phase is Phase.OPEN:
         return replace(one, participants=together)
     turn = None if one.turn is None else one.turn + 1

@@ -97,7 +97,7 @@ async def offset_commit(
 
 
 async def txn_offset_commit(
-    gateway: Gateway, _: Caller, request: TxnOffsetCommitRequest
+    gateway: Gateway, caller: Caller, request: TxnOffsetCommitRequest
 ) -> TxnOffsetCommitResponse:
     """Commit offsets that count once the producer's transaction is committed."""
     group, offsets = request.group_id, _offsets_in(request.topics)
@@ -105,7 +105,7 @@ async def txn_offset_commit(
     producer, epoch = request.producer_id, request.producer_epoch
     try:
         check_name(group, may_be_empty=True)
-        turn = await steps.open_turn(gateway, request.transactional_id, producer, epoch, group)
+        turn = await steps.open_turn(gateway, caller, request)
         codes = await _commit_as(gateway, group, sender, offsets, (producer, epoch, turn))
     except Refusal as refusal:
         codes = dict.fromkeys(offsets, refusal.code)

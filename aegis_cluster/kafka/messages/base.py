@@ -23,6 +23,12 @@ class Fixed(NamedTuple):
     code: str
 
 
+class Tag(NamedTuple):
+    """Marks an optional field of the compact encoding, which is sent unless it has its default."""
+
+    number: int
+
+
 Int8 = Annotated[int, Fixed("b")]
 Int16 = Annotated[int, Fixed("h")]
 Int32 = Annotated[int, Fixed("i")]

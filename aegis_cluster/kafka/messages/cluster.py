@@ -10,9 +10,11 @@ from aegis_cluster.kafka.messages.base import (
     Int8,
     Int16,
     Int32,
+    Int64,
     Part,
     Request,
     Response,
+    Tag,
     Uuid,
 )
 
@@ -23,14 +25,29 @@ class ApiVersion(Part):
     max_version: Int16 = 0
 
 
+class SupportedFeatureKey(Part):
+    name: str = ""
+    min_version: Int16 = 0
+    max_version: Int16 = 0
+
+
+class FinalizedFeatureKey(Part):
+    name: str = ""
+    max_version_level: Int16 = 0
+    min_version_level: Int16 = 0
+
+
 class ApiVersionsResponse(Response):
     error_code: Int16 = 0
     api_keys: Sequence[ApiVersion] = ()
     throttle_time_ms: Annotated[Int32, "1+"] = 0
+    supported_features: Annotated[Sequence[SupportedFeatureKey], "3+", Tag(0)] = ()
+    finalized_features_epoch: Annotated[Int64, "3+", Tag(1)] = -1
+    finalized_features: Annotated[Sequence[FinalizedFeatureKey], "3+", Tag(2)] = ()
 
 
 class ApiVersionsRequest(Request[ApiVersionsResponse]):
-    api = Api(18, "0-3", flexible="3+")
+    api = Api(18, "0-4", flexible="3+")
     client_software_name: Annotated[str, "3+"] = ""
     client_software_version: Annotated[str, "3+"] = ""
 

@@ -55,7 +55,7 @@ class ProduceRequest(Request[ProduceResponse]):
     """Versions 0 to 2 have records in an older format, and are refused. But librdkafka compresses
     nothing unless it sees version 0 in the list."""
 
-    api = Api(0, "0-9", flexible="9+")
+    api = Api(0, "0-12", flexible="9+")
     transactional_id: Annotated[str | None, "3+"] = None
     acks: Int16 = 0
     timeout_ms: Int32 = 0

@@ -14,7 +14,7 @@ class InitProducerIdResponse(Response):
 
 
 class InitProducerIdRequest(Request[InitProducerIdResponse]):
-    api = Api(22, "0-4", flexible="2+")
+    api = Api(22, "0-5", flexible="2+")
     transactional_id: str | None = ""
     transaction_timeout_ms: Int32 = 0
     producer_id: Annotated[Int64, "3+"] = -1
@@ -55,7 +55,7 @@ class AddOffsetsToTxnResponse(Response):
 
 
 class AddOffsetsToTxnRequest(Request[AddOffsetsToTxnResponse]):
-    api = Api(25, "0-3", flexible="3+")
+    api = Api(25, "0-4", flexible="3+")
     transactional_id: str = ""
     producer_id: Int64 = 0
     producer_epoch: Int16 = 0
@@ -65,10 +65,12 @@ class AddOffsetsToTxnRequest(Request[AddOffsetsToTxnResponse]):
 class EndTxnResponse(Response):
     throttle_time_ms: Int32 = 0
     error_code: Int16 = 0
+    producer_id: Annotated[Int64, "5+"] = -1
+    producer_epoch: Annotated[Int16, "5+"] = -1
 
 
 class EndTxnRequest(Request[EndTxnResponse]):
-    api = Api(26, "0-3", flexible="3+")
+    api = Api(26, "0-5", flexible="3+")
     transactional_id: str = ""
     producer_id: Int64 = 0
     producer_epoch: Int16 = 0
@@ -103,7 +105,7 @@ class TxnOffsetCommitRequestTopic(Part):
 
 
 class TxnOffsetCommitRequest(Request[TxnOffsetCommitResponse]):
-    api = Api(28, "0-3", flexible="3+")
+    api = Api(28, "0-5", flexible="3+")
     transactional_id: str = ""
     group_id: str = ""
     producer_id: Int64 = 0

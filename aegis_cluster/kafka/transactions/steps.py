@@ -1,7 +1,8 @@
 """The steps of a transaction: partitions and groups are added to it, and it is ended.
 
-The rule it protects: what a gateway sends about offsets or the end names the transaction's turn. So
-a request that is late or repeated within the cluster never affects the next transaction.
+The rule it protects: what a gateway sends about offsets or the end names the transaction's turn, or
+an epoch that ends with it. So a request that is late or repeated within the cluster never affects
+the next transaction.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import ask_coordinator, place_of_group
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import (
@@ -31,6 +33,7 @@ from aegis_cluster.kafka.messages.transactions import (
     EndTxnResponse,
 )
 from aegis_cluster.kafka.names import fits
+from aegis_cluster.kafka.release import can_store
 from aegis_cluster.limits import TRANSACTION_PARTICIPANTS_MAX
 from aegis_cluster.wire.messages.transactions import EndTransaction, Identity, Phase
 from aegis_cluster.wire.topic_rules import is_topic_name
@@ -40,14 +43,18 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
+    from aegis_cluster.kafka.messages.transactions import TxnOffsetCommitRequest
     from aegis_cluster.wire.messages.transactions import TransactionState
 
-    Step = AddPartitionsToTxnRequest | AddOffsetsToTxnRequest | EndTxnRequest
+    Step = AddPartitionsToTxnRequest | AddOffsetsToTxnRequest | TxnOffsetCommitRequest | EndTxnRequest
 
 ANSWER_S: Final = 5.0
 """Seconds after which a client is told to find the coordinator again and repeat its request."""
 FENCED_SINCE: Final = 2
 """The first version of each of these requests whose clients know PRODUCER_FENCED."""
+ABORTABLE_SINCE: Final = 4
+SECOND_PROTOCOL_SINCE: Final = 5
+"""From this version on, EndTxn raises the epoch, and TxnOffsetCommit adds its group (KIP-890)."""
 
 
 def _code_for(caller: Caller, refusal: Refusal) -> ErrorCode:
@@ -117,40 +124,67 @@ async def end_transaction(
     gateway: Gateway, caller: Caller, request: EndTxnRequest
 ) -> EndTxnResponse:
     """Commit or abort the latest transaction. A repeat with the same outcome succeeds."""
-    cluster, name = gateway.cluster, request.transactional_id
+    cluster = gateway.cluster
     deadline = cluster.now() + ANSWER_S
-    identity = _identity_of(request)
     try:
         with _refusals():
-            state = await _own_state(cluster, name, identity, deadline)
-            end = EndTransaction(name, *identity, request.committed, state.turn or 0)
-            outcome = await ask_coordinator(cluster, end, deadline)
-        if outcome.committed and request.committed:
-            return EndTxnResponse()
-        if outcome.follower != identity:
-            raise Refusal(ErrorCode.INVALID_PRODUCER_EPOCH)
-        if outcome.committed != request.committed:
-            raise Refusal(ErrorCode.INVALID_TXN_STATE)
+            is_second = caller.version >= SECOND_PROTOCOL_SINCE
+            if is_second and await can_store(cluster, versions.RAISED_EPOCHS, deadline):
+                return EndTxnResponse(0, ErrorCode.NONE, *await _end_epoch(cluster, request, deadline))
+            await _end_turn(cluster, request, deadline)
     except Refusal as refusal:
         return EndTxnResponse(error_code=_code_for(caller, refusal))
     return EndTxnResponse()
 
 
-async def open_turn(
-    gateway: Gateway, transactional_id: str, producer_id: int, epoch: int, group: str
-) -> int:
-    """Return the turn of the producer's open transaction, to which this group has been added.
+async def _end_epoch(cluster: ClusterClient, request: EndTxnRequest, deadline: float) -> Identity:
+    """End the transaction of this epoch, and return the identity for the next one."""
+    name, identity = request.transactional_id, _identity_of(request)
+    _check(name, identity)
+    end = EndTransaction(name, *identity, request.committed, 0, raises_epoch=True)
+    outcome = await ask_coordinator(cluster, end, deadline)
+    # A commit may have lost against the timeout, and clients know how to recover from a fence.
+    if outcome.follower is None or (request.committed and not outcome.committed):
+        raise Refusal(ErrorCode.INVALID_PRODUCER_EPOCH)
+    if outcome.committed != request.committed:
+        raise Refusal(ErrorCode.INVALID_TXN_STATE)
+    return outcome.follower
+
+
+async def _end_turn(cluster: ClusterClient, request: EndTxnRequest, deadline: float) -> None:
+    """End the latest transaction of a producer that keeps its epoch."""
+    name, identity = request.transactional_id, _identity_of(request)
+    state = await _state(cluster, name, identity, deadline)
+    last = state.past[-1] if state.turn and state.phase is Phase.IDLE else None
+    if last is not None and last.identity == identity and last.committed and request.committed:
+        return  # also if that has raised the epoch: Flink repeats commits in the first protocol
+    _check_owner(state, identity)
+    end = EndTransaction(name, *identity, request.committed, state.turn or 0)
+    outcome = await ask_coordinator(cluster, end, deadline)
+    if outcome.committed and request.committed:
+        return
+    if outcome.follower != identity:
+        raise Refusal(ErrorCode.INVALID_PRODUCER_EPOCH)
+    if outcome.committed != request.committed:
+        raise Refusal(ErrorCode.INVALID_TXN_STATE)
+
+
+async def open_turn(gateway: Gateway, caller: Caller, request: TxnOffsetCommitRequest) -> int:
+    """Return the turn of the producer's open transaction, to which this group has been added. In
+    the second protocol, this adds it.
 
     Raises `Refusal`.
     """
     cluster = gateway.cluster
     deadline = cluster.now() + ANSWER_S
-    identity = Identity(ProducerId(producer_id), epoch)
     with _refusals():
-        state = await _own_state(cluster, transactional_id, identity, deadline)
-        place = await place_of_group(cluster, group, deadline)
+        place = await place_of_group(cluster, request.group_id, deadline)
+        if caller.version >= SECOND_PROTOCOL_SINCE:
+            await _join(cluster, request, [place], deadline)
+        state = await _own_state(cluster, request.transactional_id, _identity_of(request), deadline)
     if state.phase is not Phase.OPEN or all(part.place != place for part in state.parts):
-        raise Refusal(ErrorCode.INVALID_TXN_STATE)
+        is_new = caller.version >= ABORTABLE_SINCE
+        raise Refusal(ErrorCode.TRANSACTION_ABORTABLE if is_new else ErrorCode.INVALID_TXN_STATE)
     return state.turn or 0
 
 
@@ -198,16 +232,26 @@ async def _own_state(
     cluster: ClusterClient, name: str, identity: Identity, deadline: float
 ) -> TransactionState:
     """Return the state of a transactional id. Raises `Refusal` unless it is this producer's."""
+    state = await _state(cluster, name, identity, deadline)
+    _check_owner(state, identity)
+    return state
+
+
+async def _state(
+    cluster: ClusterClient, name: str, identity: Identity, deadline: float
+) -> TransactionState:
     _check(name, identity)
     try:
-        state = await transaction_calls.describe(cluster, name, deadline)
+        return await transaction_calls.describe(cluster, name, deadline)
     except NoOpenTransaction:
         raise Refusal(ErrorCode.INVALID_PRODUCER_ID_MAPPING) from None
+
+
+def _check_owner(state: TransactionState, identity: Identity) -> None:
     if state.producer != identity.producer:
         raise Refusal(ErrorCode.INVALID_PRODUCER_ID_MAPPING)
     if state.epoch != identity.epoch or state.turn is None:
         raise Refusal(ErrorCode.INVALID_PRODUCER_EPOCH)
-    return state
 
 
 def _identity_of(request: Step) -> Identity:

@@ -302,7 +302,7 @@ class Produce(Request[Results]):
     """Append batches. The results are `Produced`.
 
     any_sequence: a producer that a partition does not know may begin with any sequence number, as
-    in Kafka.
+    in Kafka. joins: each batch of a transaction adds its partition to that (KIP-890).
     """
 
     api = Api.PRODUCE
@@ -310,6 +310,7 @@ class Produce(Request[Results]):
     acks: Acks | UnsetType = UNSET
     transactional_id: TransactionalId | UnsetType | None = UNSET
     any_sequence: bool | UnsetType = UNSET
+    joins: bool = False
 
 
 class Produced(Message):

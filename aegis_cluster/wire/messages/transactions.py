@@ -136,11 +136,13 @@ class EndTransaction(IdentifiedRequest[Outcome]):
     coordinator remembers the latest ones.
 
     turn: which transaction it is, if the producer keeps its epoch. Only the latest can be meant.
+    raises_epoch: such a producer gets its next epoch this time, so its identity names the turn.
     """
 
     api = Api.TRANSACTION_END
     committed: bool
     turn: Turn | UnsetType = UNSET
+    raises_epoch: bool | UnsetType = UNSET
 
     @property
     def knows_repeats(self) -> bool:
@@ -162,10 +164,14 @@ class Verified(Message):
 
 
 class VerifyTransaction(IdentifiedRequest[Verified]):
-    """Ask, as the leader of a log, whether this transaction is open and includes the log."""
+    """Ask, as the leader of a log, whether this transaction is open and includes the log.
+
+    joins: add the log to the transaction, and open that, if need be.
+    """
 
     api = Api.VERIFY_TRANSACTION
     log: Log
+    joins: bool | UnsetType = UNSET
 
 
 class PartInTransaction(Place):

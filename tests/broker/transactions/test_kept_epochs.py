@@ -120,7 +120,7 @@ def test_a_marker_that_overtakes_the_consent_excludes_the_batch(cluster, logs, p
 
     told = []
     batch = batch_header(producer.batch(logs[0], b"late"))
-    Admission(Slow()).admit(shard.env.replica(logs[0]), batch, NAME, told.append)
+    Admission(Slow()).admit(shard.env.replica(logs[0]), batch, NAME, told.append, False)
     cluster.until(lambda: bool(held), "the coordinator's consent")
     assert producer.end(committed=False) is False
     ((done, reply),) = held

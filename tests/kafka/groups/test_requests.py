@@ -278,7 +278,7 @@ def test_the_offsets_of_a_transaction_count_from_its_commit_on(member, version):
             assert send(9, one.generation + 1) == ErrorCode.ILLEGAL_GENERATION
         assert one.fetch("orders").committed_offset == before
         assert one.fetch("orders", stable=True).error_code == ErrorCode.UNSTABLE_OFFSET_COMMIT
-        assert one.ask(t.EndTxnRequest(name, *producer, commits)).error_code == 0
+        assert one.wire.ask(t.EndTxnRequest(name, *producer, commits), 4).error_code == 0
         one.wire.wait_until(
             lambda: one.fetch("orders", stable=True).error_code == 0, "it has ended"
         )

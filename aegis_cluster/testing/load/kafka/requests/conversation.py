@@ -11,15 +11,16 @@ import asyncio
 import itertools
 import struct
 from collections import deque
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 import msgspec
 
 from aegis_cluster.kafka import codec
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import cluster, groups, records, transactions
-from aegis_cluster.kafka.messages.base import Part, Response
+from aegis_cluster.kafka.messages.base import Part, Request, Response
 from aegis_cluster.testing.simulator.gateways import KAFKA_PORT
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.layout import batch_header
@@ -27,7 +28,6 @@ from aegis_cluster.wire.layout import batch_header
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
-    from aegis_cluster.kafka.messages.base import Request
     from aegis_cluster.testing.load.gateway_workload import GatewayWorkload
 
 R = TypeVar("R", bound=Response)
@@ -54,6 +54,13 @@ FAULTS: Final = frozenset(
     }
 )
 """The codes that a fault may bring about in the place of any other."""
+Versions = Mapping[type[Request[Any]], int]
+FIRST_PROTOCOL: Final[Versions] = {
+    records.ProduceRequest: 9,
+    transactions.EndTxnRequest: 3,
+    transactions.TxnOffsetCommitRequest: 3,
+}
+"""The versions of clients that add partitions to a transaction, and keep their epoch."""
 
 
 class Interrupted(Exception):
@@ -88,15 +95,18 @@ def in_time(what: str, holds: object) -> None:
 class Line:
     """A connection to one gateway, on which requests may follow each other without waiting."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, versions: Versions
+    ) -> None:
+        """versions: of the requests that are not sent in their newest."""
+        self._reader, self._writer, self._versions = reader, writer, versions
         self._numbers = itertools.count()
         self._unanswered: deque[tuple[int, Request[Any], int]] = deque()
 
     def send(self, request: Request[Any], version: int | None = None) -> None:
-        """version: None for the newest."""
+        """version: None for the usual one."""
         api, number = request.api, next(self._numbers)
-        version = api.versions[-1] if version is None else version
+        version = self._versions.get(type(request), api.versions[-1]) if version is None else version
         head = struct.pack(">hhih", api.key, version, number, 0)
         tags = codec.NO_TAGS if api.is_flexible(version) else b""
         body = b"".join((head, tags, *codec.encode(request, version).pieces()))
@@ -119,7 +129,7 @@ class Line:
             (size,) = struct.unpack(">i", await self._reader.readexactly(4))
             body = await self._reader.readexactly(size)
         expect("the number of a response", struct.unpack_from(">i", body), (number,))
-        tags = request.api.is_flexible(version)
+        tags = request.api.is_flexible(version) and type(request) is not cluster.ApiVersionsRequest
         return codec.decode(request.response(), version, body, 4, tags=tags)
 
     async def ask(
@@ -157,6 +167,8 @@ class Line:
 class Conversation:
     """One attempt at a conversation. name: of its topic, its group and its transactional id."""
 
+    versions: ClassVar[Versions] = FIRST_PROTOCOL
+
     def __init__(self, workload: GatewayWorkload, name: str) -> None:
         self.workload = workload
         self.rng = workload.rng
@@ -174,7 +186,7 @@ class Conversation:
     async def dial(self, host: str | None = None) -> Line:
         async with asyncio.timeout(ANSWER_S):
             opened = await asyncio.open_connection(host or self.workload.some_host(), KAFKA_PORT)
-        self._lines.append(line := Line(*opened))
+        self._lines.append(line := Line(*opened, self.versions))
         return line
 
     async def leader(self) -> tuple[str, list[int]]:

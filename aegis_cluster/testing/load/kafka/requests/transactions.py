@@ -43,8 +43,7 @@ class Transactions(Conversation):
     """An end is answered as it was decided, and nothing counts that is outside a transaction."""
 
     async def run(self) -> None:
-        host, (self._partition, *_) = await self.leader()
-        self._leader, self._line = await self.dial(host), await self.dial()
+        await self._connect()
         request = transactions.InitProducerIdRequest(self.name, TRANSACTION_TIMEOUT_MS_MAX + 1)
         await self._line.ask("a long timeout", request, ErrorCode.INVALID_TRANSACTION_TIMEOUT)
         first = await begin(self._line, self.name)
@@ -52,6 +51,10 @@ class Transactions(Conversation):
         await self._aborted(first)
         await self._committed(first)
         await self._timed_out(await self._replaced(first))
+
+    async def _connect(self) -> None:
+        host, (self._partition, *_) = await self.leader()
+        self._leader, self._line = await self.dial(host), await self.dial()
 
     def _add(self, producer: Producer, *more: int) -> transactions.AddPartitionsToTxnRequest:
         topic = transactions.AddPartitionsToTxnTopic(self.name, [self._partition, *more])
@@ -175,11 +178,13 @@ class Transactions(Conversation):
 
     async def _timed_out(self, producer: Producer) -> None:
         await self._line.ask("a partition is added", self._add(producer))
+        await self._await_timeout()
+        await self._end("a commit that is late", producer, ErrorCode.PRODUCER_FENCED, commits=True)
 
+    async def _await_timeout(self) -> None:
         async def is_aborted() -> bool:
             request = transactions.DescribeTransactionsRequest([self.name])
             (found,) = (await self._line.ask("a description", request)).transaction_states
             return found.transaction_state != "Ongoing"
 
         await self.eventually("a transaction times out", is_aborted)
-        await self._end("a commit that is late", producer, ErrorCode.PRODUCER_FENCED, commits=True)

@@ -16,13 +16,14 @@ from aegis_cluster.testing.load.kafka.requests.conversation import (
 )
 from aegis_cluster.testing.load.kafka.requests.groups import ClassicMembers, ConsumerMembers
 from aegis_cluster.testing.load.kafka.requests.records import Reads, Writes
+from aegis_cluster.testing.load.kafka.requests.second_protocol import SecondProtocol
 from aegis_cluster.testing.load.kafka.requests.transactions import Transactions
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.testing.load.kafka.requests.conversation import Conversation
 
-CONVERSATIONS: Final = (Writes, Reads, Transactions, ClassicMembers, ConsumerMembers)
+CONVERSATIONS: Final = (Writes, Reads, Transactions, SecondProtocol, ClassicMembers, ConsumerMembers)
 AGAIN_S: Final = 0.5
 TRIES_MAX: Final = 5
 """How often a conversation may be interrupted after all faults, while leaders still move."""

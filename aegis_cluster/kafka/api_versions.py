@@ -1,0 +1,89 @@
+"""Tells clients the requests that are answered, and the features that the cluster has switched on.
+
+The idea: the versions of requests depend on the program alone, because a client keeps them for as
+long as its connection lasts. The features follow the release at which the cluster is finalized,
+which is also their epoch, and clients use the newest that any broker has told.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster import versions
+from aegis_cluster.errors import AegisError
+from aegis_cluster.kafka.errors import ErrorCode
+from aegis_cluster.kafka.messages.cluster import (
+    ApiVersion,
+    ApiVersionsRequest,
+    ApiVersionsResponse,
+    FinalizedFeatureKey,
+    SupportedFeatureKey,
+)
+from aegis_cluster.kafka.messages.records import ProduceRequest
+from aegis_cluster.kafka.release import is_finalized_at
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from aegis_cluster.kafka.gateway import Caller, Gateway
+    from aegis_cluster.kafka.messages.base import Request
+
+FEATURES: Final = {
+    "group.version": (1, versions.KAFKA_GROUPS),
+    "transaction.version": (2, versions.RAISED_EPOCHS),
+}
+"""The level of each feature (KIP-848, KIP-890), and what it needs; until then it is at 0."""
+LEVEL_0_SINCE: Final = 4
+"""Clients of earlier versions fail on a feature whose lowest level is 0 (KAFKA-17011)."""
+ASK_S: Final = 1.0
+FRESH_S: Final = 1.0
+
+
+class Release:
+    """Asks for the cluster's release, until it is the newest."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+        self._asking: asyncio.Task[None] | None = None
+        self._fresh_until = 0.0
+
+    async def latest(self) -> int | None:
+        """Return the release; None if no node has answered yet."""
+        cluster = self._gateway.cluster
+        if cluster.metadata.release < versions.NEWEST and cluster.now() >= self._fresh_until:
+            if self._asking is None or self._asking.done():
+                self._asking = self._gateway.start(self._ask())
+            await asyncio.shield(self._asking)
+        return cluster.metadata.release if cluster.metadata.nodes else None
+
+    async def _ask(self) -> None:
+        cluster = self._gateway.cluster
+        with contextlib.suppress(AegisError):
+            await is_finalized_at(cluster, versions.NEWEST, cluster.now() + ASK_S)
+        self._fresh_until = cluster.now() + FRESH_S
+
+
+async def api_versions(
+    kinds: Iterable[type[Request[Any]]], gateway: Gateway, caller: Caller, _: ApiVersionsRequest
+) -> ApiVersionsResponse:
+    """kinds: the requests that are answered, besides this one and Produce."""
+    apis = [ApiVersionsRequest.api, ProduceRequest.api, *(kind.api for kind in kinds)]
+    listed = sorted((api.key, api.versions[0], api.versions[-1]) for api in apis)
+    response = ApiVersionsResponse(api_keys=[ApiVersion(*row) for row in listed])
+    if caller.version not in ApiVersionsRequest.api.versions:
+        response.error_code = ErrorCode.UNSUPPORTED_VERSION
+    elif ApiVersionsRequest.api.is_flexible(caller.version):
+        if caller.version >= LEVEL_0_SINCE:
+            response.supported_features = [
+                SupportedFeatureKey(name, 0, level) for name, (level, _) in FEATURES.items()
+            ]
+        if (release := await gateway.state(Release).latest()) is not None:
+            response.finalized_features_epoch = release
+            response.finalized_features = [
+                FinalizedFeatureKey(name, level, level)
+                for name, (level, needed) in FEATURES.items()
+                if versions.may_write(needed, release)
+            ]
+    return response
