@@ -213,6 +213,20 @@ def test_java_reads_by_the_new_group_protocol_and_its_tool_resets_the_group(clie
     ]
 
 
+@pytest.mark.parametrize("client", each(FranzGo, Java), indirect=True)
+def test_it_speaks_the_second_transaction_protocol(client, topic, kafka_module):
+    KafkaPython(client.address).create(topic)
+    client.write_committed(topic, flights("FRA"))
+    outcomes = kafka_module.engine.describe_transaction(topic).outcomes
+    assert [one.epoch for one in outcomes] == list(range(max(2, len(outcomes))))
+
+
+@only_java
+def test_javas_tool_describes_the_features(client):
+    rows = [line.split() for line in client.run("FeatureCommand", "describe").splitlines()]
+    assert {row[1]: row[7] for row in rows} == {"group.version": "1", "transaction.version": "2"}
+
+
 @only_java
 def test_javas_tools_change_and_describe_a_topic(client, topic):
     KafkaPython(client.address).create(topic)

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
 
+from aegis_cluster.ids import TopicPartition
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
-from aegis_cluster.kafka.groups.consumer import SESSION_TIMEOUT_MS, ConsumerGroup, check_heartbeat
-from aegis_cluster.kafka.groups.protocol import Client
+from aegis_cluster.kafka.groups.consumer import SESSION_TIMEOUT_MS, ConsumerGroup, check_heartbeat, topic_key
+from aegis_cluster.kafka.groups.protocol import Client, Sender
 from aegis_cluster.kafka.messages import groups as m
 from aegis_cluster.wire.messages.rosters import Heading
 
@@ -140,3 +142,29 @@ def test_no_partition_has_two_readers_and_all_get_one(seed):
     assert group.summary().phase == "Stable"
     everything = [(topic, at) for topic, count in topics.values() for at in range(count)]
     assert sorted(place for one in processes for place in one.owned) == sorted(everything)
+
+
+def test_an_earlier_epoch_counts_only_since_a_partition_was_last_given():
+    def accepted(group, epoch):
+        found = set()
+        for topic, (topic_id, count) in TOPICS.items():
+            for number in range(count):
+                place = TopicPartition(topic_key(topic, topic_id), number)
+                with suppress(Refusal):
+                    group.check_commit(Sender("first", None, epoch), [place], 0, within=True)
+                    found.add((topic_id, number))
+        return found
+
+    group, first, second = ConsumerGroup(Heading(), (), 0), Process("first"), Process("second")
+    settle(group, [first])
+    alone, everything = first.epoch, first.owned
+    settle(group, [first, second])
+    shared, kept = first.epoch, first.owned
+    group.heartbeat(m.ConsumerGroupHeartbeatRequest("g", "second", -1), Client("", ""), TOPICS, 0)
+    settle(group, [first])
+    group = ConsumerGroup(group.heading(), map(group.guest, group.members.values()), 0)
+    assert accepted(group, alone) == accepted(group, shared) == kept < everything
+    assert accepted(group, first.epoch) == everything
+    last, first = first.epoch, Process("first")  # it was fenced, and has given up everything
+    settle(group, [first, Process("third")])
+    assert accepted(group, last) == set()

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import closing
 
 import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from aegis_cluster.kafka.errors import ErrorCode
-from aegis_cluster.kafka.groups import consumer_format, host
+from aegis_cluster.kafka.groups import consumer_format, host, offsets
 from aegis_cluster.kafka.messages import groups as m
 from aegis_cluster.kafka.messages import transactions as t
 from tests.kafka.groups.members import Member
@@ -204,8 +205,30 @@ def test_our_own_members_keep_others_out_and_leave_their_offsets(broker, member,
     assert joined(other).fetch("ours").committed_offset == 1
 
 
+def test_a_commit_whose_epoch_ends_on_its_way_is_decided_again(member, monkeypatch):
+    first, second, beating = member(), member(), member()
+    first.name, second.name, beating.name = "a", "b", "a"
+    (given,) = beat(first).assignment.topic_partitions
+    goes_on, commit, epochs = asyncio.Event(), offsets._commit, []
+
+    async def slowly(gateway, sender, *more):
+        epochs.append(sender.epoch)
+        await goes_on.wait()
+        return await commit(gateway, sender, *more)
+
+    monkeypatch.setattr(offsets, "_commit", slowly)
+    topics = [m.OffsetCommitRequestTopic("orders", [m.OffsetCommitRequestPartition(0, 5)])]
+    first.wire.send(request := m.OffsetCommitRequest("g", 1, "a", topics=topics))
+    first.wire.wait_until(lambda: epochs, "the commit is admitted")
+    beat(second, subscribed_topic_names=["refunds"])
+    assert beat(beating, 1, topic_partitions=[given]).member_epoch == 2
+    goes_on.set()
+    assert first.wire.receive(request).topics[0].partitions[0].error_code == 0
+    assert (epochs, first.fetch("orders").committed_offset) == ([1, 2], 5)
+
+
 @pytest.mark.parametrize("version", [0, 1])
-def test_a_member_of_kip_848_commits_only_at_its_epoch(member, version):
+def test_a_member_of_kip_848_commits_at_an_earlier_epoch_only_what_it_has_kept(member, version):
     first, second = member(), member()
     first.name, second.name = ("a", "b") if version else ("", "")
     (given,) = beat(first, version=version).assignment.topic_partitions
@@ -217,6 +240,10 @@ def test_a_member_of_kip_848_commits_only_at_its_epoch(member, version):
     assert len(beat(second, 2, version).assignment.topic_partitions[0].partitions) == 2
 
     first.generation = 1
+    assert [first.commit("orders", 2, partition=number) for number in range(4)] == [
+        0 if number in kept[0].partitions else ErrorCode.STALE_MEMBER_EPOCH for number in range(4)
+    ]
+    first.generation = 3
     assert first.commit("orders", 2) == ErrorCode.STALE_MEMBER_EPOCH
     stale = m.OffsetFetchRequest(groups=[m.OffsetFetchRequestGroup(first.group, first.name, 1)])
     assert first.ask(stale).groups[0].error_code == ErrorCode.STALE_MEMBER_EPOCH

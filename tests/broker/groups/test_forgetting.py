@@ -1,0 +1,89 @@
+"""A group forgets deleted topics, except those that a member waits for."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from aegis_cluster import StreamingEngine, versions
+from aegis_cluster.broker.groups import forgetting
+from aegis_cluster.broker.groups.commands import CODEC, ForgetTopics
+from aegis_cluster.broker.groups.positions import Committed, Positions, pack
+from aegis_cluster.client.connection.coordinators import positions_of
+from aegis_cluster.ids import TopicPartition
+from aegis_cluster.testing import simulated
+from aegis_cluster.wire.messages.groups import FROM_BEGINNING
+from aegis_cluster.wire.partitioner import partition_for
+
+pytestmark = pytest.mark.usefixtures("quiet")
+
+
+def remembered(world):
+    """The topics in which the group has offsets, and those that it has followed, on each node."""
+    found = []
+    for (shard,) in (node.running() for node in world.nodes):
+        placed = shard.env.table.topics["__groups"].partitions
+        table = shard.env.partitions[placed[partition_for(b"g", len(placed))].group].state.fold.table
+        group = table.get("g")
+        followed = {*group.logs, *group.first_seen, *group.partitions}
+        found.append(({place.topic for place in table.positions("g")}, followed))
+    return found
+
+
+@pytest.mark.parametrize("finalized", [versions.PREVIOUS, versions.NEWEST])
+def test_every_replica_forgets_a_deleted_topic_once_the_cluster_is_finalized(finalized):
+    async def main():
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            for topic in both:
+                await engine.create_topic(topic, partitions=1)
+                await engine.publish(topic, 1)
+            async with engine.subscribe(sorted(both), group="g", start="earliest") as messages:
+                for _ in both:
+                    await (await anext(messages)).ack()
+            await engine.delete_topic("goes")
+            await asyncio.sleep(2)
+            if finalized < versions.NEWEST:
+                assert remembered(world) == [(both, both)] * 3
+                await engine.cluster.finalize("", engine.deadline(10))
+                await asyncio.sleep(2)
+            assert remembered(world) == [({"stays"}, {"stays"})] * 3
+
+    both = {"goes", "stays"}
+    with simulated(1, finalized=finalized) as world:
+        world.run(main())
+
+
+def test_a_member_that_waits_for_a_topic_reads_it_from_its_beginning(monkeypatch):
+    monkeypatch.setattr(forgetting, "EVERY_MS", 500)
+
+    async def main():
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            await engine.create_topic("t", partitions=1)
+            async with engine.subscribe("t", group="g", start="latest"):
+                await engine.delete_topic("t")
+                await asyncio.sleep(2)
+                assert remembered(world) == [(set(), {"t"})]
+                await engine.create_topic("t", partitions=1)
+                await asyncio.sleep(1)
+                place = TopicPartition("t", 0)
+                found = await positions_of(engine.cluster, "g", [place], engine.deadline(5))
+                assert found[place].offset == FROM_BEGINNING
+                await engine.delete_topic("t")
+                await asyncio.sleep(1)
+            await asyncio.sleep(2)
+            assert remembered(world) == [(set(), set())]
+
+    with simulated(1, nodes=1) as world:
+        world.run(main())
+
+
+def test_packed_offsets_tell_their_logs():
+    rows = {TopicPartition("t", number): Committed(5, 7 + number, 1, "s", 2) for number in (0, 1)}
+    assert Positions(pack(rows)).logs() == {7, 8}
+
+
+def test_the_command_keeps_its_bytes():
+    command = ForgetTopics("g", (7,), ("t",))
+    stored = bytes.fromhex("9501ad666f726765745f746f70696373a167910791a174")
+    assert (CODEC.encode(command), CODEC.decode(stored)) == (stored, command)
