@@ -25,7 +25,7 @@ from aegis_cluster.errors import (
     InvalidBatch,
     KeyRequired,
     MessageTooLarge,
-    NotReady,
+    NoOpenTransaction, NotReady,
     UnknownProducer,
 )
 from aegis_cluster.kafka.errors import ErrorCode, leader_code_of
@@ -62,6 +62,8 @@ _log = logging.getLogger(__name__)
 
 _FIRST_WITH_BATCHES: Final = 3
 """Earlier versions of the request have records in Kafka's old formats."""
+_ABORTABLE_SINCE: Final = 11
+_JOINS_SINCE: Final = 12
 _NO_ACKS: Final = 0
 _ACKS: Final = (-1, _NO_ACKS, 1)
 _QUORUM: Final = Acks.QUORUM
@@ -81,6 +83,7 @@ class Item(msgspec.Struct):
 class Write(msgspec.Struct):
     """A request under way. places: topic and partition of each item. legs: those without reply."""
 
+    version: int
     request: ProduceRequest
     response: ProduceResponse
     places: list[tuple[str, int]]
@@ -102,7 +105,7 @@ class Writer:
 
     def write(self, version: int, request: ProduceRequest, done: Done) -> None:
         """Begin a write. done: gets the response, maybe at once; None: the client expects none."""
-        write = _write_of(request, done)
+        write = _write_of(version, request, done)
         if refusal := _refusal(version, request):
             for item in write.items:
                 _refuse(item, *refusal)
@@ -165,7 +168,9 @@ class Writer:
             if self._firsts.sending(route.log, item.header):
                 any_sequence = False
         request = write.request
-        forwarded = Produce(named, _QUORUM, request.transactional_id, any_sequence)
+        joins = _joins(write)  # such a transaction begins with sequence 0 in each partition
+        any_sequence = any_sequence and not joins
+        forwarded = Produce(named, _QUORUM, request.transactional_id, any_sequence, joins)
         wait_ms = min(max(request.timeout_ms, WAIT_MS_MIN), limits.REQUEST_WAIT_MS_MAX)
         deadline = self._gateway.cluster.now() + wait_ms / 1_000
         done = partial(self._replied, write, leg)
@@ -187,6 +192,10 @@ class Writer:
                     if settings.kafka_configs and stamps_append_time(settings):
                         item.response.log_append_time_ms = result.time_ms
                     self._firsts.stored(route.log, item.header)
+                elif isinstance(result, UnknownProducer) and _joins(write):
+                    _refuse(item, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, str(result))
+                elif isinstance(result, NoOpenTransaction) and write.version >= _ABORTABLE_SINCE:
+                    _refuse(item, ErrorCode.TRANSACTION_ABORTABLE, str(result))
                 elif isinstance(result, UnknownProducer):  # the client sends both again, in order
                     _fail(item, NotReady("An earlier batch of this producer is missing."))
                 else:
@@ -200,7 +209,7 @@ class Writer:
             write.done(HangUp())
 
 
-def _write_of(request: ProduceRequest, done: Done) -> Write:
+def _write_of(version: int, request: ProduceRequest, done: Done) -> Write:
     topics, places, items = [], [], []
     for topic in request.topic_data:
         rows = []
@@ -210,7 +219,12 @@ def _write_of(request: ProduceRequest, done: Done) -> Write:
             places.append((topic.name, one.index))
             items.append(Item(one.records or b"", row))
         topics.append(TopicProduceResponse(topic.name, rows))
-    return Write(request, ProduceResponse(topics), places, items, done)
+    return Write(version, request, ProduceResponse(topics), places, items, done)
+
+
+def _joins(write: Write) -> bool:
+    """Whether a write adds its partitions to its transaction (KIP-890)."""
+    return write.version >= _JOINS_SINCE and write.request.transactional_id is not None
 
 
 def _results(leg: Leg, reply: Reply | AegisError) -> Sequence[Produced | AegisError]:
