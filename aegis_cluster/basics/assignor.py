@@ -112,7 +112,10 @@ def _even_out(
     while moved:
         moved = False
         for name in sorted(held, key=lambda name: (-len(held[name]), name)):
+            fewest = min(map(len, held.values()))
             for place in list(held[name]):
+                if len(held[name]) - fewest < 2:
+                    break
                 able = [other for other in held if place.topic in subscriptions[other]]
                 least = min(able, key=lambda other: (len(held[other]), other))
                 if len(held[name]) - len(held[least]) >= 2:
