@@ -25,7 +25,8 @@ from aegis_cluster.errors import (
     InvalidBatch,
     KeyRequired,
     MessageTooLarge,
-    NoOpenTransaction, NotReady,
+    NoOpenTransaction,
+    NotReady,
     UnknownProducer,
 )
 from aegis_cluster.kafka.errors import ErrorCode, leader_code_of

@@ -27,7 +27,10 @@ def offered(broker, wire):
     def join(group, data):
         request = FindCoordinatorRequest(coordinator_keys=[group])
         found = ask_until(wire, request, lambda found: not found.coordinators[0].error_code)
-        address, protocols = f"{found.coordinators[0].host}:9092", [m.JoinGroupRequestProtocol("p", data)]
+        address, protocols = (
+            f"{found.coordinators[0].host}:9092",
+            [m.JoinGroupRequestProtocol("p", data)],
+        )
         with Member(address, group, 3, broker.wire, protocols=protocols) as member:
             return member.join().error_code
 
@@ -51,7 +54,14 @@ def test_long_names_large_groups_and_the_second_protocol_begin_with_finalize():
         await_coordinators("node-1:9092", broker.wire)
         with broker.wire("node-1:9092") as wire:
             unsupported, too_large = ErrorCode.UNSUPPORTED_VERSION, ErrorCode.GROUP_MAX_SIZE_REACHED
-            assert [*offered(broker, wire).values()] == [2, 0, 0, unsupported, unsupported, too_large]
+            assert [*offered(broker, wire).values()] == [
+                2,
+                0,
+                0,
+                unsupported,
+                unsupported,
+                too_large,
+            ]
             engine = broker.engine._inner
             broker.call(lambda: engine.cluster.finalize("", engine.deadline(10)))
             broker.call(asyncio.sleep, 2)

@@ -164,9 +164,15 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         """
         name, identity = request.key, request.identity
         one, turn = self.fold.get(name), request.turn if isinstance(request.turn, int) else None
-        end = decisions.end_epoch if request.raises_epoch is True else partial(decisions.end, turn=turn)
+        end = (
+            decisions.end_epoch
+            if request.raises_epoch is True
+            else partial(decisions.end, turn=turn)
+        )
         try:
-            commands, decided = end(name, one, identity, self._fresh_id, committed=request.committed)
+            commands, decided = end(
+                name, one, identity, self._fresh_id, committed=request.committed
+            )
             self._append(name, commands)
         except Refused as refusal:
             self.refuse(name, exchange, refusal)

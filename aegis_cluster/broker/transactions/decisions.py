@@ -72,7 +72,8 @@ def begin(
     if one is None:
         return [kind(name, fresh_id(), 0, timeout_ms, client, token)]
     if token in one.tokens:
-        if token == one.tokens[-1] and one.phase is Phase.IDLE:
+        has_moved_on = bool(one.outcomes) and one.has_just_left(one.outcomes[-1].identity)
+        if token == one.tokens[-1] and one.phase is Phase.IDLE and not has_moved_on:
             return []
         raise _fenced(name, one, one.identity)
     if known is not None and not _is_still(one, known, keeps_epoch):

@@ -66,7 +66,7 @@ EAGER_HEARTBEAT_MS: Final = 200
 """For a member that waits for partitions."""
 
 
-class ConsumerMember(Member, frozen=True, omit_defaults=True):
+class ConsumerMember(Member, frozen=True):
     """last_epoch: the one before, which it still sends if an answer was lost. assigned, revoking,
     target: by `topic_key`. kept: the partitions that it has held since an earlier epoch, by that
     epoch."""

@@ -211,7 +211,8 @@ async def _commit(
     rows = [
         NotedPosition(*place, log, **one._asdict())
         for place, one in offsets.items()
-        if not codes[place] and (log := topics.log_of(place)) is not None
+        if not codes[place]
+        and (log := topics.log_of(place)) is not None
         # A reader of the empty topic commits its beginning, which need not be stored.
         and place.topic != OFFSETS_TOPIC
     ]

@@ -46,7 +46,9 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.messages.transactions import TxnOffsetCommitRequest
     from aegis_cluster.wire.messages.transactions import TransactionState
 
-    Step = AddPartitionsToTxnRequest | AddOffsetsToTxnRequest | TxnOffsetCommitRequest | EndTxnRequest
+    Step = (
+        AddPartitionsToTxnRequest | AddOffsetsToTxnRequest | TxnOffsetCommitRequest | EndTxnRequest
+    )
 
 ANSWER_S: Final = 5.0
 """Seconds after which a client is told to find the coordinator again and repeat its request."""
@@ -130,7 +132,9 @@ async def end_transaction(
         with _refusals():
             is_second = caller.version >= SECOND_PROTOCOL_SINCE
             if is_second and await can_store(cluster, versions.RAISED_EPOCHS, deadline):
-                return EndTxnResponse(0, ErrorCode.NONE, *await _end_epoch(cluster, request, deadline))
+                return EndTxnResponse(
+                    0, ErrorCode.NONE, *await _end_epoch(cluster, request, deadline)
+                )
             await _end_turn(cluster, request, deadline)
     except Refusal as refusal:
         return EndTxnResponse(error_code=_code_for(caller, refusal))

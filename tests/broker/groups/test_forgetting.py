@@ -10,25 +10,32 @@ from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.broker.groups import forgetting
 from aegis_cluster.broker.groups.commands import CODEC, ForgetTopics
 from aegis_cluster.broker.groups.positions import Committed, Positions, pack
-from aegis_cluster.client.connection.coordinators import positions_of
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.testing import simulated
-from aegis_cluster.wire.messages.groups import FROM_BEGINNING
 from aegis_cluster.wire.partitioner import partition_for
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
 
-def remembered(world):
-    """The topics in which the group has offsets, and those that it has followed, on each node."""
+def tables(world):
+    """The table with the group, on each node."""
     found = []
     for (shard,) in (node.running() for node in world.nodes):
         placed = shard.env.table.topics["__groups"].partitions
-        table = shard.env.partitions[placed[partition_for(b"g", len(placed))].group].state.fold.table
-        group = table.get("g")
-        followed = {*group.logs, *group.first_seen, *group.partitions}
-        found.append(({place.topic for place in table.positions("g")}, followed))
+        log = placed[partition_for(b"g", len(placed))].group
+        found.append(shard.env.partitions[log].state.fold.table)
     return found
+
+
+def remembered(world):
+    """The topics in which the group has offsets, and those that it has followed, on each node."""
+    return [
+        (
+            {place.topic for place in table.positions("g")},
+            {*table.get("g").logs, *table.get("g").first_seen, *table.get("g").partitions},
+        )
+        for table in tables(world)
+    ]
 
 
 @pytest.mark.parametrize("finalized", [versions.PREVIOUS, versions.NEWEST])
@@ -66,9 +73,7 @@ def test_a_member_that_waits_for_a_topic_reads_it_from_its_beginning(monkeypatch
                 assert remembered(world) == [(set(), {"t"})]
                 await engine.create_topic("t", partitions=1)
                 await asyncio.sleep(1)
-                place = TopicPartition("t", 0)
-                found = await positions_of(engine.cluster, "g", [place], engine.deadline(5))
-                assert found[place].offset == FROM_BEGINNING
+                assert tables(world)[0].get("g").is_later(TopicPartition("t", 0))
                 await engine.delete_topic("t")
                 await asyncio.sleep(1)
             await asyncio.sleep(2)

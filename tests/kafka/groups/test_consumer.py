@@ -11,7 +11,12 @@ import pytest
 
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
-from aegis_cluster.kafka.groups.consumer import SESSION_TIMEOUT_MS, ConsumerGroup, check_heartbeat, topic_key
+from aegis_cluster.kafka.groups.consumer import (
+    SESSION_TIMEOUT_MS,
+    ConsumerGroup,
+    check_heartbeat,
+    topic_key,
+)
 from aegis_cluster.kafka.groups.protocol import Client, Sender
 from aegis_cluster.kafka.messages import groups as m
 from aegis_cluster.wire.messages.rosters import Heading
@@ -165,6 +170,5 @@ def test_an_earlier_epoch_counts_only_since_a_partition_was_last_given():
     group = ConsumerGroup(group.heading(), map(group.guest, group.members.values()), 0)
     assert accepted(group, alone) == accepted(group, shared) == kept < everything
     assert accepted(group, first.epoch) == everything
-    last, first = first.epoch, Process("first")  # it was fenced, and has given up everything
-    settle(group, [first, Process("third")])
-    assert accepted(group, last) == set()
+    settle(group, [Process("first")])  # it was fenced, and has given up everything
+    assert accepted(group, shared) == set()

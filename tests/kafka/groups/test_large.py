@@ -48,7 +48,9 @@ def restart(broker, members):
     for one in members:
         one.wire.close()
         one.wire = broker.wire()
-    ask_until(one.wire, m.DescribeGroupsRequest(["g"]), lambda found: not found.groups[0].error_code)
+    ask_until(
+        one.wire, m.DescribeGroupsRequest(["g"]), lambda found: not found.groups[0].error_code
+    )
     described = broker.call(lambda: broker.engine._inner.group("g").describe())
     assert [len(found.topics) for found in described.members] == [1_000] * 50
 

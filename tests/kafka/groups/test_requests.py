@@ -113,7 +113,7 @@ def test_a_join_that_cannot_work_is_refused_and_disturbs_nobody(member, monkeypa
     assert stranger.join().error_code == ErrorCode.UNKNOWN_MEMBER_ID
     assert beat(stranger, version=0).error_code == ErrorCode.GROUP_ID_NOT_FOUND
     for name in ("", "ü" * 16_384):
-        nameless = member()
+        nameless = member(group_instance_id="static")
         nameless.group = name
         assert nameless.join().error_code == ErrorCode.INVALID_GROUP_ID
     assert first.heartbeat() == 0

@@ -5,12 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 
 from aegis_cluster.broker.groups.commands import CODEC, ChangeRoster, CommitOffsets, Note, Position
-from aegis_cluster.kafka.groups.consumer import ConsumerGroup
+from aegis_cluster.kafka.groups.consumer import ConsumerGroup, ConsumerMember
 from aegis_cluster.wire.messages.rosters import Change, Heading
 from tests.kafka.groups.test_classic import member, stable
 from tests.kafka.groups.test_consumer import Process, settle
 
-GOLDEN = Path(__file__).parents[2] / "data" / "golden" / "kafka-groups-v1.hex"
+GOLDEN = Path(__file__).parents[2] / "data" / "golden"
+
+
+def golden(name: str) -> list[bytes]:
+    return list(map(bytes.fromhex, (GOLDEN / name).read_text().split()))
 
 
 def commands() -> list:
@@ -25,6 +29,13 @@ def commands() -> list:
 
 
 def test_rosters_of_both_protocols_and_commits_keep_their_bytes():
-    stored = list(map(bytes.fromhex, GOLDEN.read_text().split()))
+    stored = golden("kafka-groups-v3.hex")
     assert list(map(CODEC.encode, commands())) == stored
     assert list(map(CODEC.decode, stored)) == commands()
+
+
+def test_those_of_release_2_are_read():
+    classic, consumers, commit = map(CODEC.decode, golden("kafka-groups-v1.hex"))
+    assert [classic, commit] == commands()[::2]
+    (old,), (new,) = consumers.change.put, commands()[1].change.put
+    assert ConsumerMember.read(old) == ConsumerMember.read(new)

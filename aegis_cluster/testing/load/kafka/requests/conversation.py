@@ -106,7 +106,9 @@ class Line:
     def send(self, request: Request[Any], version: int | None = None) -> None:
         """version: None for the usual one."""
         api, number = request.api, next(self._numbers)
-        version = self._versions.get(type(request), api.versions[-1]) if version is None else version
+        version = (
+            self._versions.get(type(request), api.versions[-1]) if version is None else version
+        )
         head = struct.pack(">hhih", api.key, version, number, 0)
         tags = codec.NO_TAGS if api.is_flexible(version) else b""
         body = b"".join((head, tags, *codec.encode(request, version).pieces()))

@@ -261,7 +261,9 @@ class ConsumerMembers(Conversation):
         producer = await begin(member.line, self.name)
         await member.line.ask("a group is added", AddOffsetsToTxnRequest(*producer, self.name))
         within = self.commit_within(producer, 6, member.name, epoch)
-        await member.line.ask("its offsets in a transaction", within, *() if 0 in kept else [TOO_OLD])
+        await member.line.ask(
+            "its offsets in a transaction", within, *() if 0 in kept else [TOO_OLD]
+        )
         await member.line.ask("an abort", EndTxnRequest(*producer, False))
         found = await self.committed(member.line)
         expect("the group's offset", found.committed_offset, 5 if 0 in kept else 4)

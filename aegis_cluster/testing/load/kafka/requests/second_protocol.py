@@ -45,7 +45,9 @@ class SecondProtocol(Transactions):
         follower = producer._replace(epoch=producer.epoch + 1)
         for _ in range(2):
             found = await self._line.insist(what, EndTxnRequest(*producer, commits))
-            expect(f"the epoch after {what}", (found.producer_id, found.producer_epoch), follower[1:])
+            expect(
+                f"the epoch after {what}", (found.producer_id, found.producer_epoch), follower[1:]
+            )
             self._line = await self.dial()
         return follower
 
@@ -65,7 +67,9 @@ class SecondProtocol(Transactions):
         await self._settled(2, 10)
         await self._fill(second, 20)
         for commits in (True, False):
-            await self._end("the late end of an earlier transaction", first, FENCED, commits=commits)
+            await self._end(
+                "the late end of an earlier transaction", first, FENCED, commits=commits
+            )
         await self._write("a late write", first, 1, TOO_OLD)
         await self._line.ask("late offsets", self.commit_within(first, 11), TOO_OLD)
         await self._write("the rest of a transaction", second, 1)

@@ -23,7 +23,14 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.testing.load.kafka.requests.conversation import Conversation
 
-CONVERSATIONS: Final = (Writes, Reads, Transactions, SecondProtocol, ClassicMembers, ConsumerMembers)
+CONVERSATIONS: Final = (
+    Writes,
+    Reads,
+    Transactions,
+    SecondProtocol,
+    ClassicMembers,
+    ConsumerMembers,
+)
 AGAIN_S: Final = 0.5
 TRIES_MAX: Final = 5
 """How often a conversation may be interrupted after all faults, while leaders still move."""
