@@ -17,8 +17,8 @@ from aegis_cluster.errors import Refused
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from aegis_cluster.broker.groups.coordinator import GroupCoordinator
-    from aegis_cluster.broker.groups.table import Group
+    from aegis_cluster.broker.command_log import CoordinatorAhead
+    from aegis_cluster.broker.groups.table import Group, GroupFold
     from aegis_cluster.ids import GroupId
 
 EVERY_MS: Final = 3_600_000
@@ -32,7 +32,7 @@ NAMED_MAX: Final = 10_000
 class Forgetting:
     """The rounds of one coordinator."""
 
-    def __init__(self, coordinator: GroupCoordinator) -> None:
+    def __init__(self, coordinator: CoordinatorAhead[GroupFold]) -> None:
         self._coordinator = coordinator
         self._left: list[str] = []
         self._next_round_ms = 0
