@@ -189,6 +189,12 @@ JOINING_WRITES: Final = Addition(
 RAISED_EPOCHS: Final = Addition(
     "requests to end a transaction", "one of Kafka's producers gets its next epoch", 3
 )
+LOST_MESSAGES: Final = Addition(
+    "commands in `__subscriptions`, its snapshots, and requests about subscriptions",
+    "counts of messages that retention has removed; the limits that hold messages back",
+    3,
+    True,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

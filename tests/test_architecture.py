@@ -28,9 +28,9 @@ MACHINE = (
     "storage.types", "storage.files", "storage.log", "storage.journal", "storage.layout",
     "storage.compaction", "storage.recovery", "storage.inspect", "storage",
     "broker.context", "broker.machine_clock", "broker.network", "broker.replica",
-    "broker.environment", "broker.command_log", "broker.records", "broker.reconcile",
-    "broker.metadata", "broker.groups", "broker.subscriptions", "broker.feeds", "broker.events",
-    "broker.transactions", "broker.upkeep", "broker.api", "broker",
+    "broker.environment", "broker.majority", "broker.command_log", "broker.records",
+    "broker.reconcile", "broker.metadata", "broker.groups", "broker.subscriptions", "broker.feeds",
+    "broker.events", "broker.transactions", "broker.upkeep", "broker.api", "broker",
     "node.view", "node",
 )  # fmt: skip
 FRONT = (

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.errors import AegisError, Misuse
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ class FeedFollower:
     """Follows a feed while its `async with` block runs. Subclasses implement `_follow`."""
 
     _passing: tuple[type[AegisError], ...] = ()
-    """Temporary errors, in addition to retriable ones."""
+    """Temporary errors, in addition to those of an outage."""
 
     def __init__(self, engine: StreamingEngine, feed: str) -> None:
         self._engine, self._feed = engine, feed
@@ -66,7 +67,7 @@ class FeedFollower:
             try:
                 await self._follow()
             except AegisError as error:
-                if not error.retriable and not isinstance(error, self._passing):
+                if not is_passing(error) and not isinstance(error, self._passing):
                     raise
                 log.info("%s of feed %s begins again: %s", type(self).__name__, self._feed, error)
             await asyncio.sleep(PAUSE_S)

@@ -21,7 +21,6 @@ from aegis_cluster.errors import (
     MemberFenced,
     MemberInUse,
     MessageTooLarge,
-    OutcomeUnknown,
     ProducerFenced,
     Refused,
     TransactionAborted,
@@ -51,7 +50,7 @@ class FeedPublisher(FeedFollower):
 
     # Another publisher has taken over, or a transaction took too long. Records are read again
     # unless the transaction was committed.
-    _passing = (MemberFenced, MemberInUse, OutcomeUnknown, ProducerFenced, TransactionAborted)
+    _passing = (MemberFenced, MemberInUse, ProducerFenced, TransactionAborted)
 
     def __init__(self, engine: StreamingEngine, feed: str, name: str) -> None:
         """name: the name of the consumer group."""

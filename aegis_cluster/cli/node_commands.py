@@ -51,6 +51,7 @@ def run(config_file: Path) -> None:
 def health(config_file: Path, timeout_ms: int) -> None:
     """Check whether every shard of a node on this machine serves; if not, the exit code is 1.
 
+    A node does not serve while its cluster has no majority; restarting it does not help then.
     You need no client key, but permission to read the node's data directory.
 
     \b
@@ -65,7 +66,7 @@ def health(config_file: Path, timeout_ms: int) -> None:
     links = operator_links(config)
     for shard in range(config.shards):
         endpoint = config.control_endpoint(ShardId(shard))
-        asyncio.run(
+        status = asyncio.run(
             shard_status(
                 endpoint,
                 timeout_ms / 1000,
@@ -74,6 +75,8 @@ def health(config_file: Path, timeout_ms: int) -> None:
                 cluster_id=cluster_id_in(config.data),
             )
         )
+        if why := status["identity"].get("no_majority"):
+            raise CommandFailed(why)
     say(f"{config.name} serves with {counted(config.shards, 'shard')}")
 
 

@@ -17,6 +17,7 @@ from aegis_cluster.cli.lags import LAG_S, total_lags
 from aegis_cluster.cli.start import both_readings, place_option, positions_found
 from aegis_cluster.cli.tables import amount, show
 from aegis_cluster.cli.terminal import note, say, write, write_json
+from aegis_cluster.client.subscriptions.notices import limit_in_words
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping
@@ -230,8 +231,10 @@ def _show(found: SubscriptionDescription) -> None:
         f"{turn}{order}.",
         again,
         f"{counted(lag, 'message')} {are(lag)} not done{some}.",
-        "",
     )
+    if found.lost:
+        say(f"Lost to retention: {counted(found.lost, 'message')}, {found.skipped:,} skipped.")
+    say(*(limit_in_words(name)[0] for name in found.limits), "")
     consumers = [
         (one.name[:8], one.client, str(one.holds), ", ".join(map(str, one.scouts)) or "-")
         for one in found.consumers
@@ -246,7 +249,7 @@ def _show(found: SubscriptionDescription) -> None:
 
 def _as_json(found: SubscriptionDescription) -> dict[str, Any]:
     config = found.config
-    counts = ("unsettled", "held", "delayed", "to_bury", "parked")
+    counts = ("unsettled", "held", "delayed", "to_bury", "parked", "lost", "skipped", "limits")
     return {
         "topic": found.topic,
         "name": found.name,

@@ -24,6 +24,7 @@ from aegis_cluster.basics.names import made
 from aegis_cluster.basics.steady_clock import steady_s
 from aegis_cluster.basics.waiting import is_set_within
 from aegis_cluster.client.connection.cluster import ASK_S, Pause
+from aegis_cluster.client.connection.failures import better
 from aegis_cluster.errors import (
     AegisError,
     LeaseHeld,
@@ -34,6 +35,7 @@ from aegis_cluster.errors import (
     PeerViolation,
     Throttled,
     Unavailable,
+    WrongCluster,
 )
 from aegis_cluster.limits import (
     LEASE_HOLDER_SHARE,
@@ -195,9 +197,11 @@ class Leases:
                     until = min(deadline, self._cluster.now() + ASK_S)
                     return await self._cluster.ask(endpoint, request, until)
                 except OutcomeUnknown as error:
-                    unknown, failure = True, error
+                    unknown, failure = True, better(failure, error)
                 except (Unavailable, NotReady, Throttled) as error:
-                    failure = error
+                    failure = better(failure, error)
+                except WrongCluster as error:  # another one has the address of a node that is down
+                    failure = better(failure, Unavailable(str(error)))
             await pause.wait()
         if unknown:
             raise OutcomeUnknown(f"No node could tell what became of the lease: {failure}")

@@ -15,8 +15,9 @@ import contextlib
 from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Final, Self
 
+from aegis_cluster.client.connection.failures import AGAIN_S, is_passing
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig
-from aegis_cluster.errors import AegisError, CorruptRecord, RequestTimeout
+from aegis_cluster.errors import AegisError, CorruptRecord, OffsetOutOfRange
 from aegis_cluster.event.model import Event
 
 if TYPE_CHECKING:
@@ -118,7 +119,7 @@ class EventConsumer:
             left = None if end is None else max(0.0, end - loop.time())
             messages = await self.subscription.poll(max_events, left)
             events = await self._wanted(messages)
-            if events or not messages:
+            if events or not messages or left == 0:
                 return events
 
     async def ack(self, events: Sequence[LeasedEvent], *, timeout: float | None = None) -> None:
@@ -152,13 +153,18 @@ class EventConsumer:
 
     async def _wanted(self, messages: Sequence[LeasedMessage]) -> list[LeasedEvent]:
         """The events of these messages that pass the filter. The other messages are acknowledged,
-        and so are those whose events are no longer in the log."""
-        events, others = [], []
+        and so are those whose events were deleted from their streams. In an outage there are none,
+        and the messages come again."""
+        events, others, lost = [], [], []
         unreadable: LeasedMessage | None = None
         try:
             for message in messages:
                 unreadable = message
-                event = await self._event_at(message.partition, message.offset)
+                try:
+                    event = await self._event_at(message.partition, message.offset)
+                except OffsetOutOfRange:
+                    lost.append(message)
+                    continue
                 if event is not None and self._filter.wants(event):
                     events.append(LeasedEvent.of(event, message))
                 else:
@@ -168,19 +174,27 @@ class EventConsumer:
                 with contextlib.suppress(AegisError):  # the next consumer that gets them retries
                     await self.subscription.ack(others)
         except BaseException as error:
-            if isinstance(error, asyncio.CancelledError | RequestTimeout):
+            if isinstance(error, asyncio.CancelledError) or is_passing(error):
                 unreadable = None
             self.subscription._put_back(one for one in messages if one is not unreadable)
-            raise
+            if not is_passing(error):
+                raise
+            await asyncio.sleep(AGAIN_S)
+            return []
+        for message in lost:
+            self.subscription._lose(message)
         return events
 
     async def _event_at(self, partition: int, offset: int) -> Event | None:
-        """The event at an offset; None if it is no longer in the log."""
+        """The event at an offset; None if it was deleted from its stream. Raises
+        `OffsetOutOfRange` if retention has removed it."""
         for events in self._read[partition]:
             if offset in events:
                 return events.pop(offset)
         read = await self._store.scan(partition, offset, READ_EVENTS)
         if not read:
+            if offset < (await self._store.engine.offsets(self._store.topic))[partition].log_start:
+                raise OffsetOutOfRange(f"{self._store.topic}/{partition} starts after {offset}.")
             raise CorruptRecord(
                 f"There is no event at offset {offset} of {self._store.topic}/{partition}.",
                 partition=partition,

@@ -11,11 +11,13 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Collection
+from functools import partial
 from itertools import islice
 from operator import length_hint
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.client.connection.failures import outlast
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.names import check_stream
@@ -232,6 +234,9 @@ class EventSubscription:
         piece = None
         try:
             piece = coming.result()
+        except Exception:
+            self._pieces = None  # or the next call would take the dead generator for the end
+            raise
         finally:
             if piece is None:  # the end, or an error
                 self._store.engine.session.users.discard(self)
@@ -278,9 +283,12 @@ class EventSubscription:
         await self._find_ends()
         begin = dict(self._offsets)
         if name is not None and self._start is None and not self._from_now:
+            after = begin.get(partitions[0], 0)  # more than 0 after an error
             async for piece in self._stream_so_far(name, partitions[0]):
-                yield piece
-                begin[piece.partition] = piece.end
+                if piece.end > after or not after:
+                    events = [one for one in piece.events if (one.offset or 0) >= after]
+                    yield piece._replace(events=events)
+                    begin[piece.partition] = piece.end
         async for piece in self._follow(info, {p: begin.get(p, 0) for p in partitions}):
             yield piece
 
@@ -301,7 +309,7 @@ class EventSubscription:
         first reply."""
         start, end, last, behind = 0, 0, -1, 0
         while not self._closed:
-            page = await self._store.page(name, start)
+            page = await outlast(partial(self._store.page, name, start))
             if not end and last < 0:
                 end, last = page.head.stable, page.head.last
             # Events that were appended since then are read from the log.

@@ -42,6 +42,7 @@ from eventsourcing.persistence import (
 )
 from eventsourcing.utils import resolve_topic
 
+from aegis_cluster.client.connection.failures import outlast
 from aegis_cluster.errors import (
     AegisError,
     MessageTooLarge,
@@ -398,8 +399,9 @@ class AegisApplicationRecorder(AegisAggregateRecorder, ApplicationRecorder):
         return AegisSubscription(self, gt, topics)
 
     def wait_for(self, first: int, topics: Sequence[str]) -> Future[Any]:
-        """Like `scan`, but wait up to `WAIT_MS` for a new event."""
-        return self._datastore.submit(self.scan(first, 500, None, topics, wait_ms=WAIT_MS))
+        """Like `scan`, but wait up to `WAIT_MS` for a new event, and through an outage."""
+        waiting = outlast(lambda: self.scan(first, 500, None, topics, wait_ms=WAIT_MS))
+        return self._datastore.submit(waiting)
 
 
 class AegisSubscription(Subscription[AegisApplicationRecorder]):

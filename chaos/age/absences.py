@@ -96,6 +96,15 @@ class PutOffAndKept(PutOff):
     retention, is_kept = "60d", True
 
 
+class Shortened(Absence):
+    topic, what = "shortened", "the job that was put off before its retention was shortened"
+    retention = "60d"
+
+    async def _leave(self, engine: StreamingEngine) -> None:
+        await (await self._take(engine)).nack(delay=29 * DAY_S)
+        await engine.alter_topic(self.topic, retention="7d")
+
+
 class GroupAway(Absence):
     topic, what = "missed", "the message of a group without members"
 

@@ -41,21 +41,11 @@ class Finding(NamedTuple):
 _COMPACTED: Final = r"(prices|tally\.readings\.changelog|aegis\.cdc)"
 
 KNOWN: Final = {
-    "retention takes a job that was put off, and nobody is told": (
-        r"vanished: the job that was put off beyond its retention is gone, and nobody was told"
-    ),
-    "retention takes a job whose worker has died, and nobody is told": (
-        r"vanished: the job of a worker that has died is gone, and nobody was told"
-    ),
     "a node dies in a loop on a disk without a free byte": (
         r"alive: node \d dies in a loop, in no_free_byte: StorageFailed: .*No space left on device"
     ),
     "a node dies in a loop when its descriptors run out": (
         r"alive: node \d dies in a loop, in few_descriptors: StorageFailed: .*Too many open files"
-    ),
-    "a worker of a queue dies in a long outage": (
-        r"alive: worker has ended, in [\w ]+: (OutcomeUnknown|RequestTimeout): The leader of"
-        r" __subscriptions/\d+ (did not answer|could not be reached) in time"
     ),
     "a compacted topic grows with every write": (
         rf"(disk|files): node \d: (bytes of )?(segments|indexes) of {_COMPACTED} grow"

@@ -60,6 +60,7 @@ VISITORS: Final = (
     visitors.producer,
     visitors.group,
     visitors.queue,
+    visitors.queue_of_a_topic,
     kafka_users.kafka_producer,
     kafka_users.kafka_group,
 )
@@ -68,6 +69,7 @@ ABSENCES: Final = (
     absences.Held,
     absences.PutOff,
     absences.PutOffAndKept,
+    absences.Shortened,
     absences.GroupAway,
 )
 TROUBLES: Final = (

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from aegis_cluster.cdc import CDCEngine, SQLiteSource, SQLiteTarget
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.errors import LockLost, OutcomeUnknown, ProducerFenced, RequestTimeout
+from aegis_cluster.errors import LockLost, OutcomeUnknown, RequestTimeout
 from aegis_cluster.event import Event, EventStore, ProjectionRunner, StateProjection
 from aegis_cluster.stream import Count, StreamProcessor
 
@@ -87,15 +87,6 @@ class Teller(Resident):
     _producer: tuple[StreamingEngine, Producer] | None = None
 
     async def write(self, engine: StreamingEngine, number: int) -> None:
-        try:
-            await self._pay(engine, number)
-        except ProducerFenced:  # it advises a new producer
-            assert self._producer is not None
-            await self._producer[1].close()
-            self._producer = None
-            await self._pay(engine, number)
-
-    async def _pay(self, engine: StreamingEngine, number: int) -> None:
         if self._producer is None or self._producer[0] is not engine:
             self._producer = engine, engine.producer(transactional_id="teller")
         async with self._producer[1].transaction() as transaction:

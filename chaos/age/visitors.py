@@ -63,3 +63,12 @@ async def queue(engine: StreamingEngine, name: str, kafka: str) -> None:
         await (await anext(jobs)).park()
         await (await anext(jobs)).nack(delay=3_600)
     await jobs.delete()
+
+
+async def queue_of_a_topic(engine: StreamingEngine, name: str, kafka: str) -> None:
+    """A topic is deleted, and nobody deletes its queue."""
+    topic = f"queued-{name}"
+    await engine.create_topic(topic)
+    async with engine.persistent_subscription(topic, "workers"):
+        pass
+    await engine.delete_topic(topic)

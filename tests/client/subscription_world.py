@@ -238,7 +238,7 @@ class _Exchange:
 
 class _Calls(SubscriptionCalls):
     def __init__(self, world: World, consumer: Consumer) -> None:
-        cluster: Any = SimpleNamespace(metadata=SimpleNamespace(topics={}))
+        cluster: Any = SimpleNamespace(metadata=SimpleNamespace(topics={}), absent=str)
         super().__init__(cluster, *KEY)
         self._world = world
         self._consumer = consumer

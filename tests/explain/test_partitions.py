@@ -44,6 +44,16 @@ CASES = {
         ["no_quorum"],
         ["node-2 does not answer and the copy on node-3 is damaged"],
     ),
+    "a leader in a cluster without a majority": (
+        replace(WELL, replicas=(ONE,), no_majority="start node-2 or node-3"),
+        ["no_majority"],
+        ["new clients may be unable to use it: start node-2 or node-3"],
+    ),
+    "at its limits": (
+        replace(WELL, limits=("transactions", "streams")),
+        ["limit_transactions", "limit_streams"],
+        ["1,000 open transactions, which is the limit", "2,000,000 event streams"],
+    ),
     "electing": (LOST, ["electing"], ["no leader at this moment", "3 of 3 replicas could"]),
     "the only replica is damaged": (
         replace(LOST, replicas=(damaged(ONE),)),

@@ -50,6 +50,14 @@ CASES = {
         ["begins at offset 40 of orders/0"],
     ),
     "parked": (facts(parked=2), ["moves", "parked"], ["2 messages are parked"]),
+    "at a limit": (
+        facts(delayed=9, limits=("unsettled",)),
+        ["limit_unsettled", "delayed"],
+        ["100,000 messages are locked or put off by nack, which is the limit"],
+    ),
+    "at a limit of a newer release": (facts(limits=("new",)), ["limit_new"], ["'new' is reached"]),
+    "lost": (facts(lost=3, skipped=1), ["lost"], ["removed 3 messages", "1 of them is skipped"]),
+    "lost and skipped": (facts(lost=3, skipped=3), ["moves", "lost"], ["removed 3 messages"]),
     "delayed": (
         facts(delayed=1, to_bury=1),
         ["moves", "delayed", "to_bury"],

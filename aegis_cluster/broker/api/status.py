@@ -6,6 +6,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import versions
+from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.majority import missing_majority
+from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -50,6 +53,7 @@ class Status:
             "violations": self.violations.count,
             "syncs": env.store.syncs,
             "scrub": self.scrub.report(),
+            "no_majority": missing_majority(env),
         }
         replicas = [
             _replica_status(partition) | {"compaction": self.compaction.report(partition)}
@@ -78,7 +82,18 @@ def _replica_status(partition: Partition) -> dict[str, Any]:
         "voters": [member.node for member in replica.membership.voters],
         "incarnations": [member.incarnation for member in replica.membership.voters],
         "in_sync": _in_sync(partition),
+        "limits": _limits(partition),
     }
+
+
+def _limits(partition: Partition) -> list[str]:
+    """Return the limits at which the partition refuses some writes."""
+    state, found = partition.state, []
+    if len(state.producers.open_transactions) >= OPEN_TRANSACTIONS_PER_PARTITION_MAX:
+        found.append("transactions")
+    if isinstance(state.fold, EventFold) and state.fold.is_full:
+        found.append("streams")
+    return found
 
 
 def _in_sync(partition: Partition) -> list[int]:

@@ -179,6 +179,11 @@ class EventFold:
         """Whether no event was ever applied here."""
         return not self._table.streams
 
+    @property
+    def is_full(self) -> bool:
+        """Whether new streams are refused."""
+        return len(self._table.streams) >= self._streams_max
+
     def stream(self, name: str) -> StreamState | None:
         """Return the committed state of a stream."""
         return self._table.streams.get(name)
@@ -284,7 +289,7 @@ class EventFold:
             )
         elif not _is_met(append.expected, state, settings):
             error = _wrong_version(append, state, settings)
-        elif state is None and append.ids and len(self._table.streams) >= self._streams_max:
+        elif state is None and append.ids and self.is_full:
             error = Throttled(
                 f"This partition holds {self._streams_max} streams, as many as it may. Make the"
                 " topic with more partitions.",

@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
+from aegis_cluster.broker.majority import not_caught_up
 from aegis_cluster.broker.network.exchange import handlers
 from aegis_cluster.cluster import controller
 from aegis_cluster.cluster.metadata import GrantProducerIds
@@ -98,7 +99,7 @@ class MetadataRequests:
             return
         if len(self._questions) >= REQUESTS_WAITING_MAX:
             raise Throttled("Too many requests wait here for newer metadata; ask another node.")
-        deadline_ms = self._env.now_ms + exchange.wait_ms
+        deadline_ms = self._env.now_ms + exchange.patience_ms
         self._questions.append(_Question(exchange, request, deadline_ms))
 
     def metadata_changed(self) -> None:
@@ -117,8 +118,7 @@ class MetadataRequests:
         self._questions = [one for one in questions if one.deadline_ms > now_ms]
         for one in questions:
             if one.deadline_ms <= now_ms:
-                why = "This node has not caught up with the cluster's metadata."
-                one.exchange.refuse(NotReady(why))
+                one.exchange.refuse(NotReady(not_caught_up(self._env)))
 
     def _reply(self, exchange: Exchange, topics: list[str] | None) -> None:
         table, key = self._env.table, self._env.controller

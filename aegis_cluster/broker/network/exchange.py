@@ -55,6 +55,11 @@ class Exchange:
         """The longest time that the answer may take."""
         return min(self.request.ms_left, REQUEST_WAIT_MS_MAX)
 
+    @property
+    def patience_ms(self) -> int:
+        """The time after which to refuse, so that the client still waits and gets the reason."""
+        return self.wait_ms * 3 // 4
+
     def reply(self, fields: Iterable[Any], parts: Sequence[Part] = ()) -> None:
         request = self.request
         self._send(encode_reply(request.api, fields, parts, correlation=request.correlation))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.broker.majority import missing_majority
 from aegis_cluster.errors import AegisError, NotReady, Throttled
 from aegis_cluster.ids import ProducerId
 from aegis_cluster.limits import REQUESTS_WAITING_MAX
@@ -51,7 +52,7 @@ class ProducerIds:
             else:
                 exchange.reply([result, 0])
 
-        self.take(self._env.now_ms + exchange.wait_ms, done)
+        self.take(self._env.now_ms + exchange.patience_ms, done)
 
     def tick(self) -> None:
         """Refuse callers whose deadline has passed, and ask again for the others."""
@@ -59,7 +60,8 @@ class ProducerIds:
         late = [done for deadline_ms, done in self._waiting if deadline_ms <= now_ms]
         self._waiting = [waiting for waiting in self._waiting if waiting[0] > now_ms]
         for done in late:
-            done(NotReady("No producer id was available in time: the cluster has no controller."))
+            why = missing_majority(self._env) or "the cluster has no controller."
+            done(NotReady(f"No producer id was available in time: {why}"))
         self._serve()
 
     def _serve(self) -> None:

@@ -139,6 +139,7 @@ class Settle(Command, frozen=True, tag="settle"):
 
     session, number: identify the request; "" for the coordinator's own decisions.
     refused: the refused part of the request, so that a repeat gets the same answer.
+    lost: how many messages were given up because retention had removed them.
     """
 
     key: Key
@@ -148,6 +149,7 @@ class Settle(Command, frozen=True, tag="settle"):
     later: tuple[Later, ...] = ()
     parked: tuple[Park, ...] = ()
     refused: tuple[Run, ...] = ()
+    lost: int = 0
 
 
 class Bury(Command, frozen=True, tag="bury"):
@@ -171,4 +173,14 @@ class Replay(Command, frozen=True, tag="replay"):
 
 
 SubscriptionCommand = Create | Configure | Reset | Drop | HandOut | Settle | Bury | Replay
-CODEC: Final = CommandCodec(SubscriptionCommand, versions.SUBSCRIPTION_COMMANDS)
+
+
+class _Codec(CommandCodec):
+    def encode(self, command: Command) -> bytes:
+        data = super().encode(command)
+        if isinstance(command, Settle) and not command.lost:
+            return bytes((data[0] - 1,)) + data[1:-1]  # without that field, as release 0.1 has it
+        return data
+
+
+CODEC: Final = _Codec(SubscriptionCommand, versions.SUBSCRIPTION_COMMANDS)

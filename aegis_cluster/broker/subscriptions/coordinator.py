@@ -9,6 +9,7 @@ discarded, and the state is loaded from the table again.
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -33,6 +34,7 @@ from aegis_cluster.broker.subscriptions.commands import (
 )
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.subscriptions.lanes import draw
+from aegis_cluster.broker.subscriptions.losses import Losses, losses_below
 from aegis_cluster.broker.subscriptions.settling import settle
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold, created
 from aegis_cluster.errors import (
@@ -43,11 +45,13 @@ from aegis_cluster.errors import (
     SubscriptionInUse,
     SubscriptionNotFound,
     Throttled,
+    TopicNotFound,
 )
 from aegis_cluster.ids import NO_INDEX, GroupId, LogIndex, ProducerId
 from aegis_cluster.limits import (
     ACK_TIMEOUT_MS_MAX,
     SUBSCRIPTION_CONSUMERS_MAX,
+    SUBSCRIPTION_PARKED_MAX,
     SUBSCRIPTION_READY_MAX,
 )
 
@@ -74,6 +78,11 @@ DRIFT_MS: Final = 10_000
 STALL_MS: Final = 250
 """If this process was suspended for longer, the additional time is added to every lock, but
 to no delay."""
+ORPHANS_EVERY_MS: Final = 10 * 60_000
+"""The subscription of a deleted topic stays for this time at least, so that its consumers learn the
+reason, and a program can still delete it."""
+
+logger = logging.getLogger(__name__)
 
 Logs = dict[GroupId, int]
 """The logs of a topic with their partition numbers."""
@@ -132,6 +141,17 @@ class Live:
         """
         return f"{self.era}/{consumer.joined}"
 
+    def limits(self, *, is_starved: bool) -> list[str]:
+        """Return the limits that hold messages back. is_starved: a consumer waits in vain."""
+        found = []
+        if self.dispatcher.ready and not self.dispatcher.room:
+            found.append("unsettled")
+        elif is_starved and self.dispatcher.ready >= SUBSCRIPTION_READY_MAX:
+            found.append("look_ahead")
+        if self.state.parked >= SUBSCRIPTION_PARKED_MAX:
+            found.append("parked")
+        return found
+
 
 class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
     """The subscriptions of one partition, for one term of its leadership."""
@@ -143,10 +163,16 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         logs_of: Callable[[str], Logs],
         now_ms: int,
         consumers_are_dead: bool = False,
+        is_deleted: Callable[[GroupId], bool] = lambda _: False,
     ) -> None:
-        """consumers_are_dead: no consumer that has received messages so far is still alive."""
+        """consumers_are_dead: no consumer that has received messages so far is still alive.
+        is_deleted: whether a log is certainly deleted, and not just unknown here yet."""
         super().__init__(partition, partition.state.of(SubscriptionFold))
         self._logs_of = logs_of
+        self._is_deleted = is_deleted
+        self._orphans: set[str] = set()
+        """The tokens of the subscriptions whose topics were deleted at the last search."""
+        self._orphans_ms = now_ms
         self.fold.on_burial_ended = self._burial_ended
         self._forgot_ms = now_ms - (ACK_TIMEOUT_MS_MAX if consumers_are_dead else 0)
         """Unknown consumers may hold messages that were delivered before this time."""
@@ -174,8 +200,12 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         `ConfigError`.
         """
         live = self._find(command.key)
+        if live is not None and self._is_replaced(live.state, command):
+            self._throw_away(command.key)
+            live = None
         if live is None:
             self._check_settled(command.key)
+            command = self._with_all_logs(command)
             live = self._enliven(created(command))
             self._append(live, [command])
         elif given and live.state.rules != command.rules:
@@ -183,6 +213,18 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             return
         state = live.state
         self.answer_at(live.index, exchange, [state.token, list(state.rules)], own=live.index > 0)
+
+    def _is_replaced(self, state: Subscription, command: Create) -> bool:
+        """Whether the subscription belongs to an earlier topic of this name. The client may know
+        that before this node does: the logs of a later topic have higher numbers."""
+        first = min((log for log, _ in command.starts), default=0)
+        return self.is_orphan(state) or 0 < max(state.progress, default=0) < first
+
+    def _with_all_logs(self, command: Create) -> Create:
+        """Add the logs that a client with outdated metadata has left out."""
+        named = {log for log, _ in command.starts}
+        others = tuple((log, 0) for log in self._logs_of(command.key.topic) if log not in named)
+        return msgspec.structs.replace(command, starts=command.starts + others)
 
     def configure(self, exchange: Exchange, key: Key, rules: Rules) -> None:
         """Change the rules of a subscription. They also apply to delivered messages."""
@@ -215,14 +257,20 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
     def drop(self, exchange: Exchange, request: messages.DeleteSubscription) -> None:
         """Delete a subscription with its parked messages."""
         key = key_of(request)
-        live = self._known(key)
+        live = self._find(key)
+        if live is None:
+            raise _not_found(key)
+        self._drop(live)
+        self.answer_at(live.index, exchange, [])
+
+    def _drop(self, live: Live) -> None:
+        key = live.state.key
         self._append(live, [Drop(key)])
         self._live.pop(key)
         self._ending[key] = live.index
         for consumer in live.consumers.values():
             if consumer.exchange is not None:
                 self.refuse_at(live.index, consumer.exchange, _not_found(key))
-        self.answer_at(live.index, exchange, [])
 
     def poll(self, exchange: Exchange, poll: messages.PollSubscription) -> None:
         """Answer a poll once there are messages or changes, or after half of its time."""
@@ -266,7 +314,9 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         ):
             gaps = live.dispatcher.reported(log, request.first, request.end, request.runs, keys)
             if gaps:
-                self._append(live, [Settle(key, done=tuple(gaps))])
+                skipped = gaps if request.lost else ()
+                lost = sum(live.state.of(log).unsettled_in(one.first, one.end) for one in skipped)
+                self._append(live, [Settle(key, done=tuple(gaps), lost=lost)])
             self._serve(live)
         if known is not None:
             known.heard_ms = self._now_ms
@@ -307,6 +357,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
                 tuple(found.later),
                 tuple(found.parked),
                 tuple(found.refused),
+                found.lost,
             )
             self._write_down(live, command)
         self.answer_at(live.index, exchange, [found.refused, found.crowded])
@@ -326,7 +377,8 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         mine = [one for one in request.letters if self._may_bury(live, one, request)]
         added = [one for one in mine if live.state.is_buried_by(one.log, one.offset) is None]
         if added:
-            self._append(live, [Bury(key, producer, epoch, tuple(added))])
+            counted = [Settle(key, lost=min(request.lost, len(added)))] if request.lost else []
+            self._append(live, [Bury(key, producer, epoch, tuple(added)), *counted])
         self.answer_at(live.index, exchange, [[[one.log, one.offset] for one in mine]])
 
     def _may_bury(
@@ -375,9 +427,11 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
 
         A consumer is [name, client, messages held, partitions read ahead, ms since it was heard].
         The numbers are [ready, held, delayed, waiting for a dead letter]. Raises
-        `SubscriptionNotFound`, `NotReady`.
+        `SubscriptionNotFound`, `TopicNotFound`, `NotReady`.
         """
         state = self.committed(key)
+        if self.is_orphan(state):
+            raise _topic_deleted(key)
         live = self._find(key)
         if live is None:
             return state, [], [0, 0, 0, 0]
@@ -393,6 +447,30 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             for _, one in sorted(live.consumers.items())
         ]
         return state, rows, [found.ready, found.held, found.delayed, found.to_bury]
+
+    def losses(self, key: Key, log: GroupId, start: int) -> Losses:
+        """Count the unsettled messages below the start of a log. Those whose acknowledgement waits
+        for its commit are not among them."""
+        live = self._known(key)
+        holder_of = live.dispatcher.holder_of
+        return losses_below(
+            live.state.of(log), start, lambda offset: holder_of(log, offset) in live.consumers
+        )
+
+    def skipped(self, key: Key) -> int:
+        """Return the number of lost messages that `losses` no longer counts."""
+        return self._known(key).state.skipped
+
+    def limits(self, key: Key) -> list[str]:
+        """Return the limits that a subscription has reached."""
+        live = self._known(key)
+        consumers = live.consumers.values()
+        found = live.limits(is_starved=any(one.exchange and one.poll.want for one in consumers))
+        return [*found, "consumers"] if len(consumers) >= SUBSCRIPTION_CONSUMERS_MAX else found
+
+    def is_orphan(self, state: Subscription) -> bool:
+        """Whether the topic of a subscription was deleted, even if there is a new one."""
+        return bool(state.progress) and all(map(self._is_deleted, state.progress))
 
     def consumers_of(self, key: Key) -> int:
         """Return the current number of consumers."""
@@ -432,6 +510,10 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             with suppress(Refused):  # the next tick or the next coordinator tries again
                 self._rewrite_delays()
                 self._delays_by_ms = ahead_ms
+        if now_ms - self._orphans_ms >= ORPHANS_EVERY_MS:
+            self._orphans_ms = now_ms
+            with suppress(Refused):  # the next search tries again
+                self._drop_orphans()
 
     def close(self) -> None:
         """Refer all waiting consumers to the next coordinator, because leadership is lost."""
@@ -451,6 +533,21 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
     def at(self, now_ms: int) -> None:
         """Update the clock before a request."""
         self._clock_ms = max(self._clock_ms, now_ms)
+
+    def _drop_orphans(self) -> None:
+        """Delete the subscriptions whose topics were deleted before the last search."""
+        orphans = [one for one in self.fold.table.subscriptions.values() if self.is_orphan(one)]
+        before, self._orphans = self._orphans, {one.token for one in orphans}
+        for state in orphans:
+            live = self._find(state.key) if state.token in before else None
+            if live is not None and live.state.token == state.token:
+                self._drop(live)
+                logger.info(
+                    "Subscription %s is deleted with its topic: %d unsettled, %d parked.",
+                    state.key,
+                    state.unsettled,
+                    state.parked,
+                )
 
     def _age(self, live: Live) -> None:
         self._note(live, live.dispatcher.expire(self._now_ms, self.partition.time.now()))
@@ -519,7 +616,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         could otherwise be wrong by hours.
         """
         for key, state in list(self.fold.table.subscriptions.items()):
-            if state.is_any_delayed:
+            if state.is_any_delayed and not self.is_orphan(state):
                 live = self._known(key)
                 delays = live.dispatcher.delays(self._now_ms, self.partition.time.now())
                 self._note(live, delays)
@@ -565,10 +662,13 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         return f"{self.term}/{self._eras}"
 
     def _known(self, key: Key, token: str | None = None) -> Live:
-        """Return a subscription. Raises `SubscriptionNotFound`, also for an outdated token."""
+        """Return a subscription. Raises `TopicNotFound`, and `SubscriptionNotFound`, also for an
+        outdated token."""
         live = self._find(key)
         if live is None or (token is not None and token != live.state.token):
             raise _not_found(key)
+        if self.is_orphan(live.state):
+            raise _topic_deleted(key)
         return live
 
     def _heard(self, live: Live, poll: messages.PollSubscription, origin: object) -> Consumer:
@@ -577,7 +677,8 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             if len(live.consumers) >= SUBSCRIPTION_CONSUMERS_MAX:
                 raise Throttled(
                     f"Subscription {live.state.key} has {SUBSCRIPTION_CONSUMERS_MAX} consumers,"
-                    " which is the limit."
+                    " which is the limit.",
+                    consumers=len(live.consumers),
                 )
             self._joined += 1
             consumer = Consumer(poll.consumer, poll, self._now_ms, self._joined)
@@ -639,7 +740,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         """Answer a poll.
 
         The reply is [partitions to read ahead, messages to handle (`Terms`), dead letters to write
-        as [log, offset, count, deliveries], era, rules].
+        as [log, offset, count, deliveries], era, rules, limits that hold messages back].
         """
         exchange, consumer.exchange = consumer.exchange, None
         consumer.heard_ms = self._now_ms
@@ -654,6 +755,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             ],
             live.era_of(consumer),
             list(live.state.rules),
+            live.limits(is_starved=bool(consumer.poll.want) and not handed),
         ]
         consumer.last = fields
         self.answer_at(live.index, exchange, fields, own=False)
@@ -695,6 +797,15 @@ def pairs(places: Iterable[messages.Start]) -> tuple[tuple[GroupId, int], ...]:
 def _not_found(key: Key) -> SubscriptionNotFound:
     return SubscriptionNotFound(
         f"Topic {key.topic!r} has no subscription {key.name!r}.",
+        topic=key.topic,
+        subscription=key.name,
+    )
+
+
+def _topic_deleted(key: Key) -> TopicNotFound:
+    return TopicNotFound(
+        f"Topic {key.topic!r} was deleted, and with it the subscription {key.name!r} and all"
+        " messages that it had not settled.",
         topic=key.topic,
         subscription=key.name,
     )

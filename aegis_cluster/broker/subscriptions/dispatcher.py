@@ -153,6 +153,17 @@ class Dispatcher:
     def to_bury(self) -> int:
         return len(self._to_bury) + self._burying
 
+    @property
+    def room(self) -> int:
+        """The number of further messages that may be delivered. Those that were delivered before
+        and are ready again take no room, so that the limit never blocks them."""
+        return max(0, SUBSCRIPTION_UNSETTLED_MAX - self.held - self.delayed - len(self._to_bury))
+
+    def holder_of(self, log: GroupId, offset: int) -> str:
+        """Return the consumer that holds a message, or `NOBODY`."""
+        lease = self._leases.get(log, {}).get(offset)
+        return NOBODY if lease is None else lease.consumer
+
     def held_by(self, consumer: str) -> int:
         return sum(
             lease.consumer == consumer for held in self._leases.values() for lease in held.values()
@@ -219,10 +230,7 @@ class Dispatcher:
 
     def take(self, consumer: str, count: int) -> list[Handed]:
         """Take up to `count` messages for a consumer. `HandOut` and `hold` must follow."""
-        # Messages that were delivered before and are ready again are not counted here, so that the
-        # limit never blocks them.
-        room = SUBSCRIPTION_UNSETTLED_MAX - self.held - self.delayed - len(self._to_bury)
-        return self._ready.take(consumer, max(0, min(count, room)))
+        return self._ready.take(consumer, min(count, self.room))
 
     def hold(self, consumer: str, runs: Iterable[Handed], asked: int, now_ms: int) -> list[Terms]:
         """Lock the messages that were taken, after their delivery was counted.

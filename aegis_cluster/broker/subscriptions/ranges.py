@@ -55,6 +55,11 @@ class Ranges:
         """The count of numbers in the set."""
         return sum(self._ends) - sum(self._firsts)
 
+    def count_in(self, first: int, end: int) -> int:
+        """The count of numbers of [first, end) that are in the set."""
+        places = range(bisect_right(self._ends, first), bisect_left(self._firsts, end))
+        return sum(min(self._ends[at], end) - max(self._firsts[at], first) for at in places)
+
     def copy(self) -> Ranges:
         made = Ranges()
         made._firsts, made._ends = self._firsts[:], self._ends[:]

@@ -10,6 +10,7 @@ from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.network.exchange import handlers
 from aegis_cluster.broker.subscriptions.commands import STRATEGIES, Create, Rules, key_of
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator, pairs
+from aegis_cluster.broker.subscriptions.table import Progress
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, GroupId
 from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX, SUBSCRIPTION_REPORT_OFFSETS_MAX
@@ -54,7 +55,14 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             logs_of=self._logs_of,
             now_ms=self._env.now_ms,
             consumers_are_dead=clients_are_gone,
+            is_deleted=self._is_deleted,
         )
+
+    def _is_deleted(self, log: GroupId) -> bool:
+        """Whether a log is deleted. Numbers of logs only rise, so old metadata knows which ones it
+        cannot judge."""
+        table = self._env.table
+        return log < table.next_group and table.partition_of(log) is None
 
     def _logs_of(self, topic: str) -> dict[GroupId, int]:
         """Return the logs of a topic with their partition numbers, as this shard knows them."""
@@ -105,19 +113,22 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     def _describe(
         self, coordinator: SubscriptionCoordinator, request: messages.DescribeSubscription
     ) -> list[Any]:
-        state, consumers, counts = coordinator.described(key_of(request))
+        key = key_of(request)
+        state, consumers, counts = coordinator.described(key)
+        progress = self._progress(coordinator, state, dict(request.log_starts))
+        more = coordinator.skipped(key), coordinator.limits(key)
         node = self._env.context.me.node
-        return [state.token, list(state.rules), node, self._progress(state), consumers, counts]
+        return [state.token, list(state.rules), node, progress, consumers, counts, *more]
 
-    def _progress(self, state: Subscription) -> list[list[int]]:
+    def _progress(
+        self, coordinator: SubscriptionCoordinator, state: Subscription, starts: dict[int, int]
+    ) -> list[list[int]]:
         rows = []
         for log, partition in self._logs_of(state.key.topic).items():
-            found = state.progress.get(log)
-            if found is None:
-                rows.append([partition, 0, 0, 0, 0, 0])
-                continue
+            found = state.progress.get(log) or Progress()
             parts = found.position, found.ahead.count, len(found.open), len(found.parked)
-            rows.append([partition, *parts, found.replayed])
+            losses = coordinator.losses(state.key, log, starts.get(partition, 0))
+            rows.append([partition, *parts, found.replayed, *losses])
         return sorted(rows)
 
     def _parked(
@@ -135,7 +146,11 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
 
 def _list(coordinator: SubscriptionCoordinator, _: messages.ListSubscriptions) -> list[list[Any]]:
     found = sorted(coordinator.fold.table.subscriptions.items())
-    rows = [[*key, coordinator.consumers_of(key), one.unsettled, one.parked] for key, one in found]
+    rows = [
+        [*key, coordinator.consumers_of(key), one.unsettled, one.parked]
+        for key, one in found
+        if not coordinator.is_orphan(one)
+    ]
     return [rows]
 
 

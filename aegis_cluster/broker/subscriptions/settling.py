@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.subscriptions.commands import Later, Park, Run
 from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX
+from aegis_cluster.wire.messages.subscriptions import LOST
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -26,6 +27,7 @@ class Outcome:
 
     refused: messages that stay as they are, because their lock is lost or too many are parked.
     crowded: the refused messages that could not be parked for that second reason.
+    lost: how many of the messages in `done` retention had removed.
     """
 
     done: list[Run] = field(default_factory=list)
@@ -33,6 +35,7 @@ class Outcome:
     parked: list[Park] = field(default_factory=list)
     refused: list[Run] = field(default_factory=list)
     crowded: list[Run] = field(default_factory=list)
+    lost: int = 0
 
 
 def settle(
@@ -47,6 +50,8 @@ def settle(
                 for offset in held:
                     dispatcher.settled(log, offset)
                 _add_runs(found.done, log, held)
+                if mark.reason == LOST:
+                    found.lost += len(held)
             case "extend":
                 dispatcher.extend(consumer, log, held, now_ms)
             case "park":

@@ -109,6 +109,11 @@ class Progress:
         """Whether an offset was acknowledged, parked or skipped, and is not open again."""
         return (offset < self.position or offset in self.ahead) and offset not in self.open
 
+    def unsettled_in(self, first: int, end: int) -> int:
+        """Return the number of offsets in [first, end) that were never settled."""
+        first = max(first, self.position)
+        return end - first - self.ahead.count_in(first, end) if first < end else 0
+
     def deliveries(self, offset: int) -> int:
         """Return how many times programs have received an open message, as far as is known.
 
@@ -169,7 +174,7 @@ class Progress:
 class Subscription:
     """One subscription. `commands.Create` describes its initial values."""
 
-    __slots__ = ("burials", "key", "progress", "rules", "settled", "token")
+    __slots__ = ("burials", "key", "progress", "rules", "settled", "skipped", "token")
 
     def __init__(self, key: Key, token: str, rules: Rules) -> None:
         self.key = key
@@ -180,6 +185,8 @@ class Subscription:
         self.progress: dict[GroupId, Progress] = {}
         self.settled: dict[str, Settled] = {}
         """The last settle request of each session, the oldest first."""
+        self.skipped = 0
+        """The number of messages that were given up because retention had removed them."""
 
     def copy(self) -> Subscription:
         made = Subscription(self.key, self.token, self.rules)
@@ -188,6 +195,7 @@ class Subscription:
         }
         made.progress = {log: progress.copy() for log, progress in self.progress.items()}
         made.settled = dict(self.settled)
+        made.skipped = self.skipped
         return made
 
     def of(self, log: GroupId) -> Progress:
@@ -251,6 +259,7 @@ class Subscription:
                     self._replay(log, offset, command.at_ms)
 
     def _settle(self, command: Settle, time_ms: int) -> None:
+        self.skipped += command.lost
         for log, first, end in command.done:
             self.of(log).finish(first, end)
         for log, offset, at_ms, spared in command.later:
@@ -272,6 +281,7 @@ class Subscription:
 
     def _reset(self, token: str, starts: tuple[tuple[GroupId, int], ...]) -> None:
         self.token = token
+        self.skipped = 0
         self.burials.clear()
         self.settled.clear()
         self.progress.clear()
@@ -429,12 +439,14 @@ def _to_fields(one: Subscription) -> list[Any]:
         one.rules,
         [[log, progress.position] for log, progress in sorted(one.progress.items())],
         [[session, *found] for session, found in one.settled.items()],
+        *([one.skipped] if one.skipped else []),
     ]
 
 
 def _from_fields(key: Key, fields: list[Any]) -> Subscription:
     token, rules, positions, settled = fields[:4]
     made = Subscription(key, token, Rules(*rules))
+    made.skipped = fields[4] if len(fields) > 4 else 0
     for log, position in positions:
         made.of(GroupId(log)).position = position
     for session, number, refused in settled:

@@ -74,6 +74,10 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
                         lost[one["group"]] = one["why"]
                     case None:
                         damages[node["name"], one["group"]] = one["why"]
+    said = [
+        s.get("no_majority") for node in status["nodes"] for s in node["shards"] if s.get("alive")
+    ]
+    no_majority = said[0] if said and all(said) else None
     found: Partitions = {}
     for topic in status["topics"]:
         for one in topic["partitions"]:
@@ -96,6 +100,8 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
                 one["high_watermark"],
                 one["last_stable"],
                 lost.get(one["group"]),
+                tuple(one.get("limits") or ()),
+                no_majority,
             )
     return found
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cli.explain.findings import Finding, blocking, counted, listed, seconds
 from aegis_cluster.cli.explain.partitions import behind_transaction, without_leader
+from aegis_cluster.limits import GROUP_MEMBERS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -108,6 +109,7 @@ def explain_group(facts: GroupFacts) -> list[Finding]:
         *_stuck(facts),
         *_trend(facts),
         *_idle(facts),
+        *_full(facts),
     ]
     if not any(finding.blocks for finding in found):
         found.insert(0, _well(facts))
@@ -125,6 +127,15 @@ def _well(facts: GroupFacts) -> Finding:
         "moves",
         f"Group {facts.name} makes progress: {who}, {counted(facts.lag, 'message', 'wait')}.",
     )
+
+
+def _full(facts: GroupFacts) -> Iterator[Finding]:
+    if len(facts.members) >= GROUP_MEMBERS_MAX:
+        yield Finding(
+            "limit_members",
+            f"Group {facts.name} has {GROUP_MEMBERS_MAX:,} members, which is the limit, so further"
+            " ones cannot join.",
+        )
 
 
 def _unreported(facts: GroupFacts) -> Iterator[Finding]:

@@ -3,12 +3,26 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cli.explain.findings import Finding, blocking, counted, listed
+from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX, STREAMS_PER_PARTITION_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+
+LIMITS: Final = {
+    "transactions": (
+        f"{OPEN_TRANSACTIONS_PER_PARTITION_MAX:,} open transactions, which is the limit, so further"
+        " ones wait.",
+        "`aegis txn list` shows them; end them sooner, or use more partitions.",
+    ),
+    "streams": (
+        f"{STREAMS_PER_PARTITION_MAX:,} event streams, which is the limit, so new ones are"
+        " refused.",
+        "Use a topic with more partitions for new streams.",
+    ),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +40,8 @@ class ReplicaFacts:
 @dataclass(frozen=True, slots=True)
 class PartitionFacts:
     """name: as in orders/0. The numbers are the leader's; they are None without a leader. lost: why
-    there can never be a leader again, in a node's words."""
+    there can never be a leader again, in a node's words. limits: those that its leader has reached.
+    no_majority: what the nodes say if the cluster as a whole lacks one."""
 
     name: str
     replicas: tuple[ReplicaFacts, ...]
@@ -35,6 +50,8 @@ class PartitionFacts:
     high_watermark: int | None = None
     last_stable: int | None = None
     lost: str | None = None
+    limits: tuple[str, ...] = ()
+    no_majority: str | None = None
 
     @property
     def majority(self) -> int:
@@ -111,6 +128,16 @@ def _no_quorum(
 
 
 def _with_leader(facts: PartitionFacts) -> Iterator[Finding]:
+    if facts.no_majority is not None:
+        yield blocking(
+            "no_majority",
+            f"{facts.name} is led by {facts.leader}, but new clients may be unable to use it:"
+            f" {facts.no_majority}",
+            "`aegis cluster up` starts what is dead.",
+        )
+    for name in facts.limits:
+        what, do = LIMITS.get(name, (f"reached its limit {name!r}.", ""))
+        yield blocking(f"limit_{name}", f"{facts.name} has {what}", do)
     leader = next((one for one in facts.replicas if one.node == facts.leader), None)
     if leader is not None and leader.disk is not None:
         yield blocking("disk_full", leader.disk, who=(leader.node,))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.cli.explain.findings import Finding, are, blocking, counted, listed, seconds
 from aegis_cluster.cli.explain.partitions import behind_transaction, without_leader
+from aegis_cluster.client.subscriptions.notices import limit_in_words
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -43,6 +44,8 @@ def explain_subscription(facts: SubscriptionFacts) -> list[Finding]:
     """Find everything that stops or slows the subscription."""
     found = [
         *without_leader(facts.partitions),
+        *_limits(facts),
+        *_lost(facts),
         *_behind_transactions(facts),
         *_without_consumers(facts),
         *_busy(facts),
@@ -62,6 +65,26 @@ def _well(facts: SubscriptionFacts) -> Finding:
         f"The {facts.label} has {consumers}; {counted(facts.lag, 'message')} {are(facts.lag)}"
         f" not settled yet, of which consumers hold {facts.found.held}.",
     )
+
+
+def _limits(facts: SubscriptionFacts) -> Iterator[Finding]:
+    for name in facts.found.limits:
+        what, do = limit_in_words(name)
+        yield blocking(f"limit_{name}", f"The {facts.label} is held back: {what}", do)
+
+
+def _lost(facts: SubscriptionFacts) -> Iterator[Finding]:
+    found = facts.found
+    if found.lost:
+        waiting = found.lost - found.skipped
+        skip = " A consumer with lost='skip' skips them; parked ones after a replay."
+        yield Finding(
+            "lost",
+            f"Retention has removed {counted(found.lost, 'message')} that the {facts.label} had"
+            f" not handled; {found.skipped:,} of them {are(found.skipped)} skipped.",
+            f"Raise the retention of {found.topic}.{skip if waiting else ''}",
+            blocks=waiting > found.parked,
+        )
 
 
 def _behind_transactions(facts: SubscriptionFacts) -> Iterator[Finding]:
@@ -89,7 +112,7 @@ def _busy(facts: SubscriptionFacts) -> Iterator[Finding]:
             f"The consumers of the {facts.label} settled no messages: {holders}. Their handlers are"
             f" slow or stuck, or do not call ack(). {counted(facts.lag, 'message', 'wait')}.",
             f"Messages go to another consumer {seconds(facts.found.config.ack_timeout_ms)} after"
-            " their delivery. Add consumers, or raise max_in_flight.",
+            " their delivery. Add consumers, or raise max_in_flight, the limit of each.",
             who=tuple(one.name for one in consumers),
         )
 

@@ -19,6 +19,7 @@ from msgspec import UNSET
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
+from aegis_cluster.client.connection.failures import better, is_answer
 from aegis_cluster.client.connection.first_answer import first_answer
 from aegis_cluster.client.connection.link import Link, NotAccepted
 from aegis_cluster.client.connection.metadata import (
@@ -194,6 +195,18 @@ class ClusterClient:
                 link.fail(self.failure)
         return link
 
+    def absent(self) -> str:
+        """A sentence to append to an error, with the nodes that were dialled and do not answer; ""
+        if there are none."""
+        names = []
+        for _, node in sorted(self.metadata.nodes.items()):
+            routes, shards = self.metadata.routes, range(node.shards)
+            ends = [way(node, shard) for way in (routes.control, routes.data) for shard in shards]
+            links = [self._links[end] for end in ends if end in self._links]
+            if links and not any(link.is_ready for link in links):
+                names.append(node.name)
+        return f" There is no connection to {', '.join(names)}." if names else ""
+
     def fail(self, failure: AegisError) -> None:
         """End all waiting calls and refuse later ones, because the cluster has failed
         permanently."""
@@ -266,20 +279,35 @@ class ClusterClient:
     async def _ask_any(self, request: Request[R], deadline: float) -> R:
         """Send a request that any node can answer to one node after the other."""
         pause = Pause(deadline)
-        failure: AegisError = Unavailable("No address of the cluster is known.")
+        failure: AegisError | None = None
         while self.now() < deadline:
             asks = [partial(self._try, one, request, deadline) for one in self._endpoints()]
             reply, failures = await first_answer(asks, SILENT_S)
             if reply is not None:
                 return reply
-            # That another cluster has answered says more than the silence of other nodes.
-            failure = max(failures, key=lambda e: isinstance(e, WrongCluster), default=failure)
+            for one in failures:
+                failure = better(failure, one)
             if failures and all(isinstance(e, NotAccepted | WrongCluster) for e in failures):
                 raise failures[0]  # every node has refused permanently, so waiting does not help
             await pause.wait()
-        raise Unavailable(
-            f"No node of the cluster answered in time at {', '.join(self._endpoints())}:"
-            f" {failure} Is it running?",
+        raise self._nobody_serves(failure) from failure
+
+    def _nobody_serves(self, best: AegisError | None) -> Unavailable:
+        """The error at the deadline of `_ask_any`."""
+        if best is None:
+            return Unavailable(f"The deadline passed before a node could be asked.{self.absent()}")
+        endpoints = self._endpoints()
+        running = [one for one in endpoints if one in self._links and self._links[one].is_ready]
+        if running and is_answer(best):
+            return Unavailable(f"The cluster could not serve in time: {best}")
+        if running:
+            return Unavailable(
+                f"The cluster could not serve in time: {', '.join(running)} accepted the request,"
+                " and gave no reply. `aegis cluster status` shows which nodes run."
+            )
+        return Unavailable(
+            f"No node of the cluster answered in time at {', '.join(endpoints)}: {best} Is it"
+            " running?"
         )
 
     async def ask_around(self, knows: Callable[[MetadataReply], bool], deadline: float) -> None:
@@ -349,7 +377,7 @@ class ClusterClient:
         """
         pause = Pause(deadline)
         unanswered = False
-        failure: AegisError = Unavailable("No controller is known.")
+        failure: AegisError | None = None
         while self.now() < deadline:
             if unanswered and before_again is not None:
                 await before_again()
@@ -357,7 +385,9 @@ class ClusterClient:
                 endpoint = await self._controller_endpoint(deadline)
                 return await self.ask(endpoint, request, min(deadline, self.now() + ASK_S))
             except (NotLeader, OutcomeUnknown, Unavailable, NotReady, Throttled) as error:
-                failure = error
+                # A search that the deadline has cut short says nothing new.
+                if failure is None or self.now() < deadline:
+                    failure = better(failure, error)
                 unanswered |= isinstance(error, OutcomeUnknown)
                 leader = error.details.get("leader")  # only `NotLeader` may name one
                 named = (node for node in self.metadata.nodes if node == leader)
@@ -369,9 +399,10 @@ class ClusterClient:
                     ) from error
                 raise
             await pause.wait()
+        why = f"{failure or 'No controller is known.'}{self.absent()}"
         if unanswered:
-            raise OutcomeUnknown(f"The controller did not answer in time: {failure}")
-        raise RequestTimeout(f"The controller did not do it in time: {failure}")
+            raise OutcomeUnknown(f"The controller did not answer in time: {why}")
+        raise RequestTimeout(f"The controller did not do it in time: {why}")
 
     async def _controller_endpoint(self, deadline: float) -> str:
         if self.metadata.controller not in self.metadata.nodes:
@@ -380,7 +411,7 @@ class ClusterClient:
             await self.ask_around(lambda reply: bool(reply.controller), deadline)
         info = self.metadata.nodes.get(self.metadata.controller)
         if info is None:
-            raise Unavailable("The cluster has no controller at the moment.")
+            raise NotReady("The cluster has no controller; it needs a majority to elect one.")
         return self.metadata.routes.control(info)
 
     async def create_topic(

@@ -72,11 +72,13 @@ async def ask_coordinator(
     ask_s: float = ASK_S,
     missing: AegisError | None = None,
     parts: Sequence[Part] = (),
+    on_failure: Callable[[AegisError], None] | None = None,
 ) -> R:
     """Send a request to its coordinator until there is a reply. Raises the coordinator's refusal,
     `RequestTimeout`, `OutcomeUnknown`.
 
     missing: the error to raise if the internal topic does not exist yet; None: create the topic.
+    on_failure: see `ask_leader`.
     """
     if missing is not None and not await exists(cluster, deadline, request.home):
         raise missing
@@ -95,6 +97,7 @@ async def ask_coordinator(
         try_s=ask_s,
         is_question=request.is_question,
         knows_repeats=request.knows_repeats,
+        on_failure=on_failure,
     )
 
 

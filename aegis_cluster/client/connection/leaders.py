@@ -9,10 +9,10 @@ means that it was not; `OutcomeUnknown` means that this is not known.
 
 from __future__ import annotations
 
-import contextlib
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster.client.connection.cluster import CONNECT_S, ClusterClient, Pause
+from aegis_cluster.client.connection.failures import better, is_away
 from aegis_cluster.errors import (
     AegisError,
     NotLeader,
@@ -21,6 +21,7 @@ from aegis_cluster.errors import (
     StreamHeld,
     Throttled,
     Unavailable,
+    WrongCluster,
 )
 
 if TYPE_CHECKING:
@@ -48,6 +49,7 @@ async def ask_leader(
     try_s: float,
     is_question: bool = False,
     knows_repeats: bool = True,
+    on_failure: Callable[[AegisError], None] | None = None,
 ) -> T:
     """Call `ask` with the leader's address, the partition's log and a deadline until it succeeds.
 
@@ -55,11 +57,13 @@ async def ask_leader(
     is_question: whether the request changes nothing, so that a lost reply does no harm.
     knows_repeats: whether the leader recognises a repeated request. If it does not, a refusal after
     a lost reply becomes `OutcomeUnknown`, because the first request may have succeeded.
+    on_failure: gets the failure of each attempt that is followed by another.
     Raises the leader's refusal, `RequestTimeout`, `OutcomeUnknown`.
     """
     pause = Pause(deadline)
     held = Pause(deadline, first_s=HELD_S, longest_s=HELD_S_MAX)
     is_unsure = False
+    best: AegisError | None = None
     while True:
         info = await find()
         log = info.partitions[partition].group
@@ -77,7 +81,7 @@ async def ask_leader(
         except AegisError as error:
             failure = error
             is_lost = isinstance(error, OutcomeUnknown)
-            if not error.retriable and not is_lost:
+            if not is_away(error):
                 if is_unsure and not knows_repeats:
                     raise OutcomeUnknown(
                         f"The reply to an earlier try was lost, and now: {error}"
@@ -86,17 +90,37 @@ async def ask_leader(
             is_unsure |= is_lost and not is_question
             if leader is not None:
                 cluster.metadata.forget_leader(log)
+        best = better(best, failure)
         if cluster.now() >= deadline:
             break
+        if on_failure is not None:
+            on_failure(failure)
         if isinstance(failure, StreamHeld):
             await held.wait()
             continue
         await pause.wait()
-        with contextlib.suppress(AegisError):  # for a moment, no node may know the leader
+        try:
             await cluster.refresh([info.name], min(deadline, cluster.now() + CONNECT_S))
-    who = f"The leader of {info.name}/{partition}"
+        except AegisError as error:  # for a moment, no node may know the leader
+            if isinstance(error, WrongCluster) and not is_unsure:
+                raise  # at every address
+    place = f"{info.name}/{partition}"
+    why = why_no_leader(cluster, place, best)
     if is_unsure:
-        raise OutcomeUnknown(f"{who} did not answer in time: {failure}")
+        raise OutcomeUnknown(f"The leader of {place} did not answer in time: {why}") from best
     if isinstance(failure, StreamHeld):
         raise failure
-    raise RequestTimeout(f"{who} could not be reached in time: {failure}")
+    what = (
+        "has refused until the deadline"
+        if isinstance(best, Throttled)
+        else "could not be reached in time"
+    )
+    raise RequestTimeout(f"The leader of {place} {what}: {why}") from best
+
+
+def why_no_leader(cluster: ClusterClient, place: str, best: AegisError) -> str:
+    """The reason for the error at a deadline, from the best failure of a partition's replicas."""
+    if isinstance(best, NotLeader) and not best.details.get("leader"):
+        explain = f"`aegis explain partition {place}` says why."
+        return f"Its replicas that answer know no leader.{cluster.absent()} {explain}"
+    return f"{best}{cluster.absent()}"

@@ -210,6 +210,7 @@ def _shard_line(number: int, shard: ShardStatus | None) -> dict[str, Any]:
         "damaged": shard["damaged"],
         "violations": shard["identity"].get("violations", 0),
         "scrub": shard["identity"].get("scrub"),
+        "no_majority": shard["identity"].get("no_majority"),
     }
 
 
@@ -269,6 +270,7 @@ def _topic_status(
                         "last_stable",
                         "compaction",
                         "bytes",
+                        "limits",
                     )
                 },
             }

@@ -705,7 +705,11 @@ class Producer:
             async with asyncio.timeout_at(deadline):
                 await waiter
         except TimeoutError:
-            raise RequestTimeout("The producer's buffer stayed full until the deadline.") from None
+            troubles = [lane.queue.trouble for lane in self._busy.values() if lane.queue.trouble]
+            why = f" {troubles[0]}" if troubles else ""
+            raise RequestTimeout(
+                f"The producer's buffer stayed full until the deadline.{why}"
+            ) from None
 
     def give_room(self, size: int) -> None:
         """Give back room in the buffer."""
@@ -917,8 +921,8 @@ class Producer:
             if isinstance(error, NotLeader):
                 place = TopicPartition(lane.info.name, lane.partition)
                 why = f"{place} has no leader; `aegis explain partition {place}` says why."
-                error = NotLeader(why)
-            lane.queue.trouble = error
+                error = NotLeader(why + self._cluster.absent())
+            lane.queue.note(error)
             self._retry(lane, batch, unanswered=isinstance(error, OutcomeUnknown))
             self._follow_leader(lane)
 
@@ -929,7 +933,7 @@ class Producer:
         for lane, batch in batches:
             if unanswered or error.retriable:
                 self._cluster.metadata.forget_leader(lane.info.partitions[lane.partition].group)
-                lane.queue.trouble = error
+                lane.queue.note(error)
                 self._retry(lane, batch, unanswered=unanswered)
             else:
                 lane.queue.refused(batch, error)
@@ -995,7 +999,7 @@ class Producer:
             await link.ready(self.loop.time() + RETRY_S_MAX)
         except AegisError as error:
             for lane in lanes:
-                lane.queue.trouble = error
+                lane.queue.note(error)
             return
         for lane in self._busy.values():
             lane.queue.retry_at = 0.0

@@ -22,6 +22,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.client.connection.failures import better
 from aegis_cluster.errors import (
     AegisError,
     OutcomeUnknown,
@@ -87,7 +88,7 @@ class PartitionQueue:
     in_flight: list[PendingBatch] = field(default_factory=list)
     retry_at: float = 0.0
     trouble: AegisError | None = None
-    """The last error, for the messages of batches whose deadline passes."""
+    """The failure since the last success that explains most, for batches whose deadline passes."""
     _holding: bool = False
     _id_since: int = 0
     """The epoch in which the present producer id began."""
@@ -197,6 +198,10 @@ class PartitionQueue:
 
     # ---- answers
 
+    def note(self, trouble: AegisError) -> None:
+        """Remember why a try has failed."""
+        self.trouble = better(self.trouble, trouble)
+
     def acknowledged(self, batch: PendingBatch, outcome: Outcome) -> None:
         self.trouble = None
         if self._returned(batch):
@@ -244,7 +249,7 @@ class PartitionQueue:
         for batch in [b for b in self.in_flight if b.deadline <= now]:
             self.in_flight.remove(batch)
             self._new_epoch()
-            batch.done(_unknown("It was sent, and no answer came by the deadline."))
+            batch.done(_unknown(f"It was sent, and no answer came by the deadline.{self._last}"))
         late = [b for b in self.waiting if b.deadline <= now]
         for batch in late:
             if self.failure is not None:
@@ -260,8 +265,8 @@ class PartitionQueue:
 
     @property
     def _last(self) -> str:
-        """A sentence about the last error, if there is one."""
-        return "" if self.trouble is None else f" The last try: {self.trouble}"
+        """A sentence about the trouble, if there is one."""
+        return "" if self.trouble is None else f" A try before: {self.trouble}"
 
     def _returned(self, batch: PendingBatch) -> bool:
         """Remove a batch from those in flight. Returns False if it was given up before."""

@@ -36,6 +36,7 @@ from aegis_cluster.errors import (
     RequestTimeout,
     TransactionAborted,
 )
+from aegis_cluster.limits import TRANSACTIONAL_ID_EXPIRY_MS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -53,6 +54,8 @@ if TYPE_CHECKING:
 
 ABORT_S: Final = 5.0
 """The time limit of an abort request. Without an answer, the transaction ends by its timeout."""
+IDLE_S: Final = TRANSACTIONAL_ID_EXPIRY_MS / 2_000
+"""A producer asks for its id again after this time, because the coordinator may forget it."""
 
 
 class TransactionOutcome(StrEnum):
@@ -87,6 +90,8 @@ class TransactionalProducer:
         self._last_used: set[TopicPartition] = set()
         self._last: Identity | None = None
         """The identity of the last transaction."""
+        self._heard_at = 0.0
+        """The time at which the coordinator has given the present identity."""
         self._timeout_ms = timeout_ms
         self._open: Transaction | None = None
         self._fenced: ProducerFenced | None = None
@@ -124,7 +129,7 @@ class TransactionalProducer:
                 known=self._last,
                 token=self._token,
             )
-            self._token = uuid.uuid4().hex
+            self._token, self._heard_at = uuid.uuid4().hex, self.cluster.now()
         except ProducerFenced as error:
             self._fenced = error
             raise
@@ -138,11 +143,15 @@ class TransactionalProducer:
                 f"The producer {self.name!r} already has an open transaction. End it first."
             )
         self._open = one
+        if self.identity is not None and self.cluster.now() - self._heard_at > IDLE_S:
+            self.identity, self._last = None, self.identity
 
     def ended(self, identity: Identity | None, last: Identity | None) -> None:
         """Note the end of the open transaction. identity: that of the next one; None: not known.
         last: the identity of the ended one."""
         self._open = None
+        if identity != self.identity:
+            self._heard_at = asyncio.get_running_loop().time()
         self.identity, self._last = identity, last or self._last
 
     def committed(self, used: set[TopicPartition]) -> None:

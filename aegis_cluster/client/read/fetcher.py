@@ -14,12 +14,15 @@ for them; every reply of a leader lists the aborted ranges.
 from __future__ import annotations
 
 import asyncio
+import logging
 from bisect import bisect_left
 from collections import defaultdict, deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.seldom import Seldom
 from aegis_cluster.client.connection.cluster import CONNECT_S
+from aegis_cluster.client.connection.failures import is_away
 from aegis_cluster.client.connection.link import reply_to
 from aegis_cluster.errors import (
     AegisError,
@@ -29,7 +32,9 @@ from aegis_cluster.errors import (
     NotLeader,
     OffsetOutOfRange,
     OutcomeUnknown,
+    Throttled,
     TopicNotFound,
+    WrongCluster,
 )
 from aegis_cluster.ids import RecordOffset, TopicPartition
 from aegis_cluster.limits import FETCH_BYTES_DEFAULT, FETCH_BYTES_MAX, KIB, MIB, REQUEST_PARTS_MAX
@@ -65,6 +70,10 @@ RETRY_S: Final = 0.02
 RETRY_S_MAX: Final = 0.5
 RAISES_MAX: Final = 20
 """The pause is at its limit long before, and a power of thousands of failures would overflow."""
+LASTING: Final = (OffsetOutOfRange, TopicNotFound, OutcomeUnknown)
+"""Failures of a reader that another fetch cannot mend; the last is that of its own tasks."""
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True, eq=False)
@@ -112,6 +121,7 @@ class _Cursor:
     held: bool = False
     retry_at: float = 0.0
     failures: int = 0
+    log_start: int = 0
 
     @property
     def group(self) -> GroupId:
@@ -144,6 +154,7 @@ class Fetcher:
         self.failure_of: TopicPartition | None = None
         """The partition that has caused the failure; None: it concerns several."""
         self._closed = False
+        self._seldom = Seldom(log)
         self._tasks: set[asyncio.Task[None]] = set()
         self._locating: set[str] = set()
         self._news = asyncio.Event()
@@ -187,6 +198,11 @@ class Fetcher:
     def positions(self) -> dict[TopicPartition, int]:
         """The next offset to deliver from each partition."""
         return {place: cursor.read_offset for place, cursor in self._cursors.items()}
+
+    @property
+    def log_starts(self) -> dict[TopicPartition, int]:
+        """The first offset that each partition had at its last fetch."""
+        return {place: cursor.log_start for place, cursor in self._cursors.items()}
 
     def group_of(self, topic: str) -> GroupId | None:
         """The log of a topic's first partition. A topic that was deleted and created again has
@@ -244,7 +260,8 @@ class Fetcher:
         hidden.
 
         Returns None at the deadline, after `wake`, and after `close`. Raises `OffsetOutOfRange`,
-        `TopicNotFound`, `Corruption`; again at every call, until `seek`.
+        `TopicNotFound`, `CorruptRecord`; again at every call, until `seek`. After any other refusal
+        of a node, such as `CorruptLog`, the next call tries again.
         """
         if self._closed:
             return None
@@ -258,9 +275,12 @@ class Fetcher:
         if self._chunks:
             chunk = self._chunks[0]
             return chunk.place, self._decode(chunk)
-        if self._failure is not None:
-            raise self._failure
-        return None
+        if (failure := self._failure) is None:
+            return None
+        if not isinstance(failure, LASTING):
+            self._failure = None
+            self._room.set()
+        raise failure
 
     def _decode(self, chunk: _Chunk) -> list[RecordColumns]:
         """Decode the next batches of the first chunk, from the cursor's offset on.
@@ -404,7 +424,7 @@ class Fetcher:
             except AegisError as error:
                 self._refused(cursor, error)
             else:
-                cursor.failures = 0
+                cursor.failures, cursor.log_start = 0, result.log_start
                 self._take_frames(cursor, bytes(part), result)
 
     def _is_current(self, cursor: _Cursor) -> bool:
@@ -440,9 +460,11 @@ class Fetcher:
 
     def _failed(self, cursor: _Cursor, error: AegisError) -> None:
         """Handle the failure of a whole request. The leader may have died or changed."""
-        if not error.retriable and not isinstance(error, OutcomeUnknown):
+        if not is_away(error):
             self._fail(error)
             return
+        if isinstance(error, Throttled):
+            self._seldom.warn("limit", f"A limit holds reading {cursor.place.topic} back: {error}")
         self._cluster.metadata.forget_leader(cursor.group)
         self._pause(cursor)
 
@@ -477,6 +499,8 @@ class Fetcher:
                 self._fail(error)
             else:
                 self.remove(topic)
+        except WrongCluster as error:  # at every address
+            self._fail(error)
         except AegisError:
             return
         finally:

@@ -9,6 +9,7 @@ heartbeat counts, so a late reply cannot assign a partition again that was given
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import socket
 import uuid
@@ -16,9 +17,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.seldom import Seldom
 from aegis_cluster.basics.waiting import is_set_within
 from aegis_cluster.client.connection.coordinators import ask_coordinator
-from aegis_cluster.errors import AegisError, Misuse, OutcomeUnknown
+from aegis_cluster.client.connection.failures import better, is_answer, is_passing
+from aegis_cluster.errors import AegisError, Misuse, NotLeader, Throttled
 from aegis_cluster.wire.messages.groups import (
     Assignment,
     Beat,
@@ -37,6 +40,8 @@ BEAT_SHARE: Final = 2 / 3
 """The longest duration of a heartbeat, as a share of the session timeout. The coordinator delays
 its reply for up to half of the timeout."""
 LEAVE_S: Final = 2.0
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +87,9 @@ class GroupSession:
     ) -> None:
         """unacknowledged: see `Membership`; called in the background thread."""
         self.config = config
+        self.trouble: AegisError | None = None
+        """The best reason that a node has given since the last heartbeat with a reply."""
+        self._seldom = Seldom(log)
         self._background = background
         self._loop = asyncio.get_running_loop()
         self._on_news = on_news
@@ -158,11 +166,10 @@ class GroupSession:
             await asyncio.wait({ask, wait}, return_when=asyncio.FIRST_COMPLETED)
             if not ask.done():
                 return None
-            return ask.result()
-        except OutcomeUnknown:
-            return None
+            reply, self.trouble = ask.result(), None
+            return reply
         except AegisError as error:
-            return None if error.retriable else error
+            return None if is_passing(error) else error
         finally:
             for task in (ask, wait):
                 task.cancel()
@@ -183,7 +190,14 @@ class GroupSession:
             places_to(self._owned),
             self._unacknowledged(),
         )
-        return await ask_coordinator(cluster, beat, cluster.deadline(beat_s), ask_s=beat_s)
+        deadline = cluster.deadline(beat_s)
+        return await ask_coordinator(cluster, beat, deadline, ask_s=beat_s, on_failure=self._failed)
+
+    def _failed(self, error: AegisError) -> None:
+        if is_answer(error) and not isinstance(error, NotLeader):
+            self.trouble = better(self.trouble, error)
+        if isinstance(error, Throttled):
+            self._seldom.warn("limit", f"A member of group {self.config.group} waits: {error}")
 
     def _report(self, session: str, news: News) -> None:
         if not self._loop.is_closed():

@@ -119,6 +119,7 @@ async def _read(
             if found is None or cluster.now() > deadline:
                 raise RequestTimeout(
                     f"Reading {info.name} took longer than its timeout. Use a longer one."
+                    + cluster.absent()
                 )
             place, batches = found
             end = left.get(place, 0)

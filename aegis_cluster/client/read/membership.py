@@ -115,6 +115,8 @@ class Membership:
         self._dirty = asyncio.Event()
         self._fenced = False
         self._failure: AegisError | None = None
+        self._trouble: AegisError | None = None
+        """Why the last assignment could not be followed."""
         self._closed = False
         self._revoked: set[TopicPartition] = set()
         """Partitions for which `on_revoked` was called already."""
@@ -147,9 +149,9 @@ class Membership:
         if self._keeps_positions:
             self._spawn(self._commit_now_and_then())
         if not await is_set_within(self._joined, deadline - self._cluster.now()):
-            raise RequestTimeout(
-                f"The coordinator of group {self._config.group} did not answer in time."
-            )
+            trouble = self._session.trouble or self._trouble
+            why = f" {trouble}" if trouble else f" Nobody answered.{self._cluster.absent()}"
+            raise RequestTimeout(f"Group {self._config.group} could not be joined in time.{why}")
         self.check()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
@@ -386,7 +388,8 @@ class Membership:
                 elif self._news is not None:
                     await self._reconcile(self._news)
                     self._joined.set()
-            except AegisError:
+            except AegisError as error:
+                self._trouble = error
                 # The cluster does not answer: try again soon. If the transaction of a dead member
                 # has to end first, `join` returns nevertheless, because this program may be the one
                 # that ends it.

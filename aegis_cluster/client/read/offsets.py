@@ -14,13 +14,15 @@ from typing import TYPE_CHECKING, Final
 from msgspec import UNSET
 
 from aegis_cluster.client.connection.cluster import ClusterClient, Pause
+from aegis_cluster.client.connection.failures import better, is_away
+from aegis_cluster.client.connection.leaders import why_no_leader
 from aegis_cluster.errors import (
     AegisError,
     NotLeader,
-    OutcomeUnknown,
     PeerViolation,
     RequestTimeout,
     TopicNotFound,
+    Unavailable,
 )
 from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import FoundOffsets, ListOffsets
@@ -44,6 +46,8 @@ async def list_offsets(
     info = await cluster.topic(topic, deadline)
     count = len(info.partitions)
     found: dict[int, FoundOffsets] = {}
+    failures: dict[int, AegisError] = {}
+    is_cluster_there = False
     pause = Pause(deadline)
     while True:
         by_leader: defaultdict[ShardAddress, list[PartitionInfo]] = defaultdict(list)
@@ -53,15 +57,24 @@ async def list_offsets(
                 if leader is not None:
                     by_leader[leader].append(placed)
         for leader, partitions in by_leader.items():
-            found |= await _ask(cluster, leader, partitions, time_ms, deadline)
+            found |= await _ask(cluster, leader, partitions, time_ms, deadline, failures)
         missing = sorted(set(range(count)) - set(found))
         if not missing:
             return dict(sorted(found.items()))
-        if cluster.now() >= deadline:
-            raise RequestTimeout(f"The leaders of partitions {missing} of {topic} do not answer.")
         await pause.wait()
-        await cluster.refresh([topic], deadline)
+        if cluster.now() >= deadline:
+            break
+        try:
+            await cluster.refresh([topic], deadline)
+        except Unavailable:
+            if is_cluster_there:
+                break
+            raise
+        is_cluster_there = True
         info = cluster.metadata.topic(topic)
+    best = failures.get(missing[0], Unavailable("The cluster's nodes are not known yet."))
+    why = why_no_leader(cluster, f"{topic}/{missing[0]}", best)
+    raise RequestTimeout(f"The leaders of partitions {missing} of {topic} do not answer. {why}")
 
 
 async def offsets_of(
@@ -98,8 +111,14 @@ async def _ask(
     partitions: Sequence[PartitionInfo],
     time_ms: int | None,
     deadline: float,
+    failures: dict[int, AegisError],
 ) -> dict[int, FoundOffsets]:
-    """The offsets of the partitions that one shard leads. The others are missing in the result."""
+    """The offsets of the partitions that one shard leads. The others are missing in the result, and
+    get their best reason in `failures`."""
+
+    def failed(placed: PartitionInfo, error: AegisError) -> None:
+        failures[placed.partition] = better(failures.get(placed.partition), error)
+
     metadata = cluster.metadata
     logs = [placed.group for placed in partitions]
     request = ListOffsets(logs, UNSET if time_ms is None else time_ms)
@@ -107,10 +126,11 @@ async def _ask(
     try:
         results = (await cluster.ask(leader.endpoint, request, until, connect_s=TRY_S)).results
     except AegisError as error:
-        if not error.retriable and not isinstance(error, OutcomeUnknown):
+        if not is_away(error):
             raise
-        for log in logs:
-            metadata.forget_leader(log)
+        for placed in partitions:
+            metadata.forget_leader(placed.group)
+            failed(placed, error)
         return {}
     found = {}
     for placed, fields in zip(partitions, results, strict=False):
@@ -120,7 +140,9 @@ async def _ask(
                 one.at_time = one.high_watermark
         except NotLeader as error:
             metadata.note_leader(placed.group, error.details.get("leader"))
+            failed(placed, error)
         except AegisError as error:
             if not error.retriable and not isinstance(error, PeerViolation):
                 raise
+            failed(placed, error)
     return found

@@ -26,6 +26,8 @@ from weakref import ref
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.earlier_calls import EarlierCalls
+from aegis_cluster.basics.seldom import Seldom
+from aegis_cluster.client.connection.failures import AGAIN_S, is_passing
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.heartbeats import MemberConfig
@@ -38,7 +40,7 @@ from aegis_cluster.client.read.moments import offsets_at
 from aegis_cluster.client.read.offsets import lag_of, list_offsets
 from aegis_cluster.client.read.subscribe_config import AckMode, DeliveryMode, SubscribeConfig
 from aegis_cluster.client.session import CALLER, IS_FAILING
-from aegis_cluster.errors import AegisError, Corruption, Misuse, TopicNotFound
+from aegis_cluster.errors import AegisError, Corruption, MemberFenced, Misuse, TopicNotFound
 from aegis_cluster.ids import TopicPartition, is_internal_topic
 from aegis_cluster.limits import TOPIC_PATTERN_CHARS_MAX
 from aegis_cluster.wire.protocol import Isolation
@@ -161,6 +163,7 @@ class Subscriber(EarlierCalls):
         """Identifies the running call of `on_assigned` or `on_revoked`."""
         self._has_warned = False
         """Whether the log already has a warning that the group's position does not move."""
+        self._seldom = Seldom(log)
         self._is_waiting = False
         self._has_runs = False
         """Whether messages can be delivered in runs; see `__aiter__`."""
@@ -276,8 +279,8 @@ class Subscriber(EarlierCalls):
         """Wait for the next message. Raises `OffsetOutOfRange` and `TopicNotFound`. A damaged
         message raises `CorruptRecord` at every step, until `seek` skips it."""
         while not self._closed:
-            if self._membership is not None:
-                await self._asked(self._membership)
+            if self._membership is not None and not await self._asked(self._membership):
+                continue
             message = self._next_ready()
             if message is not None:
                 return message
@@ -298,8 +301,10 @@ class Subscriber(EarlierCalls):
         after `close`."""
         is_late = False
         while not self._closed:
-            if self._membership is not None:
-                await self._asked(self._membership)
+            if self._membership is not None and not await self._asked(self._membership):
+                if deadline is not None and self._now() >= deadline:
+                    break
+                continue
             found = take()
             if found or is_late:
                 return found or None
@@ -549,19 +554,28 @@ class Subscriber(EarlierCalls):
 
     # ---- in a group
 
-    async def _asked(self, membership: Membership) -> None:
+    async def _asked(self, membership: Membership) -> bool:
         """Update the state of the group before the next message is delivered. Raises the error that
-        has ended the membership."""
+        has ended the membership. Returns False if no message may be delivered yet, because the
+        cluster is away, or an excluded member has to join again."""
         membership.check()
-        if self._in_transactions:
-            self._asked_by = _caller()
-            if self._must_go_back:
-                await self._go_back(membership)
-        if self._acks_by_asking:
-            self._asked_by = _caller()
-            membership.all_handled()
-        if self._claims:
-            await self._claim(membership)
+        try:
+            if self._in_transactions:
+                self._asked_by = _caller()
+                if self._must_go_back:
+                    await self._go_back(membership)
+            if self._acks_by_asking:
+                self._asked_by = _caller()
+                membership.all_handled()
+            if self._claims:
+                await self._claim(membership)
+        except AegisError as error:
+            if not is_passing(error) and not isinstance(error, MemberFenced):
+                raise
+            self._seldom.warn("waits", f"Messages of group {self.group_id} wait: {error}")
+            await asyncio.sleep(AGAIN_S)
+            return False
+        return True
 
     def _is_claimed(self, block: Block) -> bool:
         return block.next_offset < self._claimed.get(block.place, 0)
@@ -983,7 +997,7 @@ class Subscriber(EarlierCalls):
             try:
                 await self._look_for_topics(fetcher)
             except AegisError:
-                continue  # no node answers; if that lasts, reading raises an error
+                continue  # no node answers
 
     async def _look_for_topics(self, fetcher: Fetcher) -> None:
         cluster = self._session.cluster

@@ -77,6 +77,11 @@ class SubscriptionCalls:
         link = self._link()
         return link.hello if link is not None and link.is_ready else None
 
+    @property
+    def absent(self) -> str:
+        """See `ClusterClient.absent`."""
+        return self.cluster.absent()
+
     def tell(self, request: SubscriptionRequest[Any]) -> None:
         """Send a request that needs no reply, before this returns, if there is a connection."""
         link = self._link()

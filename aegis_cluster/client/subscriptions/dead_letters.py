@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.publish.batches import Row
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
+    from aegis_cluster.client.subscriptions.holdings import Lease
     from aegis_cluster.client.subscriptions.session import Burial, SubscriptionSession
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.transactions import Identity
@@ -70,8 +71,18 @@ async def bury(session: SubscriptionSession, burials: Sequence[Burial]) -> None:
         return
     try:
         await _bury(session, letters, info, deadline)
-    except AegisError:
+    except AegisError as error:
         session.settle_soon(RELEASE, [one.burial.lease for one in letters])
+        session.notices.waits(f"Its dead letters cannot be written: {error}")
+        return
+    for lease in _lost(session, letters):
+        session.tell_lost([lease])
+
+
+def _lost(session: SubscriptionSession, letters: Sequence[_Letter]) -> list[Lease]:
+    """The messages of these letters that retention has removed."""
+    gone = [one.burial.lease for one in letters if one.burial.record is None]
+    return [lease for lease in gone if lease.offset < session.reader.start_of(lease.log)]
 
 
 def _letters(
@@ -162,7 +173,8 @@ async def _settle_within(
     """Add the acknowledgement of the messages to the transaction. Returns the letters whose
     messages this consumer may still settle."""
     rows = tuple(Letter(*one.burial.lease[:3]) for one in letters)
-    mine = (await session.calls.ask(BuryMessages(*session.key, *identity, rows), deadline)).messages
+    request = BuryMessages(*session.key, *identity, rows, len(_lost(session, letters)))
+    mine = (await session.calls.ask(request, deadline)).messages
     found = {(one.log, one.offset) for one in mine}
     return [one for one in letters if one.burial.lease[:2] in found]
 

@@ -104,6 +104,10 @@ class Holdings:
         """The number of further messages that the consumer may hold."""
         return self._at_most - self.waiting - len(self._in_hand)
 
+    def is_stuck(self, now: float) -> bool:
+        """Whether the program has as many messages as it may, and has not settled any lately."""
+        return len(self._in_hand) >= self._at_most and not self._ahead(now)
+
     def wanted(self, asked: int, now: float) -> int:
         """The number of messages to request from the coordinator. asked: the number that the
         program waits for."""

@@ -41,6 +41,7 @@ from aegis_cluster.client.read.moments import offsets_at
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.calls import PARKED_ROWS, SubscriptionCalls
 from aegis_cluster.client.subscriptions.dead_letters import bury
+from aegis_cluster.client.subscriptions.delays import check_delay
 from aegis_cluster.client.subscriptions.record_reader import LeaseReader
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import ACK, EXTEND, Decision, most_at_once
@@ -102,8 +103,8 @@ class PersistentConfig(Options):
     max_in_flight: the largest number of unsettled messages that the consumer may hold, including
     those that it has fetched ahead. It fetches about as many ahead as the program settles in a
     second.
-    lost: what to do if retention has removed messages that were not delivered yet: `"raise"`
-    (`OffsetOutOfRange`) or `"skip"`.
+    lost: what to do if retention has removed messages that are not settled: `"raise"`
+    (`OffsetOutOfRange`, again and again until they are skipped) or `"skip"`, with a warning.
 
     These are stored with the subscription, and are the same for all of its consumers:
     ack_timeout: a message that is not settled within this time is delivered again. In a batch
@@ -195,7 +196,8 @@ class LeasedMessage(ReceivedMessage):
 
     async def nack(self, delay: Seconds | None = None, *, timeout: Timeout = None) -> None:
         """Have the message delivered again, after `delay` at the earliest. After `max_deliveries`,
-        it becomes a dead letter, or is parked."""
+        it becomes a dead letter, or is parked. Raises `ConfigError`, and changes nothing, if the
+        topic's `retention` ends before the delay."""
         await self._subscription.nack(self, delay, timeout=timeout)
 
     async def park(self, reason: str = "", *, timeout: Timeout = None) -> None:
@@ -241,7 +243,10 @@ class SubscriptionDescription:
     positions: every message below them is settled. lag: the number of unsettled messages, without
     parked ones. unsettled: the number of messages that were delivered and are not settled. Of
     these, consumers hold `held`, `delayed` wait after a `nack`, and `to_bury` become dead letters.
-    ready: the number of messages that can be delivered at once.
+    ready: the number of messages that can be delivered at once. lost: the number of messages that
+    retention has removed while they were unsettled or parked, since the last `reset`; `skipped` of
+    them no longer count in `lag` or `parked`. limits: the names of those that hold messages back:
+    `"unsettled"`, `"look_ahead"`, `"parked"`, `"consumers"`.
     """
 
     topic: str
@@ -257,6 +262,9 @@ class SubscriptionDescription:
     delayed: int
     to_bury: int
     consumers: tuple[SubscriptionConsumer, ...]
+    lost: int = 0
+    skipped: int = 0
+    limits: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,7 +395,9 @@ class PersistentSubscription:
         """Create the subscription on the server if it does not exist."""
         cluster = self._session.cluster
         config = self._config or self._default
-        info = await cluster.topic(self.topic, deadline)
+        await cluster.topic(self.topic, deadline)
+        await cluster.refresh([self.topic], deadline)  # it may have been altered, or made anew
+        info = cluster.metadata.topic(self.topic)
         found = await offsets_at(cluster, self.topic, deadline, time_ms=config.start.time_ms)
         starts = []
         for number, offsets in found.items():
@@ -435,6 +445,11 @@ class PersistentSubscription:
         delay_ms = 0 if delay is None else round(arguments.seconds(delay, "delay") * 1000)
         if not 0 <= delay_ms <= NACK_DELAY_MS_MAX:
             raise Misuse(f"delay = {delay}: a message may wait for 0 s to 30 days (2592000).")
+        if delay_ms and self._consumer is not None:
+            messages = [messages] if isinstance(messages, LeasedMessage) else list(messages)
+            leases = [message._lease for message in messages]
+            deadline = self._session.deadline(timeout)
+            await check_delay(self._consumer, leases, delay_ms, deadline)
         await self._settle(Decision("nack", delay_ms), messages, timeout)
 
     async def park(self, messages: Several, reason: str = "", *, timeout: Timeout = None) -> None:
@@ -449,6 +464,11 @@ class PersistentSubscription:
         """Take back messages that the program has not seen, and deliver them first."""
         if self._consumer is not None:
             self._consumer.put_back([(message._lease, message) for message in messages])
+
+    def _lose(self, message: LeasedMessage) -> None:
+        """Take back a message that the program cannot get, because retention has removed it."""
+        if self._consumer is not None:
+            self._consumer.lose([message._lease])
 
     async def _settle(self, decision: Decision, messages: Several, timeout: Timeout) -> None:
         if isinstance(messages, LeasedMessage):
@@ -485,15 +505,21 @@ class PersistentSubscription:
         cluster, deadline = self._session.cluster, self._session.deadline(timeout)
         state = await self._calls.ask(DescribeSubscription(self.topic, self.name), deadline)
         ends = await list_offsets(cluster, self.topic, deadline)
+        if starts := tuple((n, one.log_start) for n, one in ends.items() if one.log_start):
+            request = DescribeSubscription(self.topic, self.name, starts)
+            state = await self._calls.ask(request, deadline)
         node = cluster.metadata.nodes.get(NodeId(state.coordinator))
-        positions, lag = {}, {}
+        positions, lag, lost = {}, {}, state.skipped
         for one in state.progress:
             place = TopicPartition(self.topic, one.partition)
             positions[place] = one.position
             if one.partition in ends:
-                found = ends[one.partition]
-                start = max(one.position, found.log_start)
-                lag[place] = max(0, found.high_watermark - start - one.ahead) + one.replayed
+                found, settled = ends[one.partition], one.position + one.ahead
+                lag[place] = max(0, found.high_watermark - settled) + one.replayed
+                if one.lost_unread is None:  # from a node before release 0.3: at least so many
+                    lost += max(0, found.log_start - settled)
+                else:
+                    lost += one.lost_unread + one.lost_open + one.lost_parked
         return SubscriptionDescription(
             topic=self.topic,
             name=self.name,
@@ -508,6 +534,9 @@ class PersistentSubscription:
             delayed=state.counts.delayed,
             to_bury=state.counts.to_bury,
             consumers=tuple(SubscriptionConsumer(*one) for one in state.consumers),
+            lost=lost,
+            skipped=state.skipped,
+            limits=state.limits,
         )
 
     async def lag(self, *, timeout: Timeout = None) -> dict[TopicPartition, int]:
@@ -613,9 +642,11 @@ async def listed(
     """Persistent subscriptions, sorted by topic and name. topic: None: those of all topics."""
     found = await ask_all(cluster, ListSubscriptions, deadline)
     rows = [SubscriptionListing(*one) for part in found for one in part.subscriptions]
-    return sorted(
-        (one for one in rows if topic in (None, one.topic)), key=attrgetter("topic", "name")
-    )
+    rows = [one for one in rows if topic in (None, one.topic)]
+    if unknown := sorted({one.topic for one in rows} - cluster.metadata.topics.keys()):
+        await cluster.refresh(unknown, deadline)  # a coordinator may hear of a deletion after us
+    kept = (one for one in rows if not cluster.metadata.is_deleted(one.topic))
+    return sorted(kept, key=attrgetter("topic", "name"))
 
 
 def _config_from(rules: Rules) -> PersistentConfig:

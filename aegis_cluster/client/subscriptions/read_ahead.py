@@ -4,6 +4,8 @@ The coordinator never reads messages. For each partition, it chooses one consume
 offsets of its messages, and a hash of each key if keys matter. A report has its first offset, and
 is only accepted if the last report ended there. So repeated reports, and those of a second
 consumer, do no harm.
+
+This consumer also sees when retention moves the start of a log, and then asks what was lost.
 """
 
 from __future__ import annotations
@@ -13,32 +15,35 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.subscriptions.calls import pack_keys
+from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS
 from aegis_cluster.errors import OffsetOutOfRange
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import SUBSCRIPTION_REPORT_OFFSETS_MAX
-from aegis_cluster.wire.messages.subscriptions import ReportMessages
+from aegis_cluster.wire.messages.subscriptions import DescribeSubscription, ReportMessages
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
+    from aegis_cluster.client.subscriptions.notices import Notices
     from aegis_cluster.client.subscriptions.record_reader import LeaseReader
     from aegis_cluster.ids import GroupId
     from aegis_cluster.wire.records import RecordColumns
 
 PATIENCE_S: Final = 60.0
-"""The consumer ends if the coordinator does not answer for this time."""
+"""Reading ahead starts over if the coordinator does not answer for this time."""
 ROOM_S: Final = 0.05
 """Pause before asking again whether the coordinator has room for more."""
 FETCH_S: Final = 1.0
+LOOK_BACK_S: Final = 1.0
+"""The shortest time between two questions about lost messages."""
 
 
 class Scout:
     """Reads partitions ahead and reports their messages to the coordinator.
 
     key: identifies the consumer in reports. keyed: whether reports need keys; the replies of the
-    coordinator update this. skip_lost: whether to skip messages that retention has removed before
-    they were handled.
+    coordinator update this.
     """
 
     def __init__(
@@ -46,9 +51,9 @@ class Scout:
         calls: SubscriptionCalls,
         reader: LeaseReader,
         key: ConsumerKey,
+        notices: Notices,
         *,
         keyed: bool,
-        skip_lost: bool,
     ) -> None:
         self.partitions: tuple[int, ...] = ()
         """The partitions that the coordinator has assigned to this consumer."""
@@ -56,14 +61,19 @@ class Scout:
         self._reader = reader
         self._key = key
         self._keyed = keyed
-        self._skip_lost = skip_lost
+        self._notices = notices
         self._loop = asyncio.get_running_loop()
-        self._fetcher = Fetcher(calls.cluster, required=[calls.topic])
+        self._fetcher: Fetcher
         self._logs: dict[int, GroupId] = {}
         self._reported: dict[int, int] = {}
         """The offset after the last reported one, for each partition."""
         self._has_partitions = asyncio.Event()
         self._restarts = False
+        self._again_at: dict[int, float] = {}
+        """Partitions that stop at lost messages, with the time of the next attempt."""
+        self._starts: set[tuple[int, int]] = set()
+        """Partitions with their first offsets, for which the losses are known."""
+        self._look_back_at = 0.0
 
     def tell(self, partitions: tuple[int, ...], *, restart: bool) -> None:
         """Read these partitions. restart: the coordinator has forgotten all reports."""
@@ -73,15 +83,18 @@ class Scout:
             self._has_partitions.set()
 
     async def run(self) -> None:
-        """Read and report until cancelled. Raises errors that make this impossible, such as
-        `TopicNotFound` and `OffsetOutOfRange`."""
+        """Read and report until cancelled. After an error, a new call starts over."""
         info = await self._calls.cluster.topic(self._calls.topic, self._deadline())
+        self._fetcher = Fetcher(self._calls.cluster, required=[self._calls.topic])
+        self._reported.clear()
         try:
             while True:
                 kept = set() if self._restarts else set(self.partitions)
                 self._restarts = False
                 self._give_up(set(self._reported) - kept)
-                for partition in sorted(set(self.partitions) - set(self._reported)):
+                now = self._loop.time()
+                self._again_at = {one: at for one, at in self._again_at.items() if at > now}
+                for partition in sorted({*self.partitions} - {*self._reported, *self._again_at}):
                     if partition >= len(info.partitions):
                         await self._calls.cluster.refresh([self._calls.topic], self._deadline())
                         info = self._calls.cluster.metadata.topic(self._calls.topic)
@@ -93,6 +106,7 @@ class Scout:
                     self._reported[partition] = next_offset
                 if self._reported:
                     await self._read_some()
+                    await self._look_back()
                 elif self.partitions:
                     await asyncio.sleep(ROOM_S)
                 else:
@@ -108,10 +122,11 @@ class Scout:
 
     async def _read_some(self) -> None:
         """Report the next messages of any partition."""
+        deadline = min(self._again_at.values(), default=self._loop.time() + FETCH_S)
         try:
-            found = await self._fetcher.next_batches(self._loop.time() + FETCH_S)
+            found = await self._fetcher.next_batches(deadline)
         except OffsetOutOfRange as error:
-            await self._skip(error)
+            await self._meet_loss(error)
             return
         if found is None or found[0].partition not in self._reported:
             return
@@ -123,21 +138,44 @@ class Scout:
         if behind != end:
             self._fetcher.seek(place, behind)
 
-    async def _skip(self, error: OffsetOutOfRange) -> None:
-        """Handle messages that retention has removed before they were handled: skip them, or raise
-        `OffsetOutOfRange`."""
+    async def _meet_loss(self, error: OffsetOutOfRange) -> None:
+        """Skip messages that retention has removed, or stop there until another consumer has."""
         place, log_start = self._fetcher.failure_of, error.details.get("log_start")
-        if not self._skip_lost or place is None or not isinstance(log_start, int):
-            raise OffsetOutOfRange(
-                f"{error} The subscription has not handled them; lost='skip' skips them.",
-                **error.details,
-            )
-        partition = place.partition
-        behind, room = await self._report(partition, self._reported[partition], log_start, [], b"")
+        if place is None or not isinstance(log_start, int):
+            raise error
+        partition, first = place.partition, self._reported[place.partition]
+        if log_start <= first:
+            raise error  # it is beyond the end
+        what = f"messages at offsets {first} to {log_start - 1}"
+        self._notices.lost(partition, what, have=first, log_start=log_start)
+        if not self._notices.skips_lost:
+            self._give_up({partition})
+            self._again_at[partition] = self._loop.time() + LOST_AGAIN_MS / 1000
+            return
+        behind, room = await self._report(partition, first, log_start, [], b"", lost=True)
         if not room:
             await asyncio.sleep(ROOM_S)
         self._reported[partition] = behind
         self._fetcher.seek(place, behind)
+
+    async def _look_back(self) -> None:
+        """Tell of lost messages that are put off or parked, which nobody would read for long."""
+        now = self._loop.time()
+        if now < self._look_back_at:
+            return
+        self._look_back_at = now + LOOK_BACK_S
+        self._calls.cluster.renew_aside(now)  # `nack` needs the present retention
+        starts = {(one.partition, at) for one, at in self._fetcher.log_starts.items() if at}
+        if moved := dict(starts - self._starts):
+            request = DescribeSubscription(*self._calls.key, tuple(sorted(moved.items())))
+            progress = (await self._calls.ask(request, self._deadline())).progress
+            self._starts = {*(dict(self._starts) | moved).items()}
+            for one in progress:
+                if one.lost_open:
+                    what = f"{one.lost_open:,} of the delivered messages"
+                    self._notices.lost(one.partition, what, log_start=moved[one.partition])
+            if parked := sum(one.lost_parked for one in progress):
+                self._notices.lost_parked(parked)
 
     async def _report_batches(
         self, partition: int, end: int, batches: Sequence[RecordColumns]
@@ -158,6 +196,7 @@ class Scout:
                 return behind  # another consumer has reported, or the coordinator now needs keys
             if behind != stop:
                 await asyncio.sleep(ROOM_S)
+                await self._look_back()
                 continue
             if is_last:
                 return behind
@@ -165,7 +204,14 @@ class Scout:
             first = behind
 
     async def _report(
-        self, partition: int, first: int, end: int, runs: list[tuple[int, int]], keys: bytes | None
+        self,
+        partition: int,
+        first: int,
+        end: int,
+        runs: list[tuple[int, int]],
+        keys: bytes | None,
+        *,
+        lost: bool = False,
     ) -> tuple[int, bool]:
         """Send one report. Returns the offset at which the next one has to start, and whether the
         coordinator accepts more."""
@@ -176,6 +222,7 @@ class Scout:
             end,
             runs,
             keys if self._keyed else None,
+            lost,
         )
         reply = await self._calls.ask(report, self._deadline())
         self._keyed = reply.keyed

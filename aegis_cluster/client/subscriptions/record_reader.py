@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.client.read.fetcher import fetch_once
-from aegis_cluster.errors import NotReady, OffsetOutOfRange
+from aegis_cluster.errors import NotReady, OffsetOutOfRange, RequestTimeout
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.limits import MIB
 from aegis_cluster.wire.batch import decode_columns
@@ -39,10 +39,14 @@ class Kept:
     """A batch in the cache. It is decoded on first use, because most batches that arrive together
     with a requested message are never needed."""
 
-    __slots__ = ("_batch", "_payload", "last", "offsets", "size")
+    __slots__ = ("_batch", "_payload", "appended_ms", "last", "offsets", "size")
 
-    def __init__(self, batch: RecordColumns | None, payload: bytes = b"") -> None:
-        """payload: the stored form of the batch, if it is not decoded yet."""
+    def __init__(
+        self, batch: RecordColumns | None, payload: bytes = b"", appended_ms: int | None = None
+    ) -> None:
+        """payload: the stored form of the batch, if it is not decoded yet. appended_ms: the time of
+        its frame, if the batch does not have it."""
+        self.appended_ms = appended_ms or (None if batch is None else batch.appended_ms)
         self._batch = batch
         self._payload = payload
         self.offsets: Sequence[int]
@@ -75,6 +79,21 @@ class LeaseReader:
         one message each."""
         self._order: deque[tuple[GroupId, Kept]] = deque()
         self._size = 0
+        self._starts: dict[GroupId, int] = {}
+
+    def start_of(self, log: GroupId) -> int:
+        """The first offset of a log, as far as `read` has found out. Retention has removed the
+        missing records below it; compaction has replaced those above."""
+        return self._starts.get(log, 0)
+
+    async def appended_ms(self, log: GroupId, offset: int, deadline: float) -> int | None:
+        """The time at which a message was stored; None if it is gone. Raises the errors of
+        `read`."""
+        kept = self._kept[log].get(offset)
+        if kept is None:
+            fetched, _ = await self._fetch(log, offset, deadline)
+            kept = next((one for one in fetched if offset in one.offsets), None)
+        return None if kept is None else kept.appended_ms
 
     def remember(self, log: GroupId, batches: Iterable[RecordColumns]) -> None:
         """Add batches to the cache. The oldest ones are removed if it is full."""
@@ -125,17 +144,24 @@ class LeaseReader:
         info = await cluster.topic(topic, deadline)
         partition = next((p.partition for p in info.partitions if p.group == log), None)
         if partition is None:
-            return [], offset + 1  # the topic was deleted with its messages
+            await cluster.refresh([topic], deadline)
+            info = cluster.metadata.topic(topic)
+            partition = next((p.partition for p in info.partitions if p.group == log), None)
+        if partition is None:  # the logs of a later topic have higher numbers
+            if log < info.partitions[0].group:
+                raise cluster.topic_gone(topic)
+            raise RequestTimeout(f"A new partition of {topic} is not known here yet.")
 
         async def ask(leader: ShardAddress, now: GroupId, until: float) -> tuple[list[Kept], int]:
             item = FetchItem(log, RecordOffset(offset), FETCH_BYTES)
             if now != log:
-                return [], offset + 1
+                raise cluster.topic_gone(topic)
             try:
                 _, frames = await fetch_once(cluster, leader, item, until)
             except OffsetOutOfRange as error:
                 log_start = error.details.get("log_start")
                 if isinstance(log_start, int) and offset < log_start:
+                    self._starts[log] = log_start
                     return [], log_start
                 raise NotReady(f"The leader does not know offset {offset} yet.") from error
             batches, behind = _decoded(frames)
@@ -165,7 +191,7 @@ def _decoded(frames: bytes) -> tuple[list[Kept], int]:
         stored = batch_header(payload)
         behind = stored.base_offset + stored.last_offset_delta + 1
         if stored.count == stored.last_offset_delta + 1:
-            batches.append(Kept(None, bytes(payload)))
+            batches.append(Kept(None, bytes(payload), header.time_ms))
         elif batch := decode_columns(payload):  # compaction has left gaps
-            batches.append(Kept(batch))
+            batches.append(Kept(batch, appended_ms=header.time_ms))
     return batches, behind

@@ -4,16 +4,16 @@ Several tasks run at the same time. One *polls* the coordinator for messages. On
 (`Holdings` decides which). One sends acknowledgements (`Settling`). One reads some partitions ahead
 for all consumers, if the coordinator assigns them to it (`Scout`). All belong to one event loop.
 
-The rule it protects: a message that the program never received does not count as a delivery. Each
+The rules it protects: a message that the program never received does not count as a delivery. Each
 poll has the number of messages that the program waits for. When the program gets other messages,
-the coordinator is informed before.
+the coordinator is informed before. And only the end of the subscription or of its topic ends a
+consumer: after any other failure its tasks go on, and `Notices` tells the program.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 import socket
 import uuid
@@ -21,25 +21,23 @@ from collections import deque
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster.client.connection.failures import AGAIN_S
 from aegis_cluster.client.subscriptions.holdings import Holdings, Lease, Portion
+from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, Notices
 from aegis_cluster.client.subscriptions.read_ahead import Scout
 from aegis_cluster.client.subscriptions.record_reader import LeaseReader
 from aegis_cluster.client.subscriptions.settling import (
     ACK,
     EXTEND,
+    FINAL,
     PATIENCE_S,
     RELEASE,
+    SKIP,
     Decision,
     Settling,
     marks,
 )
-from aegis_cluster.errors import (
-    AegisError,
-    LockLost,
-    OutcomeUnknown,
-    RequestTimeout,
-    SubscriptionNotFound,
-)
+from aegis_cluster.errors import AegisError, LockLost, OutcomeUnknown
 from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX
 from aegis_cluster.wire.messages.subscriptions import (
     LeaveSubscription,
@@ -59,15 +57,17 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 3.0
 """The longest duration of a poll. The coordinator delays its reply for up to half of this time."""
+SILENCE_S: Final = 10.0
+"""The program is told if polls fail for this time."""
 BEAT_S: Final = 1.0
 """Heartbeat interval of a consumer that cannot take more messages."""
 PUT_OFF_MS: Final = 2_000
 """A message that cannot be read now is delivered again after this time."""
 TRY_S: Final = 0.25
 """The timeout for a partition that could not be read before."""
+LONG_TRY_EVERY: Final = 8
+"""One in so many of these attempts gets the usual time, because the way may just be slow."""
 LEAVE_S: Final = 2.0
-
-log = logging.getLogger(__name__)
 
 
 class Burial(NamedTuple):
@@ -104,9 +104,10 @@ class SubscriptionSession:
         self.settling = Settling(
             calls, self.key, on_settled=self._settled, coming=self._held.coming
         )
-        self._scout = Scout(
-            calls, self.reader, self.key, keyed=opened.rules.keyed, skip_lost=skip_lost
-        )
+        self._news = asyncio.Event()
+        """Set when there are messages or an error for the program."""
+        self.notices = Notices(*calls.key, skip_lost=skip_lost, wake=self._news.set)
+        self._scout = Scout(calls, self.reader, self.key, self.notices, keyed=opened.rules.keyed)
         self._asked = 0
         """The number of messages that the program waits for."""
         self._polls = 0
@@ -123,14 +124,12 @@ class SubscriptionSession:
         """The connection of the last reply."""
         self._is_left = False
         """Whether to give back the waiting messages, because the program does not ask for them."""
-        self._unreadable: dict[GroupId, float] = {}
-        """Partitions that could not be read, with the time of the next attempt."""
+        self._unreadable: dict[GroupId, tuple[float, int]] = {}
+        """Partitions that could not be read: the time of the next attempt, and how many failed."""
         self._era = ""
         """Changes with the coordinator and with the rules of the subscription."""
         self._failure: AegisError | None = None
         self._closed = False
-        self._news = asyncio.Event()
-        """Set when there are messages or an error for the program."""
         self._room = asyncio.Event()
         """Set when the consumer may be able to take more messages."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -139,10 +138,10 @@ class SubscriptionSession:
         self._sending: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._polling = self._spawn(self._poll())
+        self._polling = self._spawn(self._keep_on(self._poll))
         self._looking = self._spawn(self._look_after())
         self._sending = self._spawn(self.settling.run())
-        self._spawn(self._scout.run())
+        self._spawn(self._keep_on(self._scout.run))
 
     # ---- for callers
 
@@ -150,10 +149,12 @@ class SubscriptionSession:
         """Wait for messages, and return up to `count` of them; an empty list at the deadline or
         after `close`.
 
-        Raises the error that has ended the session: `SubscriptionNotFound`, `TopicNotFound`,
-        `OffsetOutOfRange`, `Corruption`.
+        Raises `SubscriptionNotFound` or `TopicNotFound` at every call once the session has ended;
+        `OffsetOutOfRange`, `Throttled` and `Corruption` whenever their cause is met again.
         """
         while True:
+            if not self._closed and self._failure is None:
+                self.notices.check()
             now = self._loop.time()
             is_late = deadline is not None and deadline <= now
             is_enough = self._held.waiting >= count or self._held.free <= 0
@@ -208,6 +209,26 @@ class SubscriptionSession:
         if leases:
             self.settling.settle(decision, leases, self._loop.time() + PATIENCE_S, own=True)
 
+    def lose(self, leases: Sequence[Lease]) -> None:
+        """Handle messages of one log that retention has removed. Without `skip_lost` they stay
+        unsettled, so that the error also reaches a program that is restarted now."""
+        if not leases:
+            return
+        self.tell_lost(leases)
+        if self.notices.skips_lost:
+            self._held.settled(leases, self._loop.time())  # so that more are fetched at once
+            self.settle_soon(SKIP, leases)
+        else:
+            self._held.lost(leases)
+            self.settle_soon(Decision("release", LOST_AGAIN_MS), leases)
+
+    def tell_lost(self, leases: Sequence[Lease]) -> None:
+        """Tell the program of neighbouring messages that retention has removed."""
+        log, first, last = leases[0].log, leases[0].offset, leases[-1].offset
+        start = max(last + 1, self.reader.start_of(log))
+        what = f"messages at offsets {first} to {last}"
+        self.notices.lost(self.partition_of(log), what, have=first, log_start=start)
+
     async def close(self) -> None:
         """Send the last acknowledgements, give back all other messages, and leave."""
         if self._closed:
@@ -215,7 +236,7 @@ class SubscriptionSession:
         self._closed = True
         self._news.set()
         try:
-            if not isinstance(self._failure, SubscriptionNotFound):
+            if not isinstance(self._failure, FINAL):
                 await self._say_goodbye()
         finally:  # also if the caller is cancelled: this consumer must not get more messages
             tasks = set(self._tasks)
@@ -269,6 +290,8 @@ class SubscriptionSession:
             self._held.forget_lost(now)
             self.settle_soon(EXTEND, self._held.extend(now))
             self._room.set()
+            if self._asked and self._held.is_stuck(now):
+                self.notices.full(len(self._held.in_hand))
             if self._held.is_stale(now):
                 self._is_left = True
                 self._poll_again()
@@ -294,7 +317,7 @@ class SubscriptionSession:
         while True:
             if self._answered < self._polls:
                 want = 0 if self._is_left else self._held.wanted(self._asked, self._loop.time())
-                self._hear(await self._ask(want, self._loop.time() + PATIENCE_S))
+                self._hear(await self._ask(want, self._loop.time() + SILENCE_S))
             if self._is_left:
                 self._is_left = False
                 self.settle_soon(RELEASE, self._unseen())
@@ -310,7 +333,7 @@ class SubscriptionSession:
         """Replace the present poll, because its request is outdated."""
         if self._polling is not None:
             self._polling.cancel()
-            self._polling = self._spawn(self._poll())
+            self._polling = self._spawn(self._keep_on(self._poll))
 
     async def _until_wanted(self) -> None:
         """Wait until more messages are needed, or until the next heartbeat is due."""
@@ -351,6 +374,7 @@ class SubscriptionSession:
             self._held.move_all()
             self.settle_soon(RELEASE, self._held.give_up())
         self._scout.tell(reply.scouting, restart=is_new)
+        self.notices.limited(reply.limits)
         # After a blocked event loop, the reply may be old. The locks count from the poll then.
         now = self._loop.time()
         since = now if now - self._polled_at < POLL_S else self._polled_at
@@ -362,17 +386,18 @@ class SubscriptionSession:
     async def _read(self, run: Run, since: float) -> None:
         """Read the messages of a run, so that they wait for the program."""
         now, partition = self._loop.time(), self.partition_of(run.log)
-        again_at = self._unreadable.get(run.log)
-        if again_at is not None and now < again_at:
+        again_at, failures = self._unreadable.get(run.log, (now, 0))
+        if now < again_at:
             self._put_off(run)
             return
-        deadline = self._held.late_at(since) if again_at is None else now + TRY_S
+        deadline = now + TRY_S if failures % LONG_TRY_EVERY else self._held.late_at(since)
         try:
             records = await self.reader.read(run.log, run.first, run.end, deadline)
-        except RequestTimeout as error:
-            if again_at is None:
-                log.warning("Messages of the subscription %s wait: %s", self.calls.name, error)
-            self._unreadable[run.log] = self._loop.time() + PUT_OFF_MS / 1000
+        except FINAL:
+            raise
+        except AegisError as error:
+            self.notices.failed(error)
+            self._unreadable[run.log] = self._loop.time() + PUT_OFF_MS / 1000, failures + 1
             self._put_off(run)
             return
         self._unreadable.pop(run.log, None)
@@ -381,10 +406,11 @@ class SubscriptionSession:
         announced = 0 if run.unseen else len(leases)
         self._held.add(Portion(since, leases, messages, run.alone, announced))
         if len(records) != run.end - run.first:
-            # Retention or compaction has removed the others since they were reported.
-            there = {record.offset for record in records}
-            gone = [offset for offset in range(run.first, run.end) if offset not in there]
-            self.settle_soon(ACK, _leases(run, gone))
+            there, start = {record.offset for record in records}, self.reader.start_of(run.log)
+            gone = [lease for lease in _leases(run) if lease.offset not in there]
+            self.lose([lease for lease in gone if lease.offset < start])
+            # Compaction has replaced the others by later records, which are delivered.
+            self.settle_soon(ACK, [lease for lease in gone if lease.offset >= start])
 
     def _put_off(self, run: Run) -> None:
         """Give messages back for a later delivery, so that a partition without a leader does not
@@ -403,13 +429,27 @@ class SubscriptionSession:
         for lease in leases:
             try:
                 found = await self.reader.read(lease.log, lease.offset, lease.offset + 1, deadline)
-            except RequestTimeout:
+            except FINAL:
+                raise
+            except AegisError as error:
+                self.notices.failed(error)
                 self.settle_soon(RELEASE, [lease])
                 continue
             burials.append(Burial(lease, found[0] if found else None))
         await self._bury(self, burials)
 
     # ---- tasks
+
+    async def _keep_on(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Begin the work again after each failure, for as long as the subscription exists."""
+        while True:
+            try:
+                await work()
+            except FINAL:
+                raise
+            except AegisError as error:
+                self.notices.failed(error)
+            await asyncio.sleep(AGAIN_S)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work)

@@ -21,10 +21,11 @@ from aegis_cluster.errors import (
     OutcomeUnknown,
     SubscriptionNotFound,
     Throttled,
+    TopicNotFound,
 )
 from aegis_cluster.ids import GroupId
 from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX
-from aegis_cluster.wire.messages.subscriptions import Mark, SettleMessages
+from aegis_cluster.wire.messages.subscriptions import LOST, Mark, SettleMessages
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -60,6 +61,10 @@ class Decision(NamedTuple):
 ACK: Final = Decision("ack")
 EXTEND: Final = Decision("extend")
 RELEASE: Final = Decision("release")
+SKIP: Final = Decision("ack", reason=LOST)
+
+FINAL: Final = (SubscriptionNotFound, TopicNotFound)
+"""The errors that end a consumer."""
 
 
 @dataclass(slots=True, eq=False)
@@ -189,7 +194,7 @@ class Settling:
                 self._on_settled(wanted, set())
                 if not wanted.future.done():
                     wanted.future.set_exception(error)
-            if isinstance(error, SubscriptionNotFound):
+            if isinstance(error, FINAL):
                 raise
             return
         refused, crowded = _places(reply.refused), _places(reply.crowded)
@@ -247,9 +252,8 @@ class Settling:
         pending = self.pending
         for wanted in pending:
             if wanted.deadline <= now:
-                wanted.future.set_exception(
-                    OutcomeUnknown("The subscription's coordinator did not answer in time.")
-                )
+                why = f"The subscription's coordinator did not answer in time.{self._calls.absent}"
+                wanted.future.set_exception(OutcomeUnknown(why))
         left = [one.deadline for one in pending if one.deadline > now]
         if left:
             self._sweep_next(min(left))

@@ -64,7 +64,9 @@ class Subscription(Workload):
 
     async def prepare(self, engine: StreamingEngine) -> None:
         rng = self.rng
-        await engine.create_topic(TOPIC, TopicConfig(partitions=rng.choice((1, 2))))
+        # By a wrong clock, a limited retention might seem to end before the delay of a `nack`.
+        config = TopicConfig(partitions=rng.choice((1, 2)), retention="unlimited")
+        await engine.create_topic(TOPIC, config)
         self._lock_s = rng.choice((1.2, 1.5))
         self._rules = PersistentConfig(
             ack_timeout=f"{round(self._lock_s * 1000)}ms",

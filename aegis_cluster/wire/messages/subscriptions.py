@@ -1,6 +1,6 @@
 """Requests about persistent subscriptions. Topic and name decide which coordinator answers."""
 
-from typing import Annotated, ClassVar, Literal, TypeVar
+from typing import Annotated, ClassVar, Final, Literal, TypeVar
 
 from msgspec import Meta
 
@@ -137,7 +137,7 @@ class Polled(Message):
     """The reply to `PollSubscription`.
 
     scouting: partitions that this consumer reads ahead for all consumers. era: changes when the
-    coordinator or the rules change.
+    coordinator or the rules change. limits: the names of those that hold messages back.
     """
 
     scouting: tuple[Number, ...]
@@ -145,6 +145,7 @@ class Polled(Message):
     burials: tuple[Burial, ...]
     era: Text
     rules: Rules
+    limits: tuple[Token, ...] = ()
 
 
 class PollSubscription(SubscriptionRequest[Polled]):
@@ -187,7 +188,8 @@ class Reported(Message):
 class ReportMessages(SubscriptionRequest[Reported]):
     """Report which offsets in [first, end) of a log hold messages.
 
-    keys: a hash of 4 bytes for each message's key, if the coordinator needs them.
+    keys: a hash of 4 bytes for each message's key, if the coordinator needs them. lost: retention
+    has removed these offsets, and the consumer skips them.
     """
 
     api = Api.SUBSCRIPTION_REPORT
@@ -198,6 +200,11 @@ class ReportMessages(SubscriptionRequest[Reported]):
     end: Number
     runs: list[tuple[Number, Number]]
     keys: bytes | None
+    lost: bool = False
+
+
+LOST: Final = "lost"
+"""The reason of an `ack` for messages that retention has removed."""
 
 
 class Mark(Message):
@@ -246,7 +253,10 @@ class Buried(Message):
 
 
 class BuryMessages(SubscriptionRequest[Buried]):
-    """Settle messages within the transaction that writes their dead letters."""
+    """Settle messages within the transaction that writes their dead letters.
+
+    lost: how many of them retention has removed.
+    """
 
     api = Api.SUBSCRIPTION_BURY
     token: Text
@@ -254,6 +264,7 @@ class BuryMessages(SubscriptionRequest[Buried]):
     producer: Number
     epoch: ProducerEpoch
     letters: Annotated[tuple[Letter, ...], Meta(max_length=SUBSCRIPTION_BURIALS_MAX)]
+    lost: Number = 0
 
 
 class LeaveSubscription(SubscriptionRequest[Nothing]):
@@ -266,6 +277,8 @@ class Progress(Message):
     """The progress in one partition.
 
     position: all messages below it are settled. ahead: number of settled messages above it.
+    lost_unread, lost_open, lost_parked: messages below the start in the request that were never
+    delivered, were to be delivered again, or are parked. Nodes before release 0.3 send none.
     """
 
     partition: Number
@@ -274,6 +287,9 @@ class Progress(Message):
     unsettled: Number
     parked: Number
     replayed: Number
+    lost_unread: Number | None = None
+    lost_open: Number = 0
+    lost_parked: Number = 0
 
 
 class ConsumerState(Message):
@@ -296,7 +312,11 @@ class Counts(Message):
 
 
 class SubscriptionState(Message):
-    """The state of a subscription. coordinator: number of its node."""
+    """The state of a subscription.
+
+    coordinator: number of its node. skipped: lost messages that consumers have settled. limits: see
+    `Polled`.
+    """
 
     token: Text
     rules: Rules
@@ -304,11 +324,16 @@ class SubscriptionState(Message):
     progress: tuple[Progress, ...]
     consumers: tuple[ConsumerState, ...]
     counts: Counts
+    skipped: Number = 0
+    limits: tuple[Token, ...] = ()
 
 
 class DescribeSubscription(SubscriptionRequest[SubscriptionState]):
+    """log_starts: partitions with their first offsets, below which messages count as lost."""
+
     api = Api.SUBSCRIPTION_DESCRIBE
     is_question = True
+    log_starts: tuple[tuple[Number, Number], ...] = ()
 
 
 class Parked(Message):

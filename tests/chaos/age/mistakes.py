@@ -6,6 +6,7 @@ import asyncio
 import itertools
 
 from aegis_cluster.broker.groups.forgetting import Forgetting
+from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.transactions import coordinator
 from aegis_cluster.broker.upkeep.compaction import Compaction
@@ -13,7 +14,11 @@ from aegis_cluster.broker.upkeep.retention import Retention
 from aegis_cluster.client.publish.batches import Producer
 from aegis_cluster.client.read import fetcher
 from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.subscriptions import persistent
+from aegis_cluster.client.subscriptions.notices import Notices
 from aegis_cluster.client.subscriptions.read_ahead import Scout
+from aegis_cluster.client.subscriptions.session import SubscriptionSession
+from aegis_cluster.client.subscriptions.settling import ACK
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.storage.log.segment import HandleCache
@@ -50,7 +55,33 @@ def the_pause_of_a_reader_overflows(patch):
 
 
 def a_queue_skips_lost_jobs_unasked(patch):
-    _after(patch, Scout, "__init__", lambda self, *_, **__: setattr(self, "_skip_lost", True))
+    _after(patch, Notices, "__init__", lambda self, *_, **__: setattr(self, "skips_lost", True))
+
+
+async def _nothing(*_):
+    pass
+
+
+def a_queue_acknowledges_jobs_that_are_gone(patch):
+    patch.setattr(SubscriptionSession, "lose", lambda self, gone: self.settle_soon(ACK, gone))
+    patch.setattr(Scout, "_look_back", _nothing)
+
+
+def a_job_is_put_off_beyond_its_retention_and_forgotten(patch):
+    a_queue_acknowledges_jobs_that_are_gone(patch)
+    patch.setattr(persistent, "check_delay", _nothing)
+
+
+def nobody_looks_for_jobs_that_are_put_off_and_gone(patch):
+    patch.setattr(Scout, "_look_back", _nothing)
+
+
+def a_worker_gives_up_in_an_outage(patch):
+    patch.setattr(SubscriptionSession, "_keep_on", lambda _, work: work())
+
+
+def the_queues_of_deleted_topics_stay(patch):
+    patch.setattr(SubscriptionCoordinator, "_drop_orphans", lambda _: None)
 
 
 def delays_stand_still_with_their_coordinator(patch):

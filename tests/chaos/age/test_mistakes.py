@@ -35,6 +35,31 @@ MISTAKES = [
         "vanished: the job that no worker has seen is gone",
     ),
     (
+        planted.a_queue_acknowledges_jobs_that_are_gone,
+        Plan(nodes=1, absences=(absences.Held,)),
+        "vanished: the job of a worker that has died is gone",
+    ),
+    (
+        planted.a_job_is_put_off_beyond_its_retention_and_forgotten,
+        Plan(nodes=1, absences=(absences.PutOff,)),
+        "vanished: the job that was put off beyond its retention is gone",
+    ),
+    (
+        planted.nobody_looks_for_jobs_that_are_put_off_and_gone,
+        Plan(nodes=1, absences=(absences.Shortened,)),
+        "vanished: the job that was put off before its retention was shortened is gone",
+    ),
+    (
+        planted.a_worker_gives_up_in_an_outage,
+        Plan(nodes=1, residents=(residents.Worker,), troubles={5: troubles.no_network}),
+        "alive: worker has ended, in no_network",
+    ),
+    (
+        planted.the_queues_of_deleted_topics_stay,
+        Plan(nodes=1, visitors=(visitors.queue_of_a_topic,)),
+        "memory: node 1: SubscriptionTable.subscriptions",
+    ),
+    (
         planted.delays_stand_still_with_their_coordinator,
         Plan(nodes=1, absences=(absences.PutOffAndKept,)),
         "vanished: the job that was put off within its retention does not come back",

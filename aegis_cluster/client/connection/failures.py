@@ -1,0 +1,69 @@
+"""Which failures pass, and which of several explains most.
+
+The rules it protects: a reader waits through an outage of any length. And the error at a deadline
+has the best reason that any node gave, although the last try is usually cut short by that deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from aegis_cluster.errors import (
+    AegisError,
+    NotLeader,
+    OutcomeUnknown,
+    RequestTimeout,
+    Unauthorized,
+    Unavailable,
+    WrongCluster,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+T = TypeVar("T")
+
+AGAIN_S: Final = 0.5
+"""The pause before work begins again after a failure."""
+
+
+def is_passing(error: BaseException) -> bool:
+    """Whether a request that may be repeated can succeed later."""
+    return isinstance(error, OutcomeUnknown) or (isinstance(error, AegisError) and error.retriable)
+
+
+def is_away(error: AegisError) -> bool:
+    """Whether to ask another node, or this one again. While a node is down, one of another cluster
+    may have its address."""
+    return is_passing(error) or isinstance(error, WrongCluster)
+
+
+async def outlast(attempt: Callable[[], Awaitable[T]]) -> T:
+    """Repeat an attempt for as long as its failures are passing ones."""
+    while True:
+        try:
+            return await attempt()
+        except AegisError as error:
+            if not is_passing(error):
+                raise
+        await asyncio.sleep(AGAIN_S)
+
+
+def better(known: AegisError | None, new: AegisError) -> AegisError:
+    """The failure that explains more; the new one if they are alike."""
+    return new if known is None or _weight(new) >= _weight(known) else known
+
+
+def is_answer(error: AegisError) -> bool:
+    """Whether the error is the reply of a node, and not its silence."""
+    return not isinstance(error, Unavailable | OutcomeUnknown | RequestTimeout)
+
+
+def _weight(error: AegisError) -> int:
+    if isinstance(error, WrongCluster | Unauthorized):
+        return 4
+    if isinstance(error, NotLeader):
+        # One that names the leader only refers to the node that has the reason.
+        return 0 if error.details.get("leader") else 2
+    return 3 if is_answer(error) else 1

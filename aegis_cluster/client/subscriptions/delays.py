@@ -1,0 +1,67 @@
+"""Refuses a delay that ends after the retention of the topic has removed the message.
+
+Only `retention` can be foreseen. A message that goes in another way is reported as lost.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics.quantities import duration_text
+from aegis_cluster.client.message import now_ms
+from aegis_cluster.errors import AegisError, ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aegis_cluster.client.subscriptions.holdings import Lease
+    from aegis_cluster.client.subscriptions.session import SubscriptionSession
+
+ASK_S: Final = 1.0
+"""The longest wait for the age of the messages, and for the present settings."""
+CLOCKS_MS: Final = 60_000
+
+
+async def check_delay(
+    session: SubscriptionSession, leases: Sequence[Lease], delay_ms: int, deadline: float
+) -> None:
+    """Raise `ConfigError` if the topic does not promise to keep these messages for the delay. The
+    usual case needs no request."""
+    cluster, topic = session.calls.cluster, session.calls.topic
+    if not leases or (retention_ms := _retention_ms(session)) is None:
+        return
+    deadline = min(deadline, cluster.now() + ASK_S)
+    age_ms = await _age_ms(session, leases, deadline)
+    if age_ms > 2 * retention_ms + CLOCKS_MS:
+        age_ms = 0  # no message gets so old: a clock is wrong, and retention does not go by it
+    if age_ms + delay_ms <= retention_ms:
+        return
+    with suppress(AegisError):  # the retention may have been raised a moment ago
+        await cluster.refresh([topic], deadline)
+    retention_ms = _retention_ms(session)
+    if retention_ms is not None and age_ms + delay_ms > retention_ms:
+        left_ms = max(0, retention_ms - age_ms)
+        raise ConfigError(
+            f"A delay of {duration_text(delay_ms)} is longer than {topic} keeps the message: its"
+            f" retention of {duration_text(retention_ms)} ends in {duration_text(left_ms)}. Nothing"
+            " was changed. Use a shorter delay, raise the retention, or publish the message again.",
+            key="delay",
+            at_most=left_ms / 1000,
+        )
+
+
+def _retention_ms(session: SubscriptionSession) -> int | None:
+    info = session.calls.cluster.metadata.topics.get(session.calls.topic)
+    return info.settings.retention_ms if info is not None and info.settings.deletes else None
+
+
+async def _age_ms(session: SubscriptionSession, leases: Sequence[Lease], deadline: float) -> int:
+    """The time since the oldest of these messages was stored; 0 if that cannot be found out."""
+    oldest = {lease.log: lease.offset for lease in sorted(leases, reverse=True)}
+    since_ms = present_ms = now_ms()
+    for log, offset in oldest.items():
+        with suppress(AegisError):
+            stored_ms = await session.reader.appended_ms(log, offset, deadline)
+            since_ms = min(since_ms, stored_ms or present_ms)
+    return present_ms - since_ms

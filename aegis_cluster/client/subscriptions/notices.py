@@ -1,0 +1,131 @@
+"""What a consumer tells its program besides messages: losses, limits and outages.
+
+The rules it protects: a message that is not settled never leaves unnoticed, and no limit holds work
+back in silence. An error is raised once for each time that its cause is met, so it does not outlast
+that cause.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.basics.seldom import Seldom
+from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.errors import AegisError, OffsetOutOfRange, Throttled
+from aegis_cluster.limits import (
+    SUBSCRIPTION_CONSUMERS_MAX,
+    SUBSCRIPTION_PARKED_MAX,
+    SUBSCRIPTION_READY_MAX,
+    SUBSCRIPTION_UNSETTLED_MAX,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+LOST_AGAIN_MS: Final = 500
+"""With `lost="raise"`, the error comes again after this time. Other messages pass meanwhile."""
+
+LIMITS: Final = {
+    "unsettled": (
+        f"{SUBSCRIPTION_UNSETTLED_MAX:,} messages are locked or put off by nack, which is the"
+        " limit, so no others are delivered until some are settled or due.",
+        "Use shorter delays, or keep jobs that wait for long in a topic of their own.",
+    ),
+    "look_ahead": (
+        f"{SUBSCRIPTION_READY_MAX:,} messages wait for earlier ones of their key, or for their"
+        " pinned consumer, which is the limit, so later messages of other keys wait too.",
+        "Settle or park the messages at the head of these keys.",
+    ),
+    "parked": (
+        f"{SUBSCRIPTION_PARKED_MAX:,} messages are parked, which is the limit, so park() is refused"
+        " and messages without tries left are delivered again and again.",
+        "Replay parked messages, or give the subscription a dead_letter topic.",
+    ),
+    "consumers": (
+        f"It has {SUBSCRIPTION_CONSUMERS_MAX:,} consumers, which is the limit, so further ones are"
+        " refused.",
+        "Let several tasks read from one consumer.",
+    ),
+}
+"""The limits that a coordinator names, each with its effect and its remedy."""
+
+log = logging.getLogger(__name__)
+
+
+def limit_in_words(name: str) -> tuple[str, str]:
+    """The effect and the remedy of a limit, which may be one of a newer release."""
+    return LIMITS.get(name, (f"Its limit {name!r} is reached.", ""))
+
+
+class Notices:
+    """The notices of one consumer. wake: called when there is an error for the program."""
+
+    def __init__(self, topic: str, name: str, *, skip_lost: bool, wake: Callable[[], None]) -> None:
+        self.skips_lost = skip_lost
+        self._topic = topic
+        self._name = name
+        self._label = f"subscription {name} of {topic}"
+        self._wake = wake
+        self._error: AegisError | None = None
+        self._seldom = Seldom(log)
+        self._was_full = False
+
+    def check(self) -> None:
+        """Raise the error that the program has not got yet."""
+        error, self._error = self._error, None
+        if error is not None:
+            raise error
+
+    def _raise_soon(self, error: AegisError) -> None:
+        self._error = self._error or error
+        self._wake()
+
+    def lost(self, partition: int, what: str, **details: Any) -> None:
+        """Tell of messages that retention has removed before they were settled."""
+        text = (
+            f"Retention has removed {what} of {self._topic}/{partition} before the subscription"
+            f" {self._name} had settled them."
+        )
+        if self.skips_lost:
+            self._seldom.warn("lost", f"{text} They are skipped; describe() counts all as `lost`.")
+            return
+        details |= {"topic": self._topic, "partition": partition, "subscription": self._name}
+        self._raise_soon(OffsetOutOfRange(f"{text} lost='skip' skips them.", **details))
+
+    def lost_parked(self, count: int) -> None:
+        """Tell of parked messages that retention has removed. They are settled, so this is no error
+        before they are replayed."""
+        text = f"Retention has removed {count:,} of the parked messages of the {self._label}."
+        self._seldom.warn("lost parked", text)
+
+    def failed(self, error: AegisError) -> None:
+        """Tell of a failure after which the consumer tries again."""
+        cause = error.__cause__
+        if isinstance(cause, Throttled) and "consumers" in cause.details:
+            self._raise_soon(cause)
+        elif is_passing(error):
+            self.waits(str(error))
+        else:
+            self._raise_soon(error)
+
+    def waits(self, why: str) -> None:
+        self._seldom.warn("waits", f"Messages of the {self._label} wait: {why}")
+
+    def limited(self, limits: Iterable[str]) -> None:
+        """Tell of the limits that the coordinator has reached."""
+        for name in limits:
+            words = " ".join(limit_in_words(name))
+            self._seldom.warn(name, f"The {self._label} is held back: {words}")
+
+    def full(self, most: int) -> None:
+        """Tell that the program waits for messages while it holds as many as it may. That may be
+        its intention, so it is told only once."""
+        if not self._was_full:
+            self._was_full = True
+            log.warning(
+                "A consumer of the %s holds %d unsettled messages, which is its limit"
+                " (max_in_flight), so it gets no others until it settles some.",
+                self._label,
+                most,
+            )

@@ -1,0 +1,403 @@
+"""No unsettled message leaves a queue unnoticed, and no limit stops a queue in silence."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime
+
+import pytest
+
+from aegis_cluster import PersistentConfig, TopicPartition
+from aegis_cluster.broker.subscriptions import coordinator, dispatcher
+from aegis_cluster.broker.subscriptions.table import SubscriptionFold
+from aegis_cluster.client.connection.leaders import ask_leader
+from aegis_cluster.client.subscriptions import record_reader
+from aegis_cluster.errors import (
+    ConfigError,
+    OffsetOutOfRange,
+    SubscriptionNotFound,
+    Throttled,
+    TopicNotFound,
+)
+from aegis_cluster.event import Event, EventStore
+from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC
+from aegis_cluster.testing import simulated
+from aegis_cluster.wire.messages.records import DeleteRecords
+from tests.places import SimulatedCluster
+
+JOBS = TopicPartition("jobs", 0)
+
+
+@pytest.fixture
+def world():
+    with simulated(nodes=1) as made:
+        yield made
+
+
+@pytest.fixture
+def run(world):
+    return SimulatedCluster(world).run_with_engine
+
+
+def queue(engine, **options):
+    return engine.persistent_subscription("jobs", "workers", **options)
+
+
+async def fill(engine, *payloads, **options):
+    await engine.create_topic("jobs", **options)
+    async with queue(engine):
+        pass
+    await engine.publish_many("jobs", payloads)
+
+
+async def delete_records(engine, before=None):
+    cluster, deadline = engine.cluster, engine.deadline(None)
+
+    def ask(leader, log, until):
+        return cluster.ask(leader.endpoint, DeleteRecords(log, before), until)
+
+    await ask_leader(cluster, lambda: cluster.topic("jobs", deadline), 0, ask, deadline, try_s=2)
+
+
+async def shorten_retention(engine, topic="jobs"):
+    await engine.alter_topic(topic, retention="1s")
+    while (found := (await engine.offsets(topic))[0]).log_start < found.high_watermark:  # noqa: ASYNC110
+        await asyncio.sleep(0.5)
+    await engine.alter_topic(topic, retention="7d")
+
+
+async def restart(world):
+    world.nodes[0].kill()
+    world.nodes[0].start()
+
+
+async def counts(engine):
+    found = await queue(engine).describe()
+    return found.lost, found.skipped, found.lag[JOBS]
+
+
+async def unread(jobs):
+    pass
+
+
+async def known_to_the_coordinator(jobs):
+    await jobs.__aenter__()
+    await asyncio.sleep(0.5)
+
+
+async def given_back(jobs):
+    await anext(jobs)
+
+
+async def put_off(jobs):
+    await (await anext(jobs)).nack(delay=4)
+
+
+async def replayed(jobs):
+    await (await anext(jobs)).park()
+    await jobs.close()
+    await jobs.replay_parked()
+
+
+@pytest.mark.parametrize(
+    ("leave", "remove", "fails_over"),
+    [
+        (unread, shorten_retention, False),
+        (known_to_the_coordinator, delete_records, False),
+        (given_back, delete_records, False),
+        (given_back, delete_records, True),
+        (put_off, shorten_retention, False),
+        (put_off, delete_records, True),
+        (replayed, delete_records, False),
+        (replayed, delete_records, True),
+    ],
+)
+def test_a_lost_message_is_counted_and_raised_until_it_is_skipped(
+    world, run, caplog, leave, remove, fails_over
+):
+    async def work(engine):
+        await fill(engine, "lost")
+        jobs = queue(engine)
+        await leave(jobs)
+        await jobs.close()
+        assert await counts(engine) == (0, 0, 1)
+        await remove(engine)
+        if fails_over:
+            await restart(world)
+        assert await counts(engine) == (1, 0, 1)
+        for _ in range(2):
+            async with queue(engine) as jobs:
+                for _ in range(2):
+                    with pytest.raises(OffsetOutOfRange, match=r"offsets 0 to 0|1 of the") as told:
+                        await jobs.poll(timeout=6)
+        assert told.value.details["log_start"] == 1
+        assert await counts(engine) == (1, 0, 1)
+        await engine.publish("jobs", "next")
+        async with queue(engine, lost="skip") as jobs:
+            job = await anext(jobs)
+            await job.ack()
+            assert (job.payload, await jobs.poll(timeout=5)) == ("next", [])
+        await restart(world)
+        assert await counts(engine) == (1, 1, 0)
+        async with queue(engine) as jobs:
+            assert await jobs.poll(timeout=2) == []
+
+    run(work)
+    assert caplog.text.count("They are skipped") == 1
+
+
+def test_a_running_consumer_hears_of_a_loss_long_before_the_job_is_due(run):
+    async def work(engine):
+        await fill(engine, "later", "in hand")
+        async with queue(engine) as jobs:
+            later, in_hand = await anext(jobs), await anext(jobs)
+            await later.nack(delay=86_400)
+            await delete_records(engine)
+            with pytest.raises(OffsetOutOfRange, match="1 of the delivered messages"):
+                await jobs.poll(timeout=5)
+            await in_hand.ack()
+            assert await counts(engine) == (1, 0, 1)
+            await engine.publish("jobs", "next")
+            assert (await anext(jobs)).payload == "next"
+
+    run(work)
+
+
+def test_settled_messages_among_lost_ones_do_not_count(world, run):
+    async def work(engine):
+        await fill(engine, *range(4))
+        async with queue(engine) as jobs:
+            messages = [await anext(jobs) for _ in range(4)]
+            await jobs.ack(messages[1:3])
+        await engine.publish_many("jobs", range(4, 8))
+        await delete_records(engine, 7)
+        await restart(world)
+        assert await counts(engine) == (5, 0, 6)
+        async with queue(engine, lost="skip") as jobs:
+            await (await anext(jobs)).ack()
+            assert await jobs.poll(timeout=2) == []
+        assert await counts(engine) == (5, 5, 0)
+        await jobs.reset("earliest")
+        assert await counts(engine) == (0, 0, 1)
+
+    run(work)
+
+
+def test_a_lost_parked_message_is_a_warning_until_it_is_replayed(run, caplog):
+    async def work(engine):
+        await fill(engine, "odd")
+        async with queue(engine) as jobs:
+            await (await anext(jobs)).park()
+        await delete_records(engine)
+        assert await counts(engine) == (1, 0, 0)
+        async with queue(engine) as jobs:
+            assert await jobs.poll(timeout=3) == []
+            await jobs.replay_parked()
+            with pytest.raises(OffsetOutOfRange):
+                await jobs.poll()
+
+    run(work)
+    assert "removed 1 of the parked messages" in caplog.text
+
+
+def test_a_lost_message_without_tries_left_gets_a_letter_and_is_counted(run):
+    rules = {"max_deliveries": 1, "dead_letter": "dead"}
+
+    async def work(engine):
+        await engine.create_topic("jobs")
+        await engine.publish("jobs", "poison")
+        async with queue(engine, **rules) as jobs:
+            await anext(jobs)
+        await delete_records(engine)
+        async with queue(engine, lost="skip", **rules) as jobs:
+            assert await jobs.poll(timeout=3) == []
+        (letter,) = await engine.history("dead", 5)
+        assert "aegis-dead-letter-lost" in letter.headers
+        assert await counts(engine) == (1, 1, 0)
+
+    run(work)
+
+
+def test_a_message_that_compaction_has_replaced_is_not_lost(world, run, caplog):
+    async def work(engine):
+        await engine.create_topic("jobs", cleanup="compact")
+        await engine.publish("jobs", "old", key="a")
+        async with queue(engine) as jobs:
+            await (await anext(jobs)).nack(delay=20 * 86_400)
+        await engine.publish("jobs", "new", key="a")
+        for _ in range(3):
+            world.scheduler.skip(7 * 86_400 * 1_000_000)
+            await engine.publish("jobs", "new", key="a", timeout=10)
+            await asyncio.sleep(3)
+        assert "old" not in [one.payload for one in await engine.history("jobs", 9)]
+        async with queue(engine) as jobs:
+            while messages := await jobs.poll(timeout=2):
+                await jobs.ack(messages)
+        assert await counts(engine) == (0, 0, 0)
+
+    async def without_timeout():
+        async with SimulatedCluster(world).new_engine() as engine:
+            await work(engine)
+
+    world.run(without_timeout(), timeout=30 * 86_400)
+    assert "Retention" not in caplog.text
+
+
+@pytest.mark.parametrize("lost", ["raise", "skip"])
+def test_an_event_that_is_gone_when_its_message_comes_is_lost(run, lost):
+    """The consumer still has the message in its memory, but reads events from the log."""
+
+    async def work(engine):
+        store = EventStore(engine, "jobs", partitions=1)
+        await store.append("account-1", Event("Paid", 1))
+        async with store.persistent_subscription(
+            "workers", config=PersistentConfig(lost=lost)
+        ) as events:
+            await asyncio.sleep(1)
+            await shorten_retention(engine)
+            if lost == "raise":
+                with pytest.raises(OffsetOutOfRange):
+                    await events.poll(timeout=2)
+            else:
+                assert await events.poll(timeout=2) == []
+        assert await counts(engine) == ((1, 0, 1) if lost == "raise" else (1, 1, 0))
+
+    run(work)
+
+
+# ---- delays
+
+
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_a_delay_that_the_topic_cannot_keep_is_refused(run, monkeypatch, is_cached):
+    if not is_cached:
+        monkeypatch.setattr(record_reader, "REMEMBERED_BYTES_MAX", 0)
+
+    async def work(engine):
+        await fill(engine, "old", retention="20s")
+        await asyncio.sleep(8)
+        await engine.publish("jobs", "young", timestamp=datetime(2001, 1, 1, tzinfo=UTC))
+        async with queue(engine) as jobs:
+            old, young = await anext(jobs), await anext(jobs)
+            with pytest.raises(ConfigError, match="retention of 20s ends in 11s"):
+                await jobs.nack(iter([young, old]), delay=15)
+            await young.nack(delay=15)
+            await engine.alter_topic("jobs", retention="1m")
+            await old.nack(delay=15)
+            assert (await jobs.describe()).delayed == 2
+
+    run(work)
+
+
+# ---- deleted topics
+
+
+@pytest.mark.parametrize("is_made_again", [False, True])
+def test_a_queue_ends_with_its_topic(run, is_made_again):
+    async def work(engine):
+        await fill(engine, "later")
+        async with queue(engine) as jobs:
+            await (await anext(jobs)).nack(delay=1)
+            await engine.delete_topic("jobs")
+            if is_made_again:
+                await engine.create_topic("jobs")
+            assert await engine.list_subscriptions() == []
+            with pytest.raises(TopicNotFound):
+                await jobs.poll(timeout=5)
+        with pytest.raises(TopicNotFound):
+            await jobs.describe()
+        if is_made_again:
+            await engine.publish("jobs", "new")
+            async with queue(engine, max_deliveries=9) as again:
+                assert (await anext(again)).payload == "new"
+                assert (await again.describe()).unsettled == 1
+        await jobs.delete()
+        with pytest.raises(SubscriptionNotFound):
+            await jobs.delete()
+
+    run(work)
+
+
+def test_the_state_of_such_a_queue_is_dropped(world, run, monkeypatch):
+    monkeypatch.setattr(coordinator, "ORPHANS_EVERY_MS", 1_000)
+
+    async def work(engine):
+        await fill(engine, "never")
+        await engine.create_topic("stays")
+        async with engine.persistent_subscription("stays", "workers"):
+            await engine.delete_topic("jobs")
+        await asyncio.sleep(3)
+
+    run(work)
+    homes = [one for _, one in world.nodes[0].partitions() if one.name.topic == SUBSCRIPTIONS_TOPIC]
+    kept = [key for one in homes for key in one.state.of(SubscriptionFold).table.subscriptions]
+    assert kept == [("stays", "workers")]
+
+
+# ---- limits
+
+
+def test_the_limit_of_unsettled_messages_is_named(run, monkeypatch, caplog):
+    monkeypatch.setattr(dispatcher, "SUBSCRIPTION_UNSETTLED_MAX", 2)
+
+    async def work(engine):
+        await fill(engine, "later", "later", "now")
+        async with queue(engine) as jobs:
+            await jobs.nack([await anext(jobs), await anext(jobs)], delay=6)
+            assert await jobs.poll(timeout=4) == []
+            assert (await jobs.describe()).limits == ("unsettled",)
+            for _ in range(3):
+                await (await anext(jobs)).ack()
+            assert (await jobs.describe()).limits == ()
+
+    run(work)
+    assert caplog.text.count("put off by nack, which is the limit") == 1
+
+
+def test_the_limit_of_looking_ahead_is_named(run, monkeypatch, caplog):
+    monkeypatch.setattr(coordinator, "SUBSCRIPTION_READY_MAX", 3)
+
+    async def work(engine):
+        await engine.create_topic("jobs")
+        await engine.publish_many("jobs", range(5), ["hot"] * 5)
+        async with queue(engine, ordered=True) as jobs:
+            await anext(jobs)
+            await engine.publish("jobs", "waits", key="other")
+            assert await jobs.poll(timeout=4) == []
+            assert (await jobs.describe()).limits == ("look_ahead",)
+
+    run(work)
+    assert "later messages of other keys wait too" in caplog.text
+
+
+def test_the_limits_of_parked_messages_and_of_one_consumer_are_named(run, monkeypatch, caplog):
+    monkeypatch.setattr(coordinator, "SUBSCRIPTION_PARKED_MAX", 1)
+
+    async def work(engine):
+        await fill(engine, *range(3))
+        async with queue(engine, max_in_flight=1) as jobs:
+            await (await anext(jobs)).park()
+            await anext(jobs)
+            assert await jobs.poll(timeout=5) == []
+            assert (await jobs.describe()).limits == ("parked",)
+
+    run(work)
+    assert "are parked, which is the limit" in caplog.text
+    assert caplog.text.count("its limit (max_in_flight)") == 1
+
+
+def test_a_consumer_too_many_is_refused_until_there_is_room(run, monkeypatch):
+    monkeypatch.setattr(coordinator, "SUBSCRIPTION_CONSUMERS_MAX", 1)
+
+    async def work(engine):
+        await fill(engine, "job")
+        async with queue(engine) as first:
+            await anext(first)
+            async with queue(engine) as second:
+                with pytest.raises(Throttled, match="1 consumers, which is the limit"):
+                    await second.poll(timeout=15)
+                assert (await first.describe()).limits == ("consumers",)
+                await first.close()
+                assert len(await second.poll(timeout=5)) == 1
+
+    run(work)

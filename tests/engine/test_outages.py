@@ -1,0 +1,227 @@
+"""Readers outlive an outage, and a call that cannot wait has the best reason that a node gave."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from aegis_cluster import PersistentConfig, StreamingEngine
+from aegis_cluster.broker.groups import decisions
+from aegis_cluster.client.connection.status import cluster_status
+from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.errors import AegisError, CorruptLog, RequestTimeout, Unavailable
+from aegis_cluster.event import Event, EventStore
+from aegis_cluster.testing import simulated
+
+
+def stop(*nodes):
+    for node in nodes:
+        node.held_down = True
+        node.kill()
+
+
+def start(*nodes):
+    for node in nodes:
+        node.held_down = False
+        node.start()
+
+
+async def connected(world):
+    return await StreamingEngine.connect(world.bootstrap, request_timeout=5).start()
+
+
+# Each reader calls `handle` with every number. The outage begins while it handles the first one.
+
+
+async def worker(engine, handle):
+    async with engine.persistent_subscription("numbers", "workers", ack_timeout="5s") as jobs:
+        async for job in jobs:
+            await handle(job.payload)
+            with suppress(AegisError):
+                await job.ack()
+
+
+async def at_most_once(engine, handle):
+    options = {"delivery_mode": "at_most_once", "max_poll_records": 1, "start": "earliest"}
+    async with engine.subscribe("numbers", group="g", **options) as messages:
+        async for message in messages:
+            await handle(message.payload)
+
+
+async def exactly_once(engine, handle):
+    options = {"delivery_mode": "exactly_once", "start": "earliest"}
+    async with (
+        engine.subscribe("numbers", group="g", **options) as messages,
+        engine.producer(transactional_id="t") as producer,
+    ):
+        while True:
+            for message in await messages.poll(1, timeout=1):
+                with suppress(AegisError):
+                    async with producer.transaction(messages) as transaction:
+                        await handle(message.payload)
+                        await transaction.send_offsets(messages)
+
+
+async def event_worker(engine, handle):
+    store = EventStore(engine)
+    async with store.persistent_subscription(
+        "workers", config=PersistentConfig(ack_timeout="5s")
+    ) as events:
+        await asyncio.sleep(1)
+        first = await anext(events)
+        await first.ack()
+        events._read.clear()  # so that the next event has to be read from the log
+        await asyncio.sleep(0.2)
+        await handle(first.data)
+        async for event in events:
+            await handle(event.data)
+            with suppress(AegisError):
+                await event.ack()
+
+
+async def one_stream(engine, handle):
+    async with EventStore(engine).subscribe("account") as events:
+        await handle(0)
+        async for event in events:
+            await handle(event.data)
+
+
+@pytest.mark.parametrize("read", [worker, at_most_once, exactly_once, event_worker, one_stream])
+def test_a_reader_outlives_an_outage(read):
+    async def main(world):
+        engine, got, has_begun = await connected(world), set(), asyncio.Event()
+
+        async def write(number):
+            await engine.publish("numbers", number)
+            await EventStore(engine).append("account", Event("Paid", number))
+
+        async def handle(number):
+            got.add(number)
+            if not has_begun.is_set():
+                stop(*world.nodes)
+                has_begun.set()
+
+        await engine.create_topic("numbers")
+        for number in range(3):
+            await write(number)
+        reading = asyncio.create_task(read(engine, handle))
+        await has_begun.wait()
+        await asyncio.sleep(75)
+        start(*world.nodes)
+        await write(3)
+        while 3 not in got and not reading.done():  # noqa: ASYNC110 - simulated time
+            await asyncio.sleep(0.5)
+        assert not reading.done(), reading.exception()
+        assert got == {0, 1, 2, 3} or (read is at_most_once and len(got) == 3)
+
+    with simulated(nodes=1) as world:
+        world.run(main(world), timeout=200)
+
+
+def test_a_subscriber_tries_again_after_a_refusal(monkeypatch):
+    async def main(world):
+        engine = await connected(world)
+        await engine.create_topic("numbers")
+        await engine.publish("numbers", 1)
+        async with engine.subscribe("numbers", start="earliest") as messages:
+            with monkeypatch.context() as patch:
+                damaged = CorruptLog("The only replica is damaged.")
+                patch.setattr(Fetcher, "_take_frames", lambda f, at, *_: f._refused(at, damaged))
+                with pytest.raises(CorruptLog):
+                    await messages.poll()
+            assert [one.payload for one in await messages.poll()] == [1]
+
+    with simulated(nodes=1) as world:
+        world.run(main(world))
+
+
+@pytest.mark.parametrize("streams", ["account", "*"])
+def test_an_event_subscription_does_not_take_an_error_for_its_end(streams):
+    failures = [OSError("not now")]
+
+    def upcast(event):
+        if failures:
+            raise failures.pop()
+        return event
+
+    async def main(world):
+        store = EventStore(await connected(world), upcasters={"Odd": upcast})
+        await store.append("account", Event("Paid", 0))
+        async with store.subscribe(streams) as events:
+            assert (await anext(events)).data == 0
+            await store.append("account", Event("Odd", 1))
+            with pytest.raises(OSError, match="not now"):
+                await anext(events)
+            assert (await anext(events)).data == 1
+
+    with simulated(nodes=1) as world:
+        world.run(main(world))
+
+
+# ---- reasons
+
+
+def test_a_node_that_runs_alone_says_which_ones_to_start():
+    async def main(world):
+        await (await connected(world)).create_topic("orders")
+        await asyncio.sleep(3)
+        stop(*world.nodes)
+        start(world.nodes[0])
+        reason = "node-1 runs, but the cluster has no majority: start node-2 or node-3"
+        for timeout in (1, 5):
+            with pytest.raises(Unavailable, match=reason) as told:
+                await StreamingEngine.connect(world.bootstrap, request_timeout=timeout).start()
+            assert "Is it running?" not in str(told.value)
+        status = await cluster_status(world.bootstrap, 5)
+        assert reason in status["nodes"][0]["shards"][0]["no_majority"]
+
+    with simulated() as world:
+        world.run(main(world))
+
+
+def test_every_call_without_a_majority_names_the_missing_nodes():
+    async def main(world):
+        engine = await connected(world)
+        await engine.create_topic("orders")
+        await engine.publish("orders", 1)
+        jobs = engine.persistent_subscription("orders", "workers")
+        async with jobs, engine.subscribe("orders", group="g"):
+            pass
+        stop(*world.nodes[1:])
+        await asyncio.sleep(3)
+        calls = [
+            engine.publish("orders", 2),
+            engine.create_topic("more"),
+            engine.offsets("orders"),
+            engine.history("orders", 1),
+            engine.group("g").describe(),
+            engine.subscribe("orders", group="g").__aenter__(),
+            jobs.describe(),
+        ]
+        for error in await asyncio.gather(*map(_awaited, calls), return_exceptions=True):
+            assert isinstance(error, RequestTimeout)
+            assert "no connection to node-2, node-3" in str(error)
+
+    with simulated() as world:
+        world.run(main(world))
+
+
+async def _awaited(call):
+    return await call
+
+
+def test_a_member_too_many_is_told_of_the_limit(monkeypatch, caplog):
+    monkeypatch.setattr(decisions, "GROUP_MEMBERS_MAX", 1)
+
+    async def main(world):
+        engine = await connected(world)
+        await engine.create_topic("orders")
+        async with engine.subscribe("orders", group="g"):
+            with pytest.raises(RequestTimeout, match="1 members, the limit"):
+                await engine.subscribe("orders", group="g").__aenter__()
+
+    with simulated(nodes=1) as world:
+        world.run(main(world))
+    assert caplog.text.count("A member of group g waits") == 1
