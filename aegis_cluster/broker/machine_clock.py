@@ -78,9 +78,12 @@ class MachineClock:
 
 def this_machines_clock() -> MachineClock:
     """Return a clock that reads this machine's time."""
+    # Joins compare the times of different logs. If the two clocks stepped to their next millisecond
+    # at different moments, a log could date a frame before an earlier one of another log.
+    phase_ns = (time.time_ns() - steady_ns()) % 1_000_000
     return MachineClock(
         read_wall_ms=lambda: time.time_ns() // 1_000_000,
-        steady_ms=lambda: steady_ns() // 1_000_000,
+        steady_ms=lambda: (steady_ns() + phase_ns) // 1_000_000,
         boot=system.boot_id(),
         is_kept_right=system.is_clock_synchronised,
     )

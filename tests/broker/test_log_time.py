@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 
-from aegis_cluster.broker.machine_clock import PATIENCE_MS, MachineClock
+from aegis_cluster.broker.machine_clock import PATIENCE_MS, MachineClock, this_machines_clock
 from aegis_cluster.broker.replica.log_time import MARKS_MAX, LogTime
 from aegis_cluster.ids import LogIndex
 
@@ -238,6 +238,30 @@ def test_clock_frames_of_other_versions_are_ignored() -> None:
     assert age_of_first(replica) == DAY_MS
     replica.time.read(LogIndex(4), START_MS, b"\x93\x01\x02\x03")  # a frame of a later version
     replica.check()
+
+
+def test_a_new_leader_makes_up_for_the_delay_of_its_last_frame() -> None:
+    world = World()
+    first, second = (Replica(Machine(world, name, has_ntp=True)) for name in ("one", "two"))
+    first.lead()
+    world.wait(400)
+    second.follow(first)
+    second.lead()
+    second.write()
+    second.check()
+    assert second.frames[-1].time_ms == START_MS + world.now_ms
+
+
+def test_logs_of_one_machine_agree_whenever_they_began(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_ns = 0
+    monkeypatch.setattr("time.time_ns", lambda: START_MS * 1_000_000 + now_ns)
+    monkeypatch.setattr("aegis_cluster.broker.machine_clock.steady_ns", lambda: now_ns + 450_000)
+    logs = []
+    for _ in range(10):
+        now_ns += 130_000
+        logs.append(LogTime(this_machines_clock()))
+        logs[-1].set(LogIndex(1))
+        assert {log.now() for log in logs} == {START_MS + now_ns // 1_000_000}
 
 
 def test_marks_are_bounded() -> None:

@@ -98,7 +98,10 @@ class LogTime:
     def set(self, at: LogIndex) -> tuple[int, bytes]:
         """Set the clock to the time of day, and return the append time and payload of its frame."""
         clocks, wall_ms = self._clock.even_clocks(), self._clock.wall_ms()
-        lived_ms = self.now() if self._has_watched else max(self.now(), self._lived_to(clocks))
+        lived_ms, known_ms = self.now(), self._lived_to(clocks)
+        # A follower's clock is behind by the time that the last frame took to reach it.
+        if not self._has_watched or known_ms - lived_ms < OFF_MS:
+            lived_ms = max(lived_ms, known_ms)
         time_ms = wall_ms if wall_ms - lived_ms >= OFF_MS else lived_ms
         skipped_ms = time_ms - lived_ms if at > 1 else 0
         self._run_from(time_ms)
