@@ -9,6 +9,7 @@ import pytest
 
 from aegis_cluster import TopicConfig
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.suggestions import many_instead
 from aegis_cluster.errors import ConfigError, Misuse
 
 
@@ -41,7 +42,7 @@ def test_collections_are_accepted_as_many_values(value: Any) -> None:
         (5, "give a list"),
         ({"a": 1}, "give a list"),
         (Row(1), "give a list"),
-        (Frame(), 'give its rows: df.to_dict("records")'),
+        (Frame(), many_instead(Frame())),
     ],
 )
 def test_a_single_value_is_refused_where_many_are_needed(value: Any, hint: str) -> None:

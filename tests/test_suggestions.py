@@ -6,7 +6,9 @@ import array
 import asyncio
 import sqlite3
 from collections import OrderedDict, UserDict, deque
+from dataclasses import make_dataclass
 from datetime import UTC, datetime
+from decimal import Decimal
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -110,7 +112,9 @@ def test_a_future_is_not_taken_for_a_collection() -> None:
 @pytest.mark.parametrize(
     ("value", "said"),
     [
-        (DataFrame(), 'df.to_dict("records")'),
+        (DataFrame(), '.where(df.notna(), None).to_dict("records")'),
+        (make_dataclass("Order", [("payload", int, 0)])(), "dataclasses.asdict"),
+        (Decimal(1), "str(…)"),
         (ndarray(2, float), ".tolist()"),
         (later(), "async for"),
         (later, "call it"),

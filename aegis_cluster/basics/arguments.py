@@ -66,7 +66,7 @@ def name(value: str, what: str = "topic") -> str:
     found: str = instance(value, str, what, "give its name, as text")
     if not is_unicode(found):
         raise Misuse(f"{what} is {found!r}; half a surrogate pair cannot be part of a name.")
-    return found
+    return str.__str__(found)  # also of a subclass, such as a `StrEnum`
 
 
 def is_unicode(text: str) -> bool:

@@ -7,6 +7,7 @@ Types are recognised by their methods, so that no other library has to be instal
 from __future__ import annotations
 
 from collections.abc import AsyncIterable, Awaitable, Iterable, Mapping
+from dataclasses import is_dataclass
 from enum import Enum
 from inspect import isroutine
 from typing import Any, Final
@@ -14,7 +15,10 @@ from typing import Any, Final
 _TABLES: Final = {
     "to_dicts": "give its rows: df.to_dicts()",  # polars
     "to_pylist": "give its rows: table.to_pylist()",  # pyarrow
-    "iterrows": 'give its rows: df.to_dict("records")',  # pandas
+    "iterrows": (  # pandas
+        'give its rows: df.astype(object).where(df.notna(), None).to_dict("records"), after'
+        ' df[name] = df[name].astype("string") for each column of times'
+    ),
 }
 """The suggestions for tables, by the name of a method that the table has. Here and below, the first
 match counts."""
@@ -23,12 +27,18 @@ _NUMBERS: Final = {"tolist": "give its .tolist()"}
 _RECORDS: Final = {
     "_asdict": "give its ._asdict()",  # named tuples
     "model_dump": 'give its .model_dump(mode="json")',  # pydantic
+    "__struct_fields__": "give msgspec.to_builtins(…) of it",
+    "__attrs_attrs__": "give attrs.asdict(…) of it",
     "keys": "give dict(…) of it",  # mappings, rows of databases
 }
 _OTHERS: Final = {
     "isoformat": "give its .isoformat()",
     "total_seconds": "give its .total_seconds()",
     "payload": "give its .payload",
+}
+_BY_NAME: Final = {
+    **dict.fromkeys(("NaTType", "NAType"), "give None"),  # pandas
+    **dict.fromkeys(("Decimal", "UUID", "PosixPath", "WindowsPath"), "give str(…) of it"),
 }
 _BUFFERS: Final = bytes | bytearray | memoryview
 
@@ -46,8 +56,7 @@ def is_series(value: Any) -> bool:
 
 
 def many_instead(value: Any) -> str | None:
-    """Suggest how to turn a value into a series, for example 'give its rows:
-    df.to_dict("records")'."""
+    """Suggest how to turn a value into a series, for example "call it"."""
     if isinstance(value, Awaitable):
         return "await it first"
     if isinstance(value, AsyncIterable):
@@ -59,7 +68,10 @@ def many_instead(value: Any) -> str | None:
 
 def json_instead(value: Any) -> str:
     """Suggest how to replace a value that JSON does not support."""
-    found = many_instead(value) or _way(value, _RECORDS | _OTHERS)
+    kind = type(value)
+    if is_dataclass(kind) and not kind.__module__.startswith("aegis_cluster."):
+        return "give dataclasses.asdict(…) of it"
+    found = _BY_NAME.get(kind.__name__) or many_instead(value) or _way(value, _RECORDS | _OTHERS)
     if found is not None:
         return found
     if isinstance(value, Enum):

@@ -20,7 +20,7 @@ def packed(state: Any, name: str) -> str | bytes:
     """Encode a state as JSON text if possible, else as bytes. name: describes the state in errors.
     Raises `UnsupportedPayload`."""
     try:
-        return to_json(state, name).decode()
+        return to_json(state, name, same_types=True).decode()
     except UnsupportedPayload:
         return _packed(state, name)
 

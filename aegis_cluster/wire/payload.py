@@ -4,7 +4,8 @@ The idea: bytes are stored as they are, text as UTF-8 and JSON-like values as JS
 names the kind, so Kafka clients can read the value and ours get an equal one back.
 
 The rule it protects: a value that would not come back equal (a tuple, a key that is not a string,
-NaN) is refused before it is sent, never changed silently.
+NaN) is refused before it is sent, never changed silently. A value of a subclass, such as a
+`StrEnum` or a `defaultdict`, comes back equal, with the type from which its class is derived.
 
 msgspec writes and reads JSON in a fifth of the time of Python's own module, which is used only for
 text that msgspec refuses.
@@ -42,8 +43,18 @@ _JSON: Final = b"j"
 _BYTES_KEY: Final = b"b"
 _PLAIN_TYPES: Final = frozenset({str, bool, type(None)})
 _FLAT_TYPES: Final = _PLAIN_TYPES | {int, float}
+_JSON_TYPES: Final = _FLAT_TYPES | {list, dict}
 _INTEGER_USUAL: Final = 2**63
 _HALF_A_PAIR: Final = "which holds half a surrogate pair, and UTF-8 cannot carry that."
+
+_BASE_VALUES: Final[dict[type[Any], Callable[[Any], Any]]] = {
+    str: str.__str__,  # `str(member)` is the name of some enumerations' members
+    int: int.__int__,
+    float: float.__float__,
+    bytes: bytes.__bytes__,
+    list: list,
+    dict: lambda value: dict(value.items()),
+}
 
 _JSON_ONLY: Final = [(PAYLOAD_HEADER, _JSON)]
 
@@ -60,20 +71,46 @@ def encode_payload(value: Payload) -> tuple[bytes | None, list[Header]]:
         return value, []  # type: ignore[return-value]  # narrowed by `kind`
     if kind is str:
         return _utf8(value, "payload"), [(PAYLOAD_HEADER, _TEXT)]  # type: ignore[arg-type]
+    if kind is not dict and isinstance(value, str | bytes):
+        base = base_value(value)
+        if base is not value:
+            return encode_payload(base)
     return to_json(value), [(PAYLOAD_HEADER, _JSON)]
 
 
-def to_json(value: Any, name: str = "payload") -> bytes:
-    """Encode a JSON-like value so that it comes back equal and with the same types.
+def base_value(value: Any) -> Any:
+    """Convert a value of a subclass to an equal `str`, `int`, `float`, `bytes`, `list` or `dict`.
+    Any other value is returned itself, and so are the items of lists and dicts."""
+    kind = type(value)
+    if kind not in _FLAT_TYPES and kind not in _BASE_VALUES:
+        for base, convert in _BASE_VALUES.items():
+            if isinstance(value, base):
+                converted = convert(value)
+                return converted if base is float or converted == value else value
+    return value
+
+
+def _base_values(value: Any) -> Any:
+    """Apply `base_value` at all levels of a value that was checked."""
+    value = base_value(value)
+    if type(value) is dict:
+        return {base_value(key): _base_values(item) for key, item in value.items()}
+    return list(map(_base_values, value)) if type(value) is list else value
+
+
+def to_json(value: Any, name: str = "payload", *, same_types: bool = False) -> bytes:
+    """Encode a JSON-like value so that it comes back equal.
 
     Raises `UnsupportedPayload`, which names the wrong value and the reason:
     "payload['lines'][0]['tax'] is …". Raises `MessageTooLarge` for more values than a message can
     hold.
 
-    name: the name of the value in errors.
+    name: the name of the value in errors. same_types: refuse values of subclasses.
     """
-    if type(value) is not dict or not _is_flat(value):
-        _refuse_unequal(value, name)
+    if (type(value) is not dict or not _is_flat(value)) and _refuse_unequal(value, name):
+        if same_types:
+            raise UnsupportedPayload(f"{name} has a value that would come back with another type.")
+        value = _base_values(value)
     try:
         return _WRITE(value)
     except UnicodeEncodeError:
@@ -108,7 +145,7 @@ def encode_payloads(values: Sequence[Any]) -> tuple[Sequence[bytes], list[Header
             return list(map(str.encode, values)), [(PAYLOAD_HEADER, _TEXT)]
         except UnicodeEncodeError:
             return None
-    if not kinds or kinds & {bytes, str, type(None)}:
+    if not kinds or any(issubclass(kind, bytes | str | None) for kind in kinds):
         return None
     try:
         encoded = list(map(to_json, values))
@@ -165,12 +202,13 @@ def encode_key(key: str | bytes | None) -> tuple[bytes | None, list[Header]]:
         return _utf8(key, "key"), []
     if type(key) is bytes:
         return key, [(KEY_HEADER, _BYTES_KEY)]
+    if isinstance(key, str | bytes) and (base := base_value(key)) is not key:
+        return encode_key(base)
     have = type(key).__name__
-    raise UnsupportedPayload(
-        f"A key is str, bytes or None; this one is {have}. A payload is given by its name:"
-        " Message(payload=…).",
-        have=have,
-    )
+    hint = "Give it as text: str(key)."
+    if isinstance(key, dict | list):
+        hint = "A payload is given by its name: Message(payload=…)."
+    raise UnsupportedPayload(f"A key is str, bytes or None; this one is {have}. {hint}", have=have)
 
 
 def decode_key(key: bytes | None, headers: Sequence[Header]) -> str | bytes | None:
@@ -239,8 +277,10 @@ def _too_deep(value: Any) -> bool:
     return bool(level)
 
 
-def _refuse_unequal(value: Any, name: str) -> None:
-    """Check level by level, which also finds a value that contains itself."""
+def _refuse_unequal(value: Any, name: str) -> bool:
+    """Check level by level, which also finds a value that contains itself. Returns whether there
+    are values of subclasses."""
+    derived: set[type[Any]] = set()
     levels: list[list[Any]] = [[[value]]]
     while levels[-1]:
         if len(levels) > limits.PAYLOAD_DEPTH_MAX + 1:
@@ -251,7 +291,7 @@ def _refuse_unequal(value: Any, name: str) -> None:
             )
         nested: list[Any] = []
         for container in levels[-1]:
-            fault = _fault_in(container, nested)
+            fault = _fault_in(container, nested, derived)
             if fault is not None:
                 item, reason = fault
                 raise UnsupportedPayload(f"{_place(item, levels, name)} {reason}")
@@ -262,23 +302,29 @@ def _refuse_unequal(value: Any, name: str) -> None:
                     at_most=limits.MESSAGE_BYTES_MAX,
                 )
         levels.append(nested)
+    return bool(derived)
 
 
-def _fault_in(container: Any, nested: list[Any]) -> tuple[Any, str] | None:
+def _fault_in(container: Any, nested: list[Any], derived: set[type[Any]]) -> tuple[Any, str] | None:
     """Return the first item in a list or dict that would not come back equal, and the reason.
 
-    Nested lists and dicts are added to `nested`.
+    Nested lists and dicts are added to `nested`, and subclasses to `derived`.
     """
     items = container
-    if type(container) is dict:
+    if isinstance(container, dict):
         for key in container:
             if type(key) is not str:
-                return container, f"has the key {key!r:.60}; JSON has text for keys only."
+                if type(base_value(key)) is not str:
+                    return container, f"has the key {key!r:.60}; JSON has text for keys only."
+                derived.add(type(key))
             if not key.isascii() and not is_unicode(key):
                 return container, f"has the key {key!r:.60}, {_HALF_A_PAIR}"
         items = container.values()
     for item in items:
         kind = type(item)
+        if kind not in _JSON_TYPES:
+            derived.add(kind)
+            kind = type(base_value(item))
         if kind is str:
             if not item.isascii() and not is_unicode(item):
                 return item, f"is {item!r:.60}, {_HALF_A_PAIR}"
@@ -306,7 +352,7 @@ def _place(item: Any, levels: list[list[Any]], name: str) -> str:
     keys: list[str] = []
     for level in reversed(levels[1:]):
         for container in level:
-            pairs = container.items() if type(container) is dict else enumerate(container)
+            pairs = container.items() if isinstance(container, dict) else enumerate(container)
             found = next((key for key, inner in pairs if inner is item), None)
             if found is not None:
                 keys.append(f"[{found!r:.60}]")

@@ -2,7 +2,8 @@
 
 More types are possible than in a message (tuples, times, decimals, sets), because the functions of
 a processor may return them. A value that would not come back equal and with the same type is
-refused, never changed.
+refused, never changed. Only in records and keys, a value of a subclass of JSON's types comes back
+with the base type, as it does from a topic.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from zoneinfo import ZoneInfo
 import msgpack
 
 from aegis_cluster.errors import CorruptRecord, UnsupportedPayload
+from aegis_cluster.wire.payload import base_value
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -61,7 +63,12 @@ _pack_plain: Final = msgpack.Packer(strict_types=True).pack
 
 def pack(value: Any) -> bytes:
     """Encode a value. Raises `UnsupportedPayload` if it would not come back equal."""
-    return _packed(value, _time)
+    return _packed(value, _in_state)
+
+
+def pack_record(value: Any) -> bytes:
+    """Encode a value as `pack` does, and also one with values of subclasses."""
+    return _packed(value, _in_record)
 
 
 def pack_key(key: Any) -> bytes:
@@ -69,11 +76,24 @@ def pack_key(key: Any) -> bytes:
 
     A local time counts by its offset from UTC, in any time zone. Raises `UnsupportedPayload`.
     """
-    return _packed(key, _time_of_key)
+    return _packed(key, _in_key)
 
 
-def _packed(value: Any, time: Callable[[datetime], msgpack.ExtType], depth: int = 0) -> bytes:
-    """time: writes times. depth: number of tuples and sets around the value."""
+def _in_state(value: Any) -> Any:
+    return _time(value) if type(value) is datetime else value
+
+
+def _in_record(value: Any) -> Any:
+    return _time(value) if type(value) is datetime else base_value(value)
+
+
+def _in_key(value: Any) -> Any:
+    return _time_of_key(value) if type(value) is datetime else base_value(value)
+
+
+def _packed(value: Any, convert: Callable[[Any], Any], depth: int = 0) -> bytes:
+    """convert: for times and subclasses; it returns other values themselves. depth: number of
+    tuples and sets around the value."""
     packed: bytes
     try:
         packed = _pack_plain(value)
@@ -84,7 +104,7 @@ def _packed(value: Any, time: Callable[[datetime], msgpack.ExtType], depth: int 
                 " nested in it, or one contains itself."
             ) from None
         try:
-            extension = partial(_extension, time, depth + 1)
+            extension = partial(_extension, convert, depth + 1)
             packed = msgpack.packb(value, default=extension, strict_types=True)
         except (TypeError, ValueError, AttributeError, RecursionError) as cause:
             raise UnsupportedPayload(f"A processor cannot keep this value: {cause}") from cause
@@ -126,17 +146,15 @@ def unpack(data: bytes) -> Any:
         raise CorruptRecord(f"The state of a processor does not decode: {why}") from why
 
 
-def _extension(
-    time: Callable[[datetime], msgpack.ExtType], depth: int, value: Any
-) -> msgpack.ExtType:
+def _extension(convert: Callable[[Any], Any], depth: int, value: Any) -> Any:
     """Encode a value of a type that msgpack does not have."""
     kind = type(value)
     if kind is int:  # of more than 64 bits
         return msgpack.ExtType(_INTEGER, str(value).encode())
     if kind is tuple:
-        return msgpack.ExtType(_TUPLE, _packed(list(value), time, depth))
-    if kind is datetime:
-        return time(value)
+        return msgpack.ExtType(_TUPLE, _packed(list(value), convert, depth))
+    if (converted := convert(value)) is not value:
+        return converted
     if kind is date:
         return msgpack.ExtType(_DATE, value.isoformat().encode())
     if kind is timedelta:
@@ -146,7 +164,7 @@ def _extension(
         return msgpack.ExtType(_DECIMAL, str(value).encode())
     if kind is set or kind is frozenset:
         # Sorted, because the order of a set differs between processes.
-        items = sorted(_packed(item, time, depth) for item in value)
+        items = sorted(_packed(item, convert, depth) for item in value)
         return msgpack.ExtType(_SET if kind is set else _FROZENSET, pack(items))
     raise TypeError(
         f"{kind.__name__} {value!r:.80} is none of the types that come back equal (JSON-like"
