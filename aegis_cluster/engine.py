@@ -21,7 +21,7 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Final, Literal, ParamSpec, TypeVar
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.earlier_calls import EarlierCalls
@@ -155,7 +155,7 @@ class StreamingEngine(EarlierCalls):
         cls,
         path: str | Path,
         *,
-        durability: str = "fsync",
+        durability: Literal["fsync", "memory"] = "fsync",
         request_timeout: Seconds | None = None,
         config: StreamingConfig | None = None,
         kafka: str | None = None,
@@ -683,7 +683,8 @@ class StreamingEngine(EarlierCalls):
         first message on. group: share the messages with all members of this group, and continue at
         its committed positions. A message counts as handled when the program asks for the next one,
         so a message is delivered again if the program crashes while it handles it. `ack_mode`
-        changes this. filter: deliver only the messages that match. Other options are those of
+        changes this, and so does the setting `auto_commit = false`.
+        filter: deliver only the messages that match. Other options are those of
         `SubscribeConfig`, as keywords or as an object. With an object, a message counts as handled
         only after `ack()`, unless `ack_mode` says otherwise.
 
@@ -696,7 +697,7 @@ class StreamingEngine(EarlierCalls):
         names = _names(topics)
         if group is not None:
             options["group_id"] = group
-        if options.get("group_id") is not None:
+        if options.get("group_id") is not None and self.settings.consumer.auto_commit is None:
             options.setdefault("ack_mode", AckMode.AUTO)
         config = given(SubscribeConfig, config, options)
         if filter is not None:

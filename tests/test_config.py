@@ -21,7 +21,6 @@ default_retention = "7d"
 
 [streaming.consumer]
 max_poll_records = 500
-auto_commit = false
 session_timeout = "30s"
 
 [streaming.cdc]

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from aegis_cluster.cdc.events import ChangeEvent, ChangeSource
+    from aegis_cluster.client.read.subscribe_config import AckWord
 
     Row = Mapping[str, Any]
 
@@ -35,7 +36,8 @@ class CDCConfig:
     name: the subscription's name. A named subscription continues where it stopped, and shares the
     feed's partitions with others of the same name. None: it begins at `start` each time. group_id:
     another name for `name`. ack_mode: with AUTO a change is acknowledged when the next one is
-    requested, with MANUAL when `ack()` is called. Raises `ConfigError`.
+    requested, with MANUAL when `ack()` is called; None: AUTO, unless the settings have
+    `auto_commit = false`. Raises `ConfigError`.
     """
 
     operations: Iterable[Operation | str] | None = None
@@ -46,7 +48,7 @@ class CDCConfig:
     snapshot: bool = True
     name: str | None = None
     start: Offset = Offset.EARLIEST
-    ack_mode: AckMode = AckMode.AUTO
+    ack_mode: AckMode | AckWord | None = None
     group_id: InitVar[str | None] = None
 
     def __post_init__(self, group_id: str | None) -> None:

@@ -87,10 +87,12 @@ class ChangeSubscription:
         self._tables_now = tables_now
         if tuple(tables) == ("*",) and not config.masks and not config.columns:
             self._tables_now = None
+        usual = AckMode.MANUAL if engine.settings.consumer.auto_commit is False else AckMode.AUTO
+        self._ack_mode = config.ack_mode or usual
         reading = SubscribeConfig(
             group_id=config.name,
             start=config.start,
-            ack_mode=config.ack_mode if config.name is not None else None,
+            ack_mode=self._ack_mode if config.name is not None else None,
         )
         self._fetched: deque[ReceivedMessage] = deque()
         self._changes: list[ChangeEvent] = []
@@ -187,7 +189,7 @@ class ChangeSubscription:
     async def _check_transactions(self) -> None:
         if self._has_transactions:
             return
-        if self._config.name is not None and self._config.ack_mode is not AckMode.MANUAL:
+        if self._config.name is not None and self._ack_mode is not AckMode.MANUAL:
             raise Misuse(
                 "Transactions of a named subscription need ack_mode=AckMode.MANUAL and their ack()."
             )
@@ -202,7 +204,7 @@ class ChangeSubscription:
         seen = None
         if change is not None and is_table(change.source, self._tables):
             seen = self._config.seen(change)
-        if seen is None and self._config.ack_mode is AckMode.MANUAL:
+        if seen is None and self._ack_mode is AckMode.MANUAL:
             await message.ack()  # the caller never sees it
         return seen
 

@@ -11,7 +11,17 @@ from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import partial
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol, TypeVar
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Final,
+    Literal,
+    NamedTuple,
+    Protocol,
+    TypeAlias,
+    TypeVar,
+)
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.arguments import is_unicode
@@ -32,7 +42,7 @@ M = TypeVar("M", bound="Message")
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 RESERVED_HEADERS: Final = ("aegis", "aegis-key")
 NO_HEADERS: Final[Mapping[str, str | bytes]] = MappingProxyType({})
-"""The headers of every message without any."""
+"""Stands for the headers of a message without any, until the program asks for them."""
 
 
 _LEFT_OUT: Final[Any] = object()
@@ -146,6 +156,8 @@ class ReceivedMessage(Message):
     @property
     def headers(self) -> Mapping[str, str | bytes]:
         """The headers, as they were published."""
+        if self._headers is NO_HEADERS:
+            self._headers = {}
         return self._headers
 
     @property
@@ -195,7 +207,7 @@ class ReceivedMessage(Message):
     def __repr__(self) -> str:
         return (
             f"ReceivedMessage(key={self._key!r}, payload={self._payload!r},"
-            f" headers={self._headers!r}, timestamp={self.timestamp!r}, topic={self._topic!r},"
+            f" headers={self.headers!r}, timestamp={self.timestamp!r}, topic={self._topic!r},"
             f" partition={self._partition}, offset={self._offset})"
         )
 
@@ -277,9 +289,11 @@ class Offset:
         return cls(_Kind.AT_TIME, max(0, to_ms(time)))
 
     @classmethod
-    def of(cls, place: Offset | str) -> Offset:
-        """An `Offset` from `"earliest"` or `"latest"`; an `Offset` is returned as it is. Raises
-        `Misuse`."""
+    def of(cls, place: Offset | str | datetime) -> Offset:
+        """An `Offset` from `"earliest"`, `"latest"` or a time; an `Offset` is returned as it is.
+        Raises `Misuse`."""
+        if isinstance(place, datetime):
+            return cls.at_time(place)
         found = {"earliest": cls.EARLIEST, "latest": cls.LATEST}
         if isinstance(place, str) and place in found:
             return found[place]
@@ -311,6 +325,10 @@ class Offset:
                 return self.number
             case _Kind.AT_TIME:
                 return high_watermark if at_time is None else at_time
+
+
+StartAt: TypeAlias = Offset | Literal["earliest", "latest"] | datetime
+"""The forms in which calls take an `Offset`."""
 
 
 def offset_in(found: FoundOffsets, start: Offset, end: int) -> int:
@@ -367,9 +385,9 @@ def _headers(headers: Mapping[str, str | bytes]) -> list[tuple[str, bytes | None
         if not isinstance(name, str) or name in RESERVED_HEADERS or not is_unicode(name):
             raise Misuse(f"{name!r} cannot be the name of a header.")
         if isinstance(content, str) and is_unicode(content):
-            rows.append((name, content.encode()))
+            rows.append((str.__str__(name), content.encode()))  # the codec takes no subclass
         elif isinstance(content, bytes):
-            rows.append((name, content))
+            rows.append((str.__str__(name), bytes(content)))
         else:
             raise Misuse(
                 f"Header {name!r} is {content!r:.60}; use bytes, or str without surrogates."
@@ -450,5 +468,5 @@ Offset.LATEST = Offset(_Kind.LATEST)
 
 
 OFFSET: Final = Kind(
-    '"earliest", "latest", Offset.at(n) or Offset.at_time(t)', Offset.of, is_kept=True
+    '"earliest", "latest", Offset.at(n), or a datetime with a time zone', Offset.of, is_kept=True
 )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict
 
 from aegis_cluster.basics.arguments import WHOLE_MAX
 from aegis_cluster.basics.options import (
@@ -124,8 +124,8 @@ class TopicChanges(TypedDict, total=False):
     replication_factor: int | None
     retention: Span | None
     retention_bytes: Size | None
-    cleanup: str | None
-    compression: str | None
+    cleanup: Literal["delete", "compact", "compact,delete", "delete,compact"] | None
+    compression: Literal["none", "gzip", "snappy", "lz4", "zstd"] | None
     max_message_size: Size | None
     tombstone_retention: Span | None
 

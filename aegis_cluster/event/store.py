@@ -12,7 +12,7 @@ from base64 import b64decode, b64encode
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.quantities import parse_duration
@@ -338,11 +338,16 @@ class EventStore(EventLog):
     # ---- aggregates
 
     async def load_aggregate(
-        self, kind: type[A], stream: str, *, timeout: float | None = None
+        self, kind: type[A] | str, stream: str | type[A], *, timeout: float | None = None
     ) -> A:
         """Load an aggregate by applying the events of a stream, starting from a snapshot if there
-        is one. Returns an empty aggregate if there are no events. Raises `Misuse`,
-        `RequestTimeout`."""
+        is one. Returns an empty aggregate if there are no events. The stream may also come first,
+        as in `save`. Raises `Misuse`, `RequestTimeout`."""
+        if isinstance(kind, str) and isinstance(stream, type):
+            kind, stream = stream, kind
+        return await self._aggregate(cast("type[A]", kind), cast("str", stream), timeout)
+
+    async def _aggregate(self, kind: type[A], stream: str, timeout: float | None) -> A:
         arguments.subclass(kind, AggregateRoot, "kind")
         check_stream(stream)
         deadline = self._engine.deadline(timeout)

@@ -132,10 +132,23 @@ class Settled:
     _portal: Portal
     _inner: persistent.LeasedMessage
 
-    ack = blocking(persistent.LeasedMessage.ack)
-    nack = blocking(persistent.LeasedMessage.nack)
-    park = blocking(persistent.LeasedMessage.park)
-    extend = blocking(persistent.LeasedMessage.extend)
+    # These are written out: for an assignment, pyright takes the inherited async method's type.
+
+    def ack(self, *, timeout: Timeout = None) -> None:
+        """See `aegis_cluster.LeasedMessage.ack`."""
+        self._portal.run(self._inner.ack(timeout=timeout))
+
+    def nack(self, delay: Seconds | None = None, *, timeout: Timeout = None) -> None:
+        """See `aegis_cluster.LeasedMessage.nack`."""
+        self._portal.run(self._inner.nack(delay, timeout=timeout))
+
+    def park(self, reason: str = "", *, timeout: Timeout = None) -> None:
+        """See `aegis_cluster.LeasedMessage.park`."""
+        self._portal.run(self._inner.park(reason, timeout=timeout))
+
+    def extend(self, *, timeout: Timeout = None) -> None:
+        """See `aegis_cluster.LeasedMessage.extend`."""
+        self._portal.run(self._inner.extend(timeout=timeout))
 
 
 class LeasedMessage(Settled, persistent.LeasedMessage):  # type: ignore[misc]  # these do not block

@@ -14,7 +14,7 @@ import asyncio
 import atexit
 import logging
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypedDict
 
 from aegis_cluster.basics import arguments, system
 from aegis_cluster.basics.earlier_calls import EarlierCalls
@@ -168,11 +168,11 @@ class ProducerConfig(Options):
 class ProducerKeywords(TypedDict, total=False):
     """Keywords of `engine.producer`; each as in `ProducerConfig`."""
 
-    acks: str | None
+    acks: Literal["quorum", "leader", "none"] | None
     linger: Span | None
     batch_size: Size | None
     buffer_size: Size | None
-    compression: str | None
+    compression: Literal["none", "gzip", "snappy", "lz4", "zstd"] | None
     idempotent: bool | None
     transactional_id: str | None
     request_timeout: Seconds | None

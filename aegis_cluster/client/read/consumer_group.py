@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.client.message import StartAt
     from aegis_cluster.client.session import Session
     from aegis_cluster.wire.messages.groups import LeftMember, MemberState
     from aegis_cluster.wire.messages.records import FoundOffsets
@@ -126,7 +127,7 @@ class ConsumerGroup:
 
     async def reset(
         self,
-        to: Offset | str,
+        to: StartAt,
         topics: str | Sequence[str] | None = None,
         *,
         timeout: Timeout = None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, TypedDict
+from typing import TYPE_CHECKING, Final, Literal, TypedDict
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import (
@@ -27,6 +27,10 @@ from aegis_cluster.wire.protocol import Isolation
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Span
+    from aegis_cluster.client.message import StartAt
+
+DeliveryWord = Literal["at_most_once", "at_least_once", "exactly_once"]
+AckWord = Literal["manual", "auto", "none"]
 
 
 class DeliveryMode(StrEnum):
@@ -92,6 +96,20 @@ class SubscribeConfig(Options):
     session_timeout: Span | None = option(duration(SESSION_TIMEOUT_MS_MIN, SESSION_TIMEOUT_MS_MAX))
     member_id: str | None = option(text(GROUP_NAME_CHARS_MAX))
 
+    if TYPE_CHECKING:  # the fields have the types that `Options` converts these to
+
+        def __init__(
+            self,
+            group_id: str | None = None,
+            start: StartAt = ...,
+            delivery_mode: DeliveryMode | DeliveryWord = ...,
+            ack_mode: AckMode | AckWord | None = None,
+            isolation: str = ...,
+            max_poll_records: int | None = None,
+            session_timeout: Span | None = None,
+            member_id: str | None = None,
+        ) -> None: ...
+
     def __post_init__(self) -> None:
         Options.__post_init__(self)
         if self.group_id is None:
@@ -116,10 +134,10 @@ class SubscribeOptions(TypedDict, total=False):
     """Keywords of `engine.subscribe`; each as in `SubscribeConfig`."""
 
     group_id: str | None
-    start: Offset | str
-    delivery_mode: DeliveryMode | str
-    ack_mode: AckMode | str | None
-    isolation: str
+    start: StartAt
+    delivery_mode: DeliveryMode | DeliveryWord
+    ack_mode: AckMode | AckWord | None
+    isolation: Literal["read_committed", "read_uncommitted"]
     max_poll_records: int | None
     session_timeout: Span | None
     member_id: str | None

@@ -19,6 +19,7 @@ import uuid
 from collections import deque
 from contextvars import ContextVar
 from dataclasses import dataclass
+from datetime import datetime
 from fnmatch import fnmatchcase
 from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, ClassVar, Final, Protocol, TypeVar
@@ -58,7 +59,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from aegis_cluster.basics.quantities import Seconds, Timeout
-    from aegis_cluster.client.message import ReceivedMessage
+    from aegis_cluster.client.message import ReceivedMessage, StartAt
     from aegis_cluster.client.read.filters import EventFilter
     from aegis_cluster.client.session import Session
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -403,7 +404,7 @@ class Subscriber(EarlierCalls):
     async def seek(
         self,
         partition: int | TopicPartition,
-        offset: int | Offset | str,
+        offset: int | StartAt,
         *,
         timeout: Timeout = None,
     ) -> None:
@@ -415,7 +416,7 @@ class Subscriber(EarlierCalls):
         """
         fetcher = await self._start()
         place = self._place(partition)
-        if isinstance(offset, Offset | str):
+        if isinstance(offset, Offset | str | datetime):
             offset = Offset.of(offset)
             deadline = self._session.deadline(timeout, self._timeout)
             asked = await offsets_at(

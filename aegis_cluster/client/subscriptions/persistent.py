@@ -71,10 +71,11 @@ from aegis_cluster.wire.messages.subscriptions import (
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
     from datetime import datetime
-    from typing import Self
+    from typing import Literal, Self
 
     from aegis_cluster.basics.quantities import Seconds, Span, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.client.message import StartAt
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.holdings import Lease
     from aegis_cluster.wire.messages.subscriptions import Opened, Parked
@@ -155,10 +156,10 @@ class PersistentOptions(TypedDict, total=False):
     ack_timeout: Span
     max_deliveries: int | None
     dead_letter: str | None
-    strategy: Strategy | str
+    strategy: Strategy | Literal["round_robin", "pinned"]
     ordered: bool
-    start: Offset | str
-    lost: str
+    start: StartAt
+    lost: Literal["raise", "skip"]
 
 
 def _check_dead_letter(topic: str, config: PersistentConfig | None) -> None:
@@ -602,9 +603,7 @@ class PersistentSubscription:
         await self._calls.open("update", deadline, config.rules, given=True)
         self._config = config
 
-    async def reset(
-        self, to: Offset | str, *, timeout: Timeout = None
-    ) -> dict[TopicPartition, int]:
+    async def reset(self, to: StartAt, *, timeout: Timeout = None) -> dict[TopicPartition, int]:
         """Set the positions of the subscription while it has no consumers. Returns the new ones.
 
         to: `"earliest"`, `"latest"`, `Offset.at(n)` or `Offset.at_time(t)`, in every partition.
