@@ -195,6 +195,11 @@ LOST_MESSAGES: Final = Addition(
     3,
     True,
 )
+HELD_RECORDS: Final = Addition(
+    "state of processors, and their repartition and progress topics",
+    "records that wait for a join with a table, and the times at which they were stored",
+    3,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

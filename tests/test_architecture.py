@@ -88,6 +88,7 @@ CORES = (
     "stream/describe.py",
     "stream/state.py",
     "stream/*steps.py",
+    "stream/stored_order.py",
     "stream/task.py",
     "stream/topology.py",
     "http/json_text.py",

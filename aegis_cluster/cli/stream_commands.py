@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.stream import StreamProcessor
+    from aegis_cluster.stream import StreamProcessor, Totals
 
 WORKERS_MAX: Final = 64
 STOP_S: Final = 30.0
@@ -106,7 +106,18 @@ async def run(engine: StreamingEngine, make: Any) -> None:
     try:
         await until_stopped(running.wait())
     finally:
-        await running.stop()
+        try:
+            await running.stop()
+        finally:
+            note(_summary(processor.application_id, running.totals))
+
+
+def _summary(application_id: str, totals: Totals) -> str:
+    unmatched = f", {totals.unmatched:,} without a row to join" if totals.unmatched else ""
+    return (
+        f"{application_id} has stopped: {totals.read:,} read, {totals.written:,} written,"
+        f" {totals.late:,} late, {totals.skipped:,} skipped{unmatched}."
+    )
 
 
 def _is_news(record: logging.LogRecord) -> bool:

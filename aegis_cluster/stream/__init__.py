@@ -14,6 +14,7 @@ from aegis_cluster.stream.aggregates import Aggregator, Avg, Count, Max, Min, Re
 from aegis_cluster.stream.database import DatabaseSink
 from aegis_cluster.stream.errors import ProcessingFailed, TopologyChanged, WindowTooLarge
 from aegis_cluster.stream.event_time import PROCESSING_TIME
+from aegis_cluster.stream.notices import Totals
 from aegis_cluster.stream.other_sources import changes, events
 from aegis_cluster.stream.processor import Stream, StreamProcessor, Table, WindowedStream
 from aegis_cluster.stream.settings import ProcessorSettings
@@ -40,6 +41,7 @@ __all__ = [
     "Table",
     "Topology",
     "TopologyChanged",
+    "Totals",
     "Tumbling",
     "Window",
     "WindowTooLarge",

@@ -14,6 +14,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import refusal
+from aegis_cluster.wire.payload import base_value
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -122,7 +123,7 @@ class Min(_By):
 
     def add(self, state: Any, value: Any) -> Any:
         found = self._read(value)
-        return found if state is None or found < state else state
+        return base_value(found) if state is None or found < state else state
 
 
 class Max(_By):
@@ -130,7 +131,7 @@ class Max(_By):
 
     def add(self, state: Any, value: Any) -> Any:
         found = self._read(value)
-        return found if state is None or found > state else state
+        return base_value(found) if state is None or found > state else state
 
 
 @dataclass(frozen=True)
@@ -203,7 +204,7 @@ def exact_add(total: Any, number: Any) -> Any:
     """Add a number to an exact sum. The sum is an integer, another exact number, or a list of
     floats that do not overlap and together are the exact sum."""
     if type(total) is not list:
-        if type(number) is not float:
+        if not isinstance(number, float):
             return total + number
         total = _with_number([], total)
     return _with_number(total, number)

@@ -6,7 +6,6 @@ Within a partition, the records of a task come before its next watermark.
 from __future__ import annotations
 
 import json
-import logging
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -15,8 +14,16 @@ from aegis_cluster.client.publish.columns import RECORD_OVERHEAD_BYTES, Columns,
 from aegis_cluster.errors import AegisError, MessageTooLarge, UnsupportedPayload
 from aegis_cluster.stream.changelog import record_key
 from aegis_cluster.stream.event_time import moment_of
-from aegis_cluster.stream.task import packed_mark, packed_record, unpacked_record
+from aegis_cluster.stream.state import NO_TIME
+from aegis_cluster.stream.task import (
+    ONLY_A_STAMP,
+    Marked,
+    packed_mark,
+    packed_record,
+    unpacked_record,
+)
 from aegis_cluster.stream.topology import Repartition
+from aegis_cluster.wire.partitioner import partitions_for
 from aegis_cluster.wire.payload import (
     decode_payload,
     encode_keys,
@@ -27,7 +34,6 @@ from aegis_cluster.wire.values import pack_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from datetime import timedelta
 
     from aegis_cluster.stream.columns import Columns as Batch
     from aegis_cluster.stream.columns import WindowBounds
@@ -36,8 +42,8 @@ if TYPE_CHECKING:
 
     Original = Callable[[Task, Dead, Records | None], Message]
 
-LOG = logging.getLogger(__name__)
-WARN_EVERY_S: Final = 60.0
+_HELD_BYTES: Final = 64
+"""What a record grows by in the changelog while it is held."""
 _TIME_MS_LEAST: Final = 0
 _TEXT_CHARS_MAX: Final = 1_000
 
@@ -63,10 +69,18 @@ class Cycle:
         self._keyed: defaultdict[str, tuple[list[bytes], list[bytes]]] = defaultdict(
             lambda: ([], [])
         )
-        self._marks: dict[tuple[str, str], int] = {}
+        self._stamped: defaultdict[tuple[str, str, int], list[tuple[bytes, int]]] = defaultdict(
+            list
+        )
+        """The values and stamps for ordered topics, by topic, writer and partition."""
+        self._marks: dict[tuple[str, str], Marked] = {}
+        """The last watermark, by topic and writer."""
+        self._stamps: dict[tuple[str, str], int] = {}
         self._changes: list[Outgoing] = []
         self.records = 0
         """The number of records that were processed."""
+        self.counts: Counter[str] = Counter()
+        """The numbers of records, by field of `Totals`."""
         self.dropped: Counter[str] = Counter()
         """The number of records that came too late and were dropped, by step."""
         self.ahead: Counter[str] = Counter()
@@ -79,17 +93,18 @@ class Cycle:
         """
         taken = task.take()
         for sent in taken.sent:
-            if isinstance(sent.node.spec, Repartition):
+            if isinstance(sent, Marked):
+                self._mark(task.name, sent)
+            elif isinstance(sent.node.spec, Repartition):
                 self._repartition(task, sent)
             else:
                 self._results(task, sent)
-        for number, mark in taken.marks.items():
-            topic = self._layout.topology.repartition_topic(self._layout.topology.nodes[number])
-            self._marks[topic, task.name] = mark
+        refused = task.take()  # results that cannot be sent
+        self.counts += taken.counts + refused.counts
         self.dropped += taken.dropped
         if taken.ahead:
             self.ahead[task.name] += taken.ahead
-        for dead in [*taken.dead, *task.take().dead]:
+        for dead in [*taken.dead, *refused.dead]:
             original = self._original(task, dead, records)
             topic = self._layout.dead_letter_topic
             limit = self._layout.message_bytes[topic]
@@ -98,18 +113,38 @@ class Cycle:
     def _repartition(self, task: Task, sent: Sent) -> None:
         batch = sent.batch
         topic = self._layout.topology.repartition_topic(sent.node)
-        values, keys = self._keyed[topic]
+        is_ordered = topic in self._layout.ordered
+        values, keys = ([], []) if is_ordered else self._keyed[topic]
+        more = len(task.name) + _HELD_BYTES if is_ordered else 0
         rows = zip(batch.keys, batch.values, batch.times, batch.origins, strict=True)
         for key, value, time, origin in rows:
             try:
                 packed = packed_record(sent.output, key, value, time)
                 name = record_key(pack_key(key))
-                self._check_size(len(name) + len(packed), topic)
+                self._check_size(len(name) + len(packed) + more, topic)
             except AegisError as error:
                 task.failed(sent.node, origin, error)
                 continue
             values.append(packed)
             keys.append(name)
+        if is_ordered:
+            partitions = partitions_for(keys, self._layout.partitions[topic])
+            for partition, packed in zip(partitions, values, strict=True):
+                self._stamped[topic, task.name, partition].append((packed, sent.stamp))
+
+    def _mark(self, writer: str, marked: Marked) -> None:
+        topic = self._layout.topology.repartition_topic(marked.node)
+        if marked.mark == NO_TIME:
+            self._stamps[topic, writer] = marked.stamp
+        elif self._layout.ordered.get(topic):
+            self._to_all(topic, writer, packed_mark(writer, marked.mark), marked.stamp)
+        else:
+            self._marks[topic, writer] = marked
+
+    def _to_all(self, topic: str, writer: str, value: bytes, stamp: int) -> None:
+        """Add a message for each partition of an ordered topic."""
+        for partition in range(self._layout.partitions[topic]):
+            self._stamped[topic, writer, partition].append((value, stamp))
 
     def _results(self, task: Task, sent: Sent) -> None:
         topic = sent.node.spec.topic
@@ -118,6 +153,7 @@ class Cycle:
         is_small = columns is not None and columns.largest <= limit
         if columns is not None and is_small and not self._messages[topic]:
             self._results_in[topic].append(columns)
+            self.counts["written"] += len(sent.batch)
             return
         batch = sent.batch
         messages = self._messages[topic]
@@ -128,6 +164,7 @@ class Cycle:
                 message = result_message(key, value, time, window)
                 self._check_size(row_bytes(to_row(message, 0)) - RECORD_OVERHEAD_BYTES, topic)
                 messages.append(message)
+                self.counts["written"] += 1
             except AegisError as error:
                 task.failed(sent.node, batch.origins[place], error, batch.window_at(place))
 
@@ -150,7 +187,7 @@ class Cycle:
             self._changes.append(Outgoing(changelog, task.partition, [], records))
 
     def outgoing(self) -> list[Outgoing]:
-        """Return everything to send, in order."""
+        """End the cycle, and return everything to send, in order."""
         found = [
             Outgoing(topic, None, [], columns)
             for topic, parts in self._results_in.items()
@@ -165,18 +202,31 @@ class Cycle:
             for topic, (values, keys) in self._keyed.items()
             if values
         ]
-        for (topic, writer), mark in self._marks.items():
-            packed = packed_mark(writer, mark)
+        for (topic, writer), marked in self._marks.items():
+            packed = packed_mark(writer, marked.mark)
+            if topic in self._layout.ordered:
+                self._to_all(topic, writer, packed, marked.stamp)
+                continue
             found += [
                 Outgoing(topic, partition, [], Columns(now, [b""], [packed], []))
                 for partition in range(self._layout.partitions[topic])
             ]
+        for (topic, writer), stamp in self._stamps.items():
+            self._to_all(topic, writer, ONLY_A_STAMP, stamp)
+        for (topic, writer, partition), stamped in self._stamped.items():
+            sent, stamps = zip(*stamped, strict=True)
+            records = Columns(now, [writer.encode()] * len(sent), sent, [], stamps)
+            found.append(Outgoing(topic, partition, [], records))
         return found + self._changes
 
 
 def _original(task: Task, dead: Dead, records: Records | None) -> Message:
     """Return the record at which a step failed. It is empty if the step failed because event time
     advanced."""
+    if dead.window is None and dead.offset in task.released:
+        value, stamp = task.released[dead.offset]
+        key, payload = unpacked_record(value) or (None, None)
+        return Message(key, payload, timestamp=moment_of(stamp))
     if records is None or dead.window is not None:
         return Message()
     place = records.offsets.index(dead.offset)
@@ -286,48 +336,3 @@ def _readable_key(key: Any) -> str | bytes | None:
 def _readable(text: str) -> str:
     """Return the beginning of a text, without halves of surrogate pairs."""
     return text[:_TEXT_CHARS_MAX].encode(errors="replace").decode()
-
-
-class Notices:
-    """Warns of committed records that changed no result, at most once a minute."""
-
-    def __init__(self, application_id: str, max_ahead: timedelta | None) -> None:
-        self._application = application_id
-        self._max_ahead = max_ahead
-        self._late: Counter[str] = Counter()
-        self._ahead: Counter[str] = Counter()
-        self._quiet_until = 0.0
-
-    def add(self, cycle: Cycle) -> None:
-        """Count the records of a commit."""
-        self._late += cycle.dropped
-        self._ahead += cycle.ahead
-
-    def tell(self, now: float) -> None:
-        """Log the counted records, unless the last warning was recent. now: the loop's time in
-        seconds."""
-        if now < self._quiet_until or not (self._late or self._ahead):
-            return
-        self._quiet_until = now + WARN_EVERY_S
-        if self._late:
-            LOG.warning(
-                "%s dropped records that came too late: %s. Give window() or join() a longer"
-                " grace=, or take the records of windows with aggregate(…, late=…).",
-                self._application,
-                _listed(self._late),
-            )
-        if self._ahead:
-            LOG.warning(
-                "%s read records that are dated more than %s after they were stored: %s. They do"
-                " not move event time on, so windows wait for others. Correct the clock of"
-                " their producer; if their times are right, choose a larger max_ahead=, or None.",
-                self._application,
-                self._max_ahead,
-                _listed(self._ahead),
-            )
-        self._late.clear()
-        self._ahead.clear()
-
-
-def _listed(counts: Counter[str]) -> str:
-    return ", ".join(f"{count} at {name}" for name, count in counts.most_common(5))

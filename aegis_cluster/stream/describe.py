@@ -21,8 +21,7 @@ from aegis_cluster.stream.topology import (
 from aegis_cluster.stream.windows import Hopping, Sliding, Tumbling
 
 if TYPE_CHECKING:
-    from datetime import timedelta
-
+    from aegis_cluster.basics.quantities import Span
     from aegis_cluster.stream.topology import Node, Port, Topology
     from aegis_cluster.stream.windows import WindowKind
 
@@ -120,7 +119,7 @@ def _windows(kind: WindowKind) -> str:
     return f"sessions with a gap of {_span(kind.gap)}"
 
 
-def _span(length: timedelta) -> str:
+def _span(length: Span) -> str:
     return duration_text(parse_duration(length))
 
 

@@ -1,7 +1,8 @@
 """Implements the steps that store the latest value of a key, and those that join two inputs.
 
 Both inputs of a join come through one topic, so they have one order. A record of a stream waits for
-partners as long as the watermark allows. A table has the records that were read so far.
+partners as long as the watermark allows. The inputs of a join with a table come in the order in
+which they were stored; see `stored_order`.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class TableStep(Step):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._latest = Cached(context.state, node.number, b"t")
+        self._latest = Cached(context.state, node.number, b"t", has_rows=True)
         self._expiry = Expiry(context, node.number, node.spec.ttl_ms)
         self.kept = [self._latest, self._expiry]
 
@@ -230,7 +231,7 @@ class TableLookupStep(_PairingStep):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        self._table = Cached(context.state, node.number, b"t")
+        self._table = Cached(context.state, node.number, b"t", has_rows=True)
         self.kept = [self._table]
 
     async def _take(self, batch: Columns, place: int, side: int) -> None:
@@ -243,6 +244,8 @@ class TableLookupStep(_PairingStep):
         if found is not None or self.node.spec.how == "left":
             result = await self._paired(value, found)
             self._out.add(key, result, batch.times[place], batch.marks[place], batch.origins[place])
+        else:
+            self.context.count("unmatched", 1)
 
     def query(self, key: Any) -> Any:
         """Return the table's value for a key."""
@@ -254,8 +257,9 @@ class TableJoinStep(_PairingStep):
 
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
-        number = node.number
-        self._sides = [Cached(context.state, number, b"l"), Cached(context.state, number, b"r")]
+        self._sides = [
+            Cached(context.state, node.number, tag, has_rows=True) for tag in (b"l", b"r")
+        ]
         self.kept = [*self._sides]
         self._how = node.spec.how
 

@@ -7,9 +7,10 @@ task of their key), `….changelog` (state), `….progress` (event time of other
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster import versions
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import ConfigError, TopicNotFound
@@ -32,12 +33,14 @@ _PROGRESS: Final = "1h"
 class Layout:
     """The topics of an application. partitions: the number of partitions of each topic that tasks
     read. message_bytes: the largest message that each topic accepts to which tasks write results,
-    records or dead letters."""
+    records or dead letters. ordered: `Topology.ordered`, or nothing while the cluster may go back
+    to a release that cannot hold records for a join."""
 
     topology: Topology
     partitions: dict[str, int]
     message_bytes: dict[str, int]
     dead_letter_topic: str
+    ordered: dict[str, bool] = field(default_factory=dict)
 
     @property
     def sources(self) -> list[tuple[str, int]]:
@@ -47,6 +50,11 @@ class Layout:
             for topic in self.topology.source_topics
             for number in range(self.partitions[topic])
         ]
+
+    @property
+    def shares_progress(self) -> bool:
+        """Whether workers need the progress of each other's tasks."""
+        return len(self.sources) > 1 or bool(self.topology.ordered)
 
     @property
     def stateful_tasks(self) -> list[TopicPartition]:
@@ -84,8 +92,6 @@ async def laid_out(
     if settings.on_error == "dead_letter":
         await engine.create_topic(dead, exist_ok=True)
         message_bytes[dead] = (await engine.describe_topic(dead)).settings.max_message_bytes
-    if sum(partitions.values()) > 1:
-        await make_progress_topic(engine, topology)
     most = max(partitions.values())
     for topic in topology.repartitions:
         config = TopicConfig(most, retention=_REPARTITION, max_message_size=MESSAGE_BYTES_MAX)
@@ -96,7 +102,12 @@ async def laid_out(
     for topic, count in partitions.items():
         if topology.stateful(topic):
             await _make_changelog(engine, topology, topic, count)
-    layout = Layout(topology, partitions, message_bytes, dead)
+    ordered, deadline = topology.ordered, engine.cluster.deadline(engine.request_timeout)
+    if ordered and not await engine.cluster.may_write(versions.HELD_RECORDS, deadline):
+        ordered = {}
+    layout = Layout(topology, partitions, message_bytes, dead, ordered)
+    if layout.shares_progress:
+        await make_progress_topic(engine, topology)
     if layout.stateful_tasks:  # needed even for one task, since workers without it send questions
         await engine.create_topic(topology.questions_topic, retention=_PROGRESS, exist_ok=True)
     return layout

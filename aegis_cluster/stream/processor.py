@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import refusal
@@ -31,6 +31,7 @@ from aegis_cluster.stream.windows import span_ms, window_kind
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from aegis_cluster.basics.quantities import Span
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.changelog import Progress
     from aegis_cluster.stream.event_time import ProcessingTime
@@ -109,7 +110,7 @@ class StreamProcessor:
         topic: str,
         timestamp: Timestamp = None,
         *,
-        ttl: timedelta | None = None,
+        ttl: Span | None = None,
         name: str | None = None,
     ) -> Table:
         """Read a topic as a table, with the latest value of each key; None deletes a key. ttl: see
@@ -228,7 +229,7 @@ class Stream:
         self,
         function: Callable[[Any], Any],
         *,
-        columns: str = "list",
+        columns: Literal["list", "dict", "arrow"] = "list",
         name: str | None = None,
     ) -> Stream:
         """Replace values as `map` does, but faster. The function gets the values of a whole batch,
@@ -276,12 +277,12 @@ class Stream:
 
     def window(
         self,
-        size: timedelta | WindowKind,
-        grace: timedelta = NO_GRACE,
+        size: Span | WindowKind,
+        grace: Span = NO_GRACE,
         *,
         limit: int = STREAM_WINDOW_VALUES_MAX,
     ) -> WindowedStream:
-        """Group the records of each key into windows over event time. A `timedelta` means tumbling
+        """Group the records of each key into windows over event time. A duration means tumbling
         windows in UTC; `Tumbling` has a `zone` for local days.
 
         The result of a window is sent once, when the event-time watermark has passed its end plus
@@ -298,7 +299,7 @@ class Stream:
         self,
         aggregate: Aggregator | type[Aggregator] | Mapping[str, Any],
         *,
-        ttl: timedelta | None = None,
+        ttl: Span | None = None,
         name: str | None = None,
     ) -> Stream:
         """Return, for each record, the aggregate of all values of its key so far, without windows.
@@ -313,7 +314,7 @@ class Stream:
         made = spec.RunningAggregate(found, _ttl_ms(ttl))
         return self._together()._step("aggregate", made, name)
 
-    def to_table(self, *, ttl: timedelta | None = None, name: str | None = None) -> Table:
+    def to_table(self, *, ttl: Span | None = None, name: str | None = None) -> Table:
         """Return a table with the latest value of each key; None deletes a key.
 
         ttl: delete a key that had no record for this time, in event time.
@@ -326,9 +327,9 @@ class Stream:
         other: Stream | Table,
         function: Callable[[Any, Any], Any],
         *,
-        within: timedelta | None = None,
-        grace: timedelta = NO_GRACE,
-        how: str = "inner",
+        within: Span | None = None,
+        grace: Span = NO_GRACE,
+        how: Literal["inner", "left", "outer"] = "inner",
         name: str | None = None,
         limit: int = STREAM_WINDOW_VALUES_MAX,
     ) -> Stream:
@@ -336,9 +337,9 @@ class Stream:
 
         With a stream: all pairs whose times differ by at most `within`. With `how="left"` a record
         of this stream that has found no partner is joined with None once it can find none; with
-        `"outer"`, a record of either stream. With a table: each record of this stream with the
-        table's value at that moment; with `how="left"` also if there is none. limit: the most
-        records of one key that may wait for partners in each stream.
+        `"outer"`, a record of either stream. With a table: each record of this stream with the row
+        that its key had when the record was stored; with `how="left"` also if there was none.
+        limit: the most records of one key that may wait for partners in each stream.
         """
         self._callable("join", function)
         if isinstance(other, Table):
@@ -433,7 +434,7 @@ class WindowedStream:
         *,
         late: Callable[[Stream], object] | None = None,
         early: Callable[[Stream], object] | None = None,
-        every: timedelta | None = None,
+        every: Span | None = None,
         name: str | None = None,
     ) -> Stream:
         """Return one result for each window of each key: from a function of the window's values (a
@@ -482,7 +483,7 @@ class Table:
         other: Table,
         function: Callable[[Any, Any], Any],
         *,
-        how: str = "inner",
+        how: Literal["inner", "left", "outer"] = "inner",
         name: str | None = None,
     ) -> Table:
         """Return a table with `function(value, other_value)` for each key that both tables have.
@@ -533,7 +534,7 @@ def _unchanged(batch: Columns, _results: list[Any]) -> Columns:
     return batch
 
 
-def _ttl_ms(ttl: timedelta | None) -> int | None:
+def _ttl_ms(ttl: Span | None) -> int | None:
     return None if ttl is None else span_ms(ttl, "ttl")
 
 

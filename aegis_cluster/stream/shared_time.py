@@ -1,7 +1,7 @@
-"""Shares the event time of partitions between the processes of an application.
+"""Shares event time, and the stamp that joins wait for, between the processes of an application.
 
 Workers publish it to an internal topic every second. Old or missing information does no harm: idle
-partitions wait a little longer, and nothing else uses it.
+partitions wait a little longer, and so do the joins that wait for them.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.stream.event_time import TIME_MS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -38,8 +39,14 @@ class Standing(NamedTuple):
 class Board:
     """Publishes the standings of this worker, and stores those of the others."""
 
-    def __init__(self, engine: StreamingEngine, topic: str, name: str) -> None:
-        """name: this worker's name. It ignores its own messages."""
+    def __init__(
+        self, engine: StreamingEngine, topic: str, name: str, wanted_here: Callable[[], int]
+    ) -> None:
+        """name: this worker's name. It ignores its own messages. wanted_here: returns the stamp
+        that the held records of this worker wait for, or 0."""
+        self._wanted_here = wanted_here
+        self.wanted = 0
+        """The latest stamp that another worker has waited for."""
         self._engine = engine
         self._topic = topic
         self._name = name
@@ -51,7 +58,7 @@ class Board:
 
     async def share(self, mine: Callable[[], Mapping[TopicPartition, Standing]]) -> None:
         """Exchange standings until cancelled. mine: returns the current standings of this worker;
-        if there are none, nothing is sent."""
+        if there are none and no record waits, nothing is sent."""
         while True:
             try:
                 await self._share(mine)
@@ -66,8 +73,9 @@ class Board:
         async with self._engine.subscribe(self._topic, config) as subscriber:
             while True:
                 standings = [[*place, *standing] for place, standing in mine().items()]
-                if standings:
-                    news = {"worker": self._name, "standings": standings}
+                wanted = self._wanted_here()
+                if standings or wanted:
+                    news = {"worker": self._name, "standings": standings, "wanted": wanted}
                     await self._engine.publish(self._topic, Message(payload=news))
                 for message in await subscriber.poll(timeout=TELL_S):
                     self._hear(message.payload)
@@ -76,6 +84,8 @@ class Board:
     def _hear(self, news: Any) -> None:
         if news["worker"] == self._name:
             return
+        if (wanted := int(news.get("wanted", 0))) <= TIME_MS_MAX:
+            self.wanted = max(self.wanted, wanted)
         now = asyncio.get_running_loop().time()
         for topic, partition, mark, is_idle in news["standings"]:
             self._heard[TopicPartition(topic, partition)] = now, Standing(mark, is_idle)

@@ -28,7 +28,7 @@ from aegis_cluster.limits import (
     STREAM_TIMES_MAX,
 )
 from aegis_cluster.stream.errors import TopologyChanged
-from aegis_cluster.wire.values import pack, pack_key, unpack
+from aegis_cluster.wire.values import pack, pack_key, pack_record, unpack
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -183,8 +183,10 @@ class Cached:
     """Caches the values of one step with one tag. They stay packed, because users' functions may
     change values: each `get` returns a new copy."""
 
-    def __init__(self, state: TaskState, node: int, tag: bytes) -> None:
+    def __init__(self, state: TaskState, node: int, tag: bytes, *, has_rows: bool = False) -> None:
+        """has_rows: the values are those of records, and not the states of aggregates."""
         self._state = state
+        self._pack = pack_record if has_rows else pack
         self.prefix = state.prefix_of(node, tag)
         self._fresh: dict[bytes, bytes] = {}
         """Values that have changed since the last flush."""
@@ -205,7 +207,7 @@ class Cached:
         if value is None:
             self.delete(key)
         else:
-            self._fresh[key] = pack(value)
+            self._fresh[key] = self._pack(value)
 
     def delete(self, key: bytes) -> None:
         """Delete a value, if it exists."""

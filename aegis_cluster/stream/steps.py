@@ -8,7 +8,7 @@ of the topology.
 from __future__ import annotations
 
 from inspect import isawaitable, iscoroutinefunction
-from itertools import compress
+from itertools import compress, groupby
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.errors import Misuse
@@ -48,6 +48,9 @@ class Context(Protocol):
 
     def send(self, node: Node, output: int, batch: Columns) -> None:
         """Send records to a topic."""
+
+    def count(self, what: str, records: int) -> None:
+        """Add to a field of `Totals`."""
 
 
 class Kept(Protocol):
@@ -176,6 +179,8 @@ class CallStep(Step):
     async def process(self, batch: Columns, index: int) -> None:
         """Process records of input `index`."""
         batch, results = await self._caller.over(batch)
+        if self.node.spec.is_sink:
+            self.context.count("written", len(batch))
         await self.emit(self.node.spec.apply(batch, results))
 
 
@@ -237,6 +242,7 @@ class WriteRowsStep(Step):
                 f"{self.node.name} cannot write to its database: {type(error).__name__}: {error}.",
                 step=self.node.name,
             ) from error
+        self.context.count("written", len(rows) - len(refused))
         for place, why in refused.items():
             self.context.failed(self.node, batch.origins[place], why, batch.window_at(place))
 
@@ -310,3 +316,15 @@ class SendStep(Step):
     async def process(self, batch: Columns, index: int) -> None:
         """Process records of input `index`."""
         self.context.send(self.node, index, batch)
+
+
+class SendInOrderStep(GatheringStep):
+    """Sends the records of both inputs of a join to its topic, in the order of reading."""
+
+    async def finish(self, mark: int) -> None:
+        """Send the collected batch."""
+        if len(self._parts) == 1:
+            self.context.send(self.node, *self._parts.pop())
+        whole, sides = self.take()
+        for side, places in groupby(range(len(sides)), sides.__getitem__):
+            self.context.send(self.node, side, whole.taken(list(places)))

@@ -14,6 +14,8 @@ only if its time is at most `max_ahead_ms` after the moment at which the cluster
 moment comes from the leader's clock, so a replay gives the same results. Because the next leader's
 clock may be slow, it never decreases within a partition.
 
+On the way to a join with a table, a task also has a *stamp*, by which `stored_order` sorts.
+
 State, watermark and position are saved together, so a task that starts from them continues as if it
 had never stopped.
 """
@@ -21,11 +23,12 @@ had never stopped.
 from __future__ import annotations
 
 from collections import Counter
-from itertools import accumulate
+from itertools import accumulate, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from aegis_cluster.basics.blame import place_of
 from aegis_cluster.errors import AegisError
+from aegis_cluster.limits import STREAM_RELEASE_RECORDS
 from aegis_cluster.stream import topology as spec
 from aegis_cluster.stream.columns import Columns
 from aegis_cluster.stream.errors import ProcessingFailed
@@ -54,14 +57,16 @@ from aegis_cluster.stream.steps import (
     MergeStep,
     PooledMapStep,
     Root,
+    SendInOrderStep,
     SendStep,
     WriteRowsStep,
 )
+from aegis_cluster.stream.stored_order import Held, is_stamped
 from aegis_cluster.stream.window_steps import window_step
-from aegis_cluster.wire.values import pack, unpack
+from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from aegis_cluster.stream.state import Store
     from aegis_cluster.stream.steps import FailedWindow, Step
@@ -121,6 +126,15 @@ class Sent(NamedTuple):
     node: Node
     output: int
     batch: Columns
+    stamp: int
+
+
+class Marked(NamedTuple):
+    """A new watermark for a repartition topic. `NO_TIME`: only the stamp is new."""
+
+    node: Node
+    mark: int
+    stamp: int
 
 
 class Dead(NamedTuple):
@@ -133,15 +147,15 @@ class Dead(NamedTuple):
 
 
 class Taken(NamedTuple):
-    """The results of a task since the last `take`. marks: new watermarks for repartition topics, by
-    node number. dropped: the number of records that came too late and were dropped, by step. ahead:
-    the number of records that are dated too far ahead to move event time."""
+    """The results of a task since the last `take`. dropped: the number of records that came too
+    late and were dropped, by step. ahead: the number of records that are dated too far ahead to
+    move event time. counts: by field of `Totals`."""
 
-    sent: list[Sent]
+    sent: list[Sent | Marked]
     dead: list[Dead]
-    marks: dict[int, int]
     dropped: Counter[str]
     ahead: int
+    counts: Counter[str]
 
 
 class Task:
@@ -155,13 +169,14 @@ class Task:
         store: Store,
         *,
         on_error: str = "stop",
-        writers: Iterable[str] = (),
+        writers: Sequence[str] = (),
         log: int | None = None,
         max_ahead_ms: int | None = None,
+        ordered: Mapping[str, bool] | None = None,
     ) -> None:
         """writers: the names of the tasks that write to this repartition topic. log: the Raft group
         of the partition, if known; it changes when the topic is deleted and created again.
-        max_ahead_ms: None: every record moves event time.
+        max_ahead_ms: None: every record moves event time. ordered: see `Layout`.
 
         Raises `TopologyChanged` if the state in the store is from another topology.
         """
@@ -175,6 +190,10 @@ class Task:
         self.latest = NEVER
         """The limit of event time. Later times do not move the watermark."""
         self.origin = -1
+        self.stamp = 0
+        """When the sources of the current records were stored. Later ones are not older."""
+        self.released: dict[int, tuple[bytes, int]] = {}
+        """The held records that the last call has processed, with their stamps, by offset."""
         self._now_ms = 0
         self.processed = 0
         self.late: Counter[str] = Counter()
@@ -188,7 +207,8 @@ class Task:
         self._stored_ms = 0
         """The latest moment at which the cluster stored a record of the partition."""
         self._has_time_of_processing = _goes_by_clock(topology, topic)
-        self._sent: list[Sent] = []
+        self._sent: list[Sent | Marked] = []
+        self._counts: Counter[str] = Counter()
         self._dead: list[Dead] = []
         self._dropped: Counter[str] = Counter()
         self._ahead = 0
@@ -199,6 +219,23 @@ class Task:
         self.is_behind_repartition = topic in topology.repartitions
         self._load()
         self._labels = labels_of(topology, topic, self.state.numbers)
+        ordered = ordered or {}
+        self._ends = [
+            node
+            for node in topology.steps(topic)
+            if isinstance(node.spec, spec.Repartition) and node not in self._roots
+        ]
+        """The nodes that write to repartition topics."""
+        ends = {topology.repartition_topic(node): node for node in self._ends}
+        self._ordered_ends = [node for name, node in ends.items() if name in ordered]
+        self._timed_ends = [node for name, node in ends.items() if ordered.get(name)]
+        self._stamp_taken = 0
+        self._wanted = 0
+        self._is_ordered = topic in ordered
+        self.held = (
+            Held(self.state, writers) if self._is_ordered or Held.is_in(self.state) else None
+        )
+        """The records that wait for slower writers."""
         self._steps = self._wired()
         self._readers = [
             None if isinstance(root.spec, spec.Repartition) else time_reader(root.spec.timestamp)
@@ -219,6 +256,16 @@ class Task:
     def writers(self) -> Mapping[str, int]:
         """The watermarks of the tasks that write to this repartition topic, by name."""
         return self._writers
+
+    @property
+    def is_stamping_source(self) -> bool:
+        """Whether joins wait for the stamp of this partition of a source."""
+        return bool(self._ordered_ends) and not self.is_behind_repartition
+
+    @property
+    def wanted(self) -> int:
+        """The stamp that all sources have to reach before this task's records are joined."""
+        return self._wanted if self.held is None else self.held.wanted
 
     # ---- records
 
@@ -243,16 +290,42 @@ class Task:
             self._stored_ms = stored_ms = max(self._stored_ms, appended_ms)
             self._bound(now_ms if self._has_time_of_processing else stored_ms)
         offsets = records.offsets
-        self.origin = offsets[-1]
-        if self.is_behind_repartition:
-            await self._process_repartitioned(records)
-        else:
-            before = self.watermark
-            for root, reader in zip(self._roots, self._readers, strict=True):
-                await self._process_source(root, reader, records, before)
-        self.position = self.origin + 1
+        if not self.is_behind_repartition:
+            await self._process_sources(records, appended_ms or 0)
+        elif self.held is not None and self._is_ordered and is_stamped(records.keys[0]):
+            self._hold(records, self.held)
+            await self.release()
+        else:  # from a worker that sends no stamps, and whose earlier records may be held
+            await self.release(at_once=True)
+            await self._process_repartitioned(offsets, records.values)
+        self.position = offsets[-1] + 1
         self.processed += len(offsets)
-        await self._finish()
+
+    def reach(self, stamp: int) -> None:
+        """Note that all records of the partition that were stored before `stamp` are processed."""
+        self.stamp = max(self.stamp, stamp)
+
+    async def release(self, *, at_once: bool = False) -> None:
+        """Process some held records whose turn has come; at_once: all records. Raises
+        `ProcessingFailed`."""
+        if self.held is None:
+            return
+        self.released = {}
+        for stamp, offsets, values in self.held.take(None if at_once else STREAM_RELEASE_RECORDS):
+            self.reach(stamp)
+            self.released.update(zip(offsets, zip(values, repeat(stamp)), strict=True))
+            await self._process_repartitioned(offsets, values)
+        self.reach(self.held.stamp)
+
+    def _hold(self, records: Records, held: Held) -> None:
+        is_join = len(self._roots[0].inputs) > 1
+        rows = zip(records.keys, records.timestamps, records.offsets, records.values, strict=True)
+        for writer, stamp, offset, value in rows:
+            if value == ONLY_A_STAMP:
+                held.note(writer, stamp)
+            else:
+                is_lookup = is_join and value.startswith(_OF_FIRST_INPUT)
+                held.add(writer, stamp, offset, value, is_lookup=is_lookup)
 
     async def follow(self, watermark: int, now_ms: int | None = None) -> None:
         """Move event time forward to `watermark`, which other partitions have reached. now_ms: the
@@ -289,6 +362,16 @@ class Task:
             times = [time if time <= self.latest else NO_TIME for time in times]
             self._ahead += times.count(NO_TIME)
         return list(accumulate(times, max, initial=before))[1:]
+
+    async def _process_sources(self, records: Records, appended_ms: int) -> None:
+        self.origin, before = records.offsets[-1], self.watermark
+        self.count("read", len(records.offsets))
+        if self._ordered_ends:
+            self.reach(appended_ms)
+            self._wanted = self.stamp + 1
+        for root, reader in zip(self._roots, self._readers, strict=True):
+            await self._process_source(root, reader, records, before)
+        await self._finish()
 
     async def _process_source(
         self, root: Node, reader: Callable[[Any], int] | None, records: Records, before: int
@@ -359,11 +442,12 @@ class Task:
         batch.times = batch.marks = times  # the caller sets the watermarks next
         return batch.chosen(time is not None for time in times) if None in times else batch
 
-    async def _process_repartitioned(self, records: Records) -> None:
+    async def _process_repartitioned(self, offsets: list[int], values: list[bytes]) -> None:
         (root,) = self._roots
+        self.origin = offsets[-1]
         outputs = len(root.inputs)
         parts = [Columns.empty() for _ in range(outputs)]
-        for value, origin in zip(records.values, records.offsets, strict=True):
+        for value, origin in zip(values, offsets, strict=True):
             kind, *rest = unpack(value)
             if kind == MARK:
                 writer, mark = rest
@@ -377,10 +461,13 @@ class Task:
         for output, batch in enumerate(parts):
             if len(batch):
                 await self._steps[root.number].process(batch, output)
+        await self._finish()
 
     async def _finish(self) -> None:
         for step in self._steps.values():
             await step.finish(self.watermark - step.delay)
+        if self._timed_ends:
+            self._send_marks(self._timed_ends)
 
     # ---- for the steps
 
@@ -403,6 +490,7 @@ class Task:
                 partition=self.partition,
                 offset=origin,
             ) from error
+        self.count("skipped", 1)
         if self._on_error == "dead_letter":
             # A record gives one dead letter, even if several of its results fail.
             last = self._dead[-1] if self._dead else None
@@ -412,43 +500,57 @@ class Task:
     def came_late(self, node: Node, count: int) -> None:
         """Count records that came after their window's result."""
         self.late[node.name] += count
+        self.count("late", count)
         if not self._topology.fed_by(spec.Port(node.number, 1)):
             self._dropped[node.name] += count
 
     def send(self, node: Node, output: int, batch: Columns) -> None:
         """Send records to a topic."""
-        self._sent.append(Sent(node, output, batch))
+        self._sent.append(Sent(node, output, batch, self.stamp))
+
+    def count(self, what: str, records: int) -> None:
+        """Add to a field of `Totals`."""
+        self._counts[what] += records
 
     # ---- for the caller
 
     def take(self) -> Taken:
         """Return the results since the last `take`."""
-        marks = self._new_marks()
-        self._marks_taken |= marks
-        taken = Taken(self._sent, self._dead, marks, self._dropped, self._ahead)
+        self._send_marks(self._ends)
+        if self.stamp > self._stamp_taken:
+            self._stamp_taken = self.stamp
+            self._sent += [Marked(node, NO_TIME, self.stamp) for node in self._ordered_ends]
+        taken = Taken(self._sent, self._dead, self._dropped, self._ahead, self._counts)
         self._sent, self._dead, self._dropped, self._ahead = [], [], Counter(), 0
+        self._counts = Counter()
         return taken
 
     @property
     def has_done_something(self) -> bool:
         """Whether there is anything to take or to save."""
-        return bool(self._sent or self._dead or self.state.changes or self._new_marks())
+        return bool(self._sent or self._dead or self.state.changes or self._new_marks(self._ends))
 
-    def _new_marks(self) -> dict[int, int]:
-        """Return new watermarks for repartition topics, by node number."""
-        found = {}
-        for number, step in self._steps.items():
-            is_end = isinstance(step, SendStep) and isinstance(step.node.spec, spec.Repartition)
-            mark = self.watermark - step.delay
-            if is_end and mark > self._marks_taken.get(number, NO_TIME):
-                found[number] = mark
-        return found
+    def _new_marks(self, ends: list[Node]) -> list[Marked]:
+        """Return the new watermarks of nodes that write to repartition topics."""
+        return [
+            Marked(node, mark, self.stamp)
+            for node in ends
+            if (mark := self.watermark - self._steps[node.number].delay)
+            > self._marks_taken.get(node.number, NO_TIME)
+        ]
+
+    def _send_marks(self, ends: list[Node]) -> None:
+        for marked in self._new_marks(ends):
+            self._marks_taken[marked.node.number] = marked.mark
+            self._sent.append(marked)
 
     def save(self) -> dict[bytes, bytes | None]:
         """Write all state to the store, and return the changes since the last `save`. Values that
         cannot be stored are failures, so a second `take` may be necessary."""
         for step in self._steps.values():
             step.flush()
+        if self.held is not None:
+            self.held.flush()
         saved = [self.position, self.watermark, self._writers, self._labels, self._log]
         if self._labels:
             self.state.put(SAVED, pack(saved))
@@ -499,7 +601,8 @@ class Task:
             if node.number in roots:
                 steps[node.number] = Root(node, self)
                 continue
-            step = steps[node.number] = _STEPS[type(node.spec)](node, self)
+            kind = SendInOrderStep if node in self._ordered_ends else _STEPS[type(node.spec)]
+            step = steps[node.number] = kind(node, self)
             inputs = [(i, port) for i, port in enumerate(node.inputs) if port.node in steps]
             delays = {i: _delay_after(steps[port.node], port.output) for i, port in inputs}
             step.delay = max(delays.values())
@@ -513,6 +616,11 @@ MARK: Final = -1
 """The kind of a watermark in a repartition topic. Other kinds are records, and give the number of
 the input."""
 
+ONLY_A_STAMP: Final = pack([MARK, "", NO_TIME])
+"""A message that only carries its writer's stamp. Earlier releases take it for an old watermark."""
+_OF_FIRST_INPUT: Final = b"\x94\x00"
+"""How `packed_record` begins for output 0."""
+
 
 def packed_mark(writer: str, mark: int) -> bytes:
     """Encode a watermark for a repartition topic."""
@@ -521,7 +629,7 @@ def packed_mark(writer: str, mark: int) -> bytes:
 
 def packed_record(output: int, key: Any, value: Any, time: int) -> bytes:
     """Encode a record for a repartition topic. Raises `UnsupportedPayload`."""
-    return pack([output, key, value, time])
+    return pack_record([output, key, value, time])
 
 
 def unpacked_record(data: bytes) -> tuple[Any, Any] | None:

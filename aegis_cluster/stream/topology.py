@@ -173,8 +173,8 @@ class StreamJoin:
 
 @dataclass(frozen=True, slots=True)
 class TableLookup:
-    """Joins each record of input 0 with the value that the table of input 1 has for its key at that
-    moment."""
+    """Joins each record of input 0 with the value that the table of input 1 had for its key when
+    the record was stored."""
 
     function: Callable[[Any, Any], Any]
     how: str
@@ -231,6 +231,12 @@ class Node:
         if isinstance(spec, StreamJoin):
             return f"{kind} within {spec.within_ms} ms grace {spec.grace_ms} ms {spec.how}"
         return kind
+
+    @property
+    def follows_event_time(self) -> bool:
+        """Whether the operator's results depend on when the watermark moves."""
+        has_ttl = isinstance(self.spec, RunningAggregate | TableOf) and self.spec.ttl_ms is not None
+        return has_ttl or isinstance(self.spec, WindowAggregate | StreamJoin)
 
     @property
     def label(self) -> str:
@@ -312,6 +318,23 @@ class Topology:
             self.repartition_topic(node): node
             for node in self.nodes
             if isinstance(node.spec, Repartition)
+        }
+
+    @property
+    def ordered(self) -> dict[str, bool]:
+        """The repartition topics on the way to a join with a table, whose records are processed in
+        the order in which their sources were stored. True: a step on that way follows event time,
+        so every watermark has to keep its place in that order, too."""
+        on_the_way: dict[int, bool] = {}
+        for node in reversed(self.nodes):
+            if node.number in on_the_way or isinstance(node.spec, TableLookup | TableJoin):
+                is_timed = on_the_way.get(node.number, False) or node.follows_event_time
+                for port in node.inputs:
+                    on_the_way[port.node] = on_the_way.get(port.node, False) or is_timed
+        return {
+            topic: on_the_way[node.number]
+            for topic, node in self.repartitions.items()
+            if node.number in on_the_way
         }
 
     @property

@@ -39,7 +39,7 @@ from aegis_cluster.stream.windows import (
     Window,
     span_ms,
 )
-from aegis_cluster.wire.values import pack, unpack
+from aegis_cluster.wire.values import pack_record, unpack
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -69,7 +69,7 @@ class Values:
 
     def put(self, key: bytes, place: bytes, value: Any) -> None:
         """Add a value. Raises `UnsupportedPayload`."""
-        self._context.state.put(self._prefix + key + place, pack(value))
+        self._context.state.put(self._prefix + key + place, pack_record(value))
 
     def get(self, key: bytes, place: bytes) -> Any:
         """Return a value, or None if it was deleted."""

@@ -1,6 +1,6 @@
 """Defines the kinds of windows over event time, as plain values.
 
-Tumbling(size): one after the other. A bare `timedelta` means this. They begin at multiples of the
+Tumbling(size): one after the other. A bare duration means this. They begin at multiples of the
     size since 1970 in UTC: hours and days as expected, weeks on Thursdays.
     `Tumbling(timedelta(days=1), zone="Europe/Berlin")` are local days, of 23 to 25 hours;
     `Tumbling(timedelta(days=7), offset=timedelta(days=4))` are weeks that begin on Mondays.
@@ -9,6 +9,8 @@ Hopping(size, every): overlapping windows of one size. One begins at each multip
 Sliding(size): one for each distinct time of a key's records. It contains that record, and those of
     the time `size` before it (`size` excluded).
 Session(gap): records that lie no further apart than `gap`. It ends `gap` after its last record.
+
+Durations are a `timedelta`, or text such as "5m".
 """
 
 from __future__ import annotations
@@ -19,23 +21,43 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from aegis_cluster.basics.options import refusal
+from aegis_cluster.basics.quantities import DURATION_ALLOWED, TwoReadings, parse_duration
+from aegis_cluster.errors import ConfigError
 from aegis_cluster.stream.event_time import moment_of
 
 if TYPE_CHECKING:
     from datetime import datetime
 
+    from aegis_cluster.basics.quantities import Span
+
 
 _DAY_MS: Final = 86_400_000
 
 
-def span_ms(value: timedelta, name: str, *, least: int = 1) -> int:
+def span_ms(value: Span, name: str, *, least: int = 1) -> int:
     """Return a duration in whole milliseconds. Raises `ConfigError`."""
-    if not isinstance(value, timedelta):
-        raise refusal(name, value, "a timedelta, such as timedelta(minutes=5)")
-    found, rest = divmod(value, timedelta(milliseconds=1))
+    if isinstance(value, timedelta):
+        found, rest = divmod(value, timedelta(milliseconds=1))
+    else:
+        try:
+            found, rest = parse_duration(value), timedelta(0)
+        except TwoReadings as error:
+            raise ConfigError(f"{name}: {error}.", key=name) from error
+        except ValueError as error:
+            raise refusal(name, value, f"{DURATION_ALLOWED}, or a timedelta") from error
     if rest or found < least:
         raise refusal(name, value, f"whole milliseconds, {least} or more")
     return found
+
+
+def _keep_span(window: object, field: str, name: str, *, least: int = 1) -> int:
+    """Check a duration of a window, and return its milliseconds. It is kept as a `timedelta`, so
+    that the window is the same, and finds its state, however it was written."""
+    length_ms = span_ms(getattr(window, field), name, least=least)
+    if length_ms > timedelta.max // timedelta(milliseconds=1):
+        raise refusal(name, getattr(window, field), "a shorter duration")
+    object.__setattr__(window, field, timedelta(milliseconds=length_ms))
+    return length_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,13 +68,13 @@ class Tumbling:
     `"Europe/Berlin"`, for sizes in whole days; None: UTC.
     """
 
-    size: timedelta
-    offset: timedelta = timedelta(0)
+    size: Span
+    offset: Span = timedelta(0)
     zone: str | None = None
 
     def __post_init__(self) -> None:
-        size_ms = span_ms(self.size, "window size")
-        if span_ms(self.offset, "offset", least=0) >= size_ms:
+        size_ms = _keep_span(self, "size", "window size")
+        if _keep_span(self, "offset", "offset", least=0) >= size_ms:
             raise refusal("offset", self.offset, f"less than the window size, {self.size}")
         if self.zone is None:
             return
@@ -73,11 +95,11 @@ class Tumbling:
 class Hopping:
     """Windows of one size that overlap: a new one begins each `every`."""
 
-    size: timedelta
-    every: timedelta
+    size: Span
+    every: Span
 
     def __post_init__(self) -> None:
-        if span_ms(self.every, "every") > span_ms(self.size, "window size"):
+        if _keep_span(self, "every", "every") > _keep_span(self, "size", "window size"):
             raise refusal("every", self.every, f"at most the window size, {self.size}")
 
     def __str__(self) -> str:
@@ -88,10 +110,10 @@ class Hopping:
 class Sliding:
     """A window for each distinct time of a key's records, with the records of the last `size`."""
 
-    size: timedelta
+    size: Span
 
     def __post_init__(self) -> None:
-        span_ms(self.size, "window size")
+        _keep_span(self, "size", "window size")
 
     def __str__(self) -> str:
         return f"sliding {self.size}"
@@ -101,10 +123,10 @@ class Sliding:
 class Session:
     """A window of a key's records that lie no further apart than `gap`."""
 
-    gap: timedelta
+    gap: Span
 
     def __post_init__(self) -> None:
-        span_ms(self.gap, "gap")
+        _keep_span(self, "gap", "gap")
 
     def __str__(self) -> str:
         return f"session, gap {self.gap}"
@@ -155,11 +177,11 @@ WindowKind: TypeAlias = Tumbling | Hopping | Sliding | Session
 
 def window_kind(value: object) -> WindowKind:
     """Return the kind of window for an argument of `window()`. Raises `ConfigError`."""
-    if isinstance(value, timedelta):
+    if isinstance(value, timedelta | str):
         return Tumbling(value)
     if isinstance(value, Tumbling | Hopping | Sliding | Session):
         return value
-    raise refusal("window", value, "a timedelta, Tumbling, Hopping, Sliding or Session")
+    raise refusal("window", value, 'a duration such as "5m", Tumbling, Hopping, Sliding or Session')
 
 
 class Window(list[Any]):

@@ -14,7 +14,7 @@ import asyncio
 import logging
 from bisect import bisect_left
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
@@ -22,6 +22,7 @@ from aegis_cluster.basics.names import made
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.publish.transaction import TransactionOutcome
 from aegis_cluster.client.read.offsets import offsets_of
+from aegis_cluster.config import ConsumerSettings
 from aegis_cluster.errors import (
     AegisError,
     Corruption,
@@ -39,10 +40,12 @@ from aegis_cluster.limits import (
     TRANSACTIONAL_ID_CHARS_MAX,
 )
 from aegis_cluster.stream.changelog import copied_here, restore
-from aegis_cluster.stream.commit_cycle import Cycle, Notices
+from aegis_cluster.stream.commit_cycle import Cycle
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.layout import keys_have_moved, make_progress_topic
+from aegis_cluster.stream.notices import Notices
 from aegis_cluster.stream.shared_time import TELL_S, Board, Standing, followed
+from aegis_cluster.stream.source_ends import SourceEnds
 from aegis_cluster.stream.sqlite_store import SqliteStore
 from aegis_cluster.stream.state import NO_TIME, MemoryStore
 from aegis_cluster.stream.state_queries import Answer, Desk
@@ -57,6 +60,7 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.changelog import Progress
     from aegis_cluster.stream.layout import Layout
+    from aegis_cluster.stream.notices import Totals
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.sqlite_store import Place
     from aegis_cluster.stream.state_queries import Question
@@ -87,6 +91,8 @@ COPY_S: Final = 2.0
 """The interval between updates of standby copies, in seconds."""
 LAG_S: Final = 2.0
 """The timeout for finding out whether partitions are idle. Nothing is processed meanwhile."""
+RELEASE_S: Final = 5.0
+"""The interval between two questions whether the cluster is finalized, while joins need that."""
 STALL_S: Final = 2.0
 """If the event loop was blocked for this time, partitions have to be idle again for
 `idle_timeout`."""
@@ -136,7 +142,8 @@ class Worker:
         self._on_restore = on_restore
         self._restoring: dict[str, Progress] = {}
         self._jobs: dict[TopicPartition, _Job] = {}
-        self._board = Board(engine, layout.topology.progress_topic, place.identity)
+        self._board = Board(engine, layout.topology.progress_topic, place.identity, self._wanted)
+        self._ends = SourceEnds(engine.cluster)
         self._desk = Desk(engine, layout.topology.questions_topic, place.identity, self._answer)
         self._coming: set[TopicPartition] = set()
         """Tasks that are being restored, and are not in `_jobs` yet."""
@@ -263,6 +270,11 @@ class Worker:
             {task.name: mark for task in tasks if (mark := task.known_watermark) is not None},
         )
 
+    @property
+    def totals(self) -> Totals:
+        """The numbers of records in all commits of this process, also after it has stopped."""
+        return self._notices.totals
+
     # ---- membership in the group
 
     async def _run(self) -> None:
@@ -272,6 +284,7 @@ class Worker:
         try:
             await self._keep_working()
         finally:
+            self._notices.tell_all()
             self._place.close()
 
     async def _keep_working(self) -> None:
@@ -312,8 +325,10 @@ class Worker:
 
     async def _membership(self) -> None:
         """Join the group and work, until the worker is stopped or an error occurs."""
-        embedded = self._engine.is_embedded
         topics = self._layout.topology.task_topics
+        if self._may_order():
+            self._layout = replace(self._layout, ordered=self._layout.topology.ordered)
+            self._begin_cycle()
         producer = self._engine.producer(
             transactional_id=made(
                 self._group, f"-{self._place.identity}", bytes_max=TRANSACTIONAL_ID_CHARS_MAX
@@ -327,7 +342,7 @@ class Worker:
             group_id=self._group,
             start="earliest",
             delivery_mode="exactly_once",
-            session_timeout=SESSION_TIMEOUT_EMBEDDED if embedded else SESSION_TIMEOUT,
+            session_timeout=self._session_timeout(),
         )
         subscriber.on_assigned, subscriber.on_revoked = self._assigned, self._revoked
         self._producer, self._subscriber = producer, subscriber
@@ -358,6 +373,15 @@ class Worker:
             self._begin_cycle()
             self._broken = None
 
+    def _session_timeout(self) -> str | None:
+        """None: the one that the program has configured."""
+        if (
+            self._engine.settings.consumer.session_timeout_ms
+            != ConsumerSettings().session_timeout_ms
+        ):
+            return None
+        return SESSION_TIMEOUT_EMBEDDED if self._engine.is_embedded else SESSION_TIMEOUT
+
     def _other_work(self, subscriber: Subscriber) -> Iterator[Coroutine[Any, Any, None]]:
         """Yield the coroutines that run in parallel to the processing."""
         yield self._share()
@@ -365,10 +389,12 @@ class Worker:
             yield self._desk.serve()
         if self._settings.standby_replicas:
             yield self._copy(subscriber)
+        if self._layout.ordered != self._layout.topology.ordered:
+            yield self._order_once_finalized()
 
     async def _share(self) -> None:
         """Share event time with other workers, once the sources have several partitions."""
-        has_topic = len(self._layout.sources) > 1
+        has_topic = self._layout.shares_progress
         while not has_topic:
             await asyncio.sleep(TELL_S)
             if len(self._sources()) > 1:
@@ -408,13 +434,19 @@ class Worker:
                     raise self._broken
                 # Records that were read count for the next commit. So the lock is held until they
                 # are processed.
-                batch = await self._next(subscriber)
+                is_joining = bool(self._layout.ordered) and not self._paused
+                due = self._with_due_records() if is_joining else []
+                batch = await self._next(subscriber, 0 if due else POLL_S)
                 if batch is not None:
                     await self._process(batch)
-                if loop.time() >= tick_at and not self._stopping:
+                await self._release(due)
+                is_tick = loop.time() >= tick_at and not self._stopping
+                if is_tick:
                     await self._follow(subscriber)
                     self._notices.tell(loop.time())
                     tick_at = loop.time() + TICK_S
+                if is_joining and (is_tick or self._is_commit_due(loop.time())):
+                    await self._pass_ends(subscriber)
                 # This comes last. After a refused transaction, the subscriber has to go back before
                 # anything else is done.
                 if self._is_commit_due(loop.time()):
@@ -422,12 +454,12 @@ class Worker:
             self._last_loop = loop.time()
             await asyncio.sleep(0)  # lets other tasks run, even if batches are always ready
 
-    async def _next(self, subscriber: Subscriber) -> MessageBatch | None:
+    async def _next(self, subscriber: Subscriber, wait_s: float) -> MessageBatch | None:
         if self._paused:  # also for partitions that are assigned meanwhile
             await asyncio.sleep(POLL_S)
             return None
         try:
-            batch: MessageBatch | None = await self._until_stopped(subscriber.poll_batch(POLL_S))
+            batch: MessageBatch | None = await self._until_stopped(subscriber.poll_batch(wait_s))
         except Misuse as error:
             raise Misuse("The engine was closed before its processor was stopped.") from error
         except Corruption as error:
@@ -464,7 +496,7 @@ class Worker:
         self._newest_ms = max(self._newest_ms, appended_ms or 0)
         await job.task.process(new, now_ms(), appended_ms)
         self._cycle.add(job.task, new)
-        self._cycle.records += len(new)
+        self._cycle.records += max(len(new), len(job.task.released))
         self._changed.add(place)
 
     def _is_commit_due(self, now: float) -> bool:
@@ -595,6 +627,61 @@ class Worker:
     def _begin_cycle(self) -> None:
         self._cycle = Cycle(self._layout)
         self._changed = set()
+
+    # ---- the order of joins with tables
+
+    def _may_order(self) -> bool:
+        return versions.may_write(versions.HELD_RECORDS, self._engine.cluster.metadata.release)
+
+    async def _order_once_finalized(self) -> None:
+        """Wait until the cluster allows held records, and then have all tasks made again."""
+        cluster = self._engine.cluster
+        LOG.warning(
+            "%s joins records with the rows that it has read so far, and may miss older ones, until"
+            " the cluster is finalized: run `aegis cluster finalize`.",
+            self._group,
+        )
+        while not self._may_order():
+            await asyncio.sleep(RELEASE_S)
+            with suppress(AegisError):  # the next round retries
+                await cluster.refresh(self._layout.topology.source_topics, cluster.deadline(LAG_S))
+        self._broken = TransactionAborted("Joins follow the order of storing from now on.")
+
+    def _wanted(self) -> int:
+        """Return the stamp that the records which are held here wait for, or 0."""
+        return max(
+            (job.task.held.wanted for job in self._jobs.values() if job.task.held), default=0
+        )
+
+    def _with_due_records(self) -> list[TopicPartition]:
+        return [p for p, job in self._jobs.items() if job.task.held and job.task.held.has_due]
+
+    async def _release(self, places: list[TopicPartition]) -> None:
+        """Process more of the held records whose turn has come."""
+        for place in places:
+            if self._stopping or self._cycle.records >= STREAM_CYCLE_RECORDS_MAX:
+                return
+            task = self._jobs[place].task
+            await task.release()
+            self._cycle.add(task, None)
+            self._cycle.records += len(task.released)
+            self._changed.add(place)
+
+    async def _pass_ends(self, subscriber: Subscriber) -> None:
+        """Move the stamps of the sources that were read to their end."""
+        if self._stopping:  # the subscriber may not have gone back after a refused transaction
+            return
+        tasks = {place: job.task for place, job in self._jobs.items()}
+        wanted = max([self._board.wanted, *(task.wanted for task in tasks.values())])
+        stamps = {place: task.stamp for place, task in tasks.items() if task.is_stamping_source}
+        await self._ends.ask(stamps, wanted)
+        for place, stamp in self._ends.reached(subscriber._positions()).items():
+            tasks[place].reach(stamp)
+            self._cycle.add(tasks[place], None)
+            self._changed.add(place)
+        waits = {task.name: task.held.awaited for task in tasks.values() if task.held}
+        awaited = {name: wait for name, wait in waits.items() if wait is not None}
+        self._notices.tell_of_waits(awaited, asyncio.get_running_loop().time())
 
     # ---- event time
 
@@ -742,6 +829,7 @@ class Worker:
             writers=self._layout.writers(place.topic),
             log=logs[place.partition] if place.partition < len(logs) else None,
             max_ahead_ms=self._settings.max_ahead_ms,
+            ordered=self._layout.ordered,
         )
 
     async def _restored(self, place: TopicPartition) -> SqliteStore:

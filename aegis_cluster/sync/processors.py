@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from aegis_cluster.stream.changelog import Progress
+    from aegis_cluster.stream.notices import Totals
     from aegis_cluster.stream.worker import WorkerStats
 
 
@@ -36,6 +37,11 @@ class Running(Blocking[running.Running]):
     def stats(self) -> WorkerStats:
         """See `aegis_cluster.stream.running.Running.stats`."""
         return self._inner.stats
+
+    @property
+    def totals(self) -> Totals:
+        """See `aegis_cluster.stream.running.Running.totals`."""
+        return self._inner.totals
 
     @property
     def restoring(self) -> Mapping[str, Progress]:

@@ -5,7 +5,7 @@
     driver.read("purchase-metrics")     # the messages sent since the last read
 
 Tasks, state and event time work as in a running processor. Records for repartition topics are
-processed at once.
+processed at once. For joins with tables, messages count as stored in the order of the calls.
 """
 
 from __future__ import annotations
@@ -93,6 +93,7 @@ class TopologyTestDriver:
             dict.fromkeys(topics, partitions),
             dict.fromkeys(written, MESSAGE_BYTES_MAX),
             dead,
+            self._topology.ordered,
         )
         for topic in self._topology.task_topics:
             for partition in range(partitions):
@@ -108,6 +109,7 @@ class TopologyTestDriver:
             on_error=self._settings.on_error,
             writers=self._layout.writers(topic),
             max_ahead_ms=self._settings.max_ahead_ms,
+            ordered=self._layout.ordered,
         )
 
     # ---- records
@@ -236,7 +238,7 @@ class TopologyTestDriver:
 
     def _run(self, now: float | datetime | None = None) -> None:
         now_ms = None if now is None else milliseconds(now, "now")
-        while self._waiting:
+        while self._waiting or self._join_held():
             topic, partition, batch = self._waiting.popleft()
             task = self._tasks[topic, partition]
             if not task.is_behind_repartition:
@@ -244,6 +246,18 @@ class TopologyTestDriver:
                 self._clock_ms = max(batch.timestamps, default=0)
             self._drive(task.process(batch, self._clock_ms, now_ms))
             self._collect(task, batch)
+            while task.held is not None and task.held.has_due:
+                self._drive(task.release())
+                self._collect(task)
+
+    def _join_held(self) -> bool:
+        """Move all sources past the records that wait for a join. Returns whether any has moved."""
+        wanted = max(task.wanted for task in self._tasks.values())
+        for task in self._tasks.values():
+            if task.is_stamping_source and task.stamp < wanted:
+                task.reach(wanted)
+                self._collect(task)
+        return bool(self._waiting)
 
     def _drive(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine to its end. Without async functions it never waits, so it needs no event
@@ -284,10 +298,10 @@ class TopologyTestDriver:
 
     def _loop_back(self, topic: str, partition: int | None, records: Encoded) -> None:
         batches: dict[int, _Batch] = {}
-        for _, key, value, _ in records.rows():
+        for time, key, value, _ in records.rows():
             number = partition_for(key or b"", self._partitions) if partition is None else partition
             batch = batches.setdefault(number, _Batch([], [], [], []))
-            self._append(topic, number, batch, (key, value, 0))
+            self._append(topic, number, batch, (decode_key(key, ()), value, time))
         self._waiting.extend((topic, number, batch) for number, batch in sorted(batches.items()))
 
 

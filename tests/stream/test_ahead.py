@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster.stream import PROCESSING_TIME, Count, Session, Sliding, Stream, StreamProcessor
-from aegis_cluster.stream.commit_cycle import WARN_EVERY_S, Notices
+from aegis_cluster.stream.notices import WARN_EVERY_S, Notices
 from aegis_cluster.testing import TopologyTestDriver
 
 if TYPE_CHECKING:
@@ -175,7 +175,7 @@ def test_warnings_about_late_and_future_records_are_rate_limited(
     def said(now: float, late: int = 0, ahead: int = 0) -> list[str]:
         caplog.clear()
         cycle: Any = SimpleNamespace(
-            dropped=Counter({"window-1": late}), ahead=Counter({"in/0": ahead})
+            dropped=Counter({"window-1": late}), ahead=Counter({"in/0": ahead}), counts=Counter()
         )
         notices.add(cycle)
         notices.tell(now)

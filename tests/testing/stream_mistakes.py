@@ -1,4 +1,4 @@
-"""Mistakes to plant in stream processors, one at a time. The workload `processors` must find each.
+"""Mistakes to plant in stream processors, one at a time. A workload must find each.
 
 Each function patches methods during one test, as in `tests.chaos.mistakes`.
 """
@@ -9,9 +9,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.stream import changelog, worker
+from aegis_cluster.stream.source_ends import SourceEnds
 from aegis_cluster.stream.sqlite_store import SqliteStore
-from aegis_cluster.stream.state import TaskState
+from aegis_cluster.stream.state import NEVER, TaskState
 from aegis_cluster.stream.task import Task
+from aegis_cluster.stream.topology import Topology
 from aegis_cluster.stream.window_steps import WindowingStep
 from aegis_cluster.stream.worker import Worker
 
@@ -120,3 +122,19 @@ def a_restore_ends_at_the_first_open_transaction(patch: pytest.MonkeyPatch) -> N
 def what_was_deleted_comes_back(patch: pytest.MonkeyPatch) -> None:
     """The changelog lacks the deletion, so another worker opens windows again that were sent."""
     patch.setattr(TaskState, "delete", lambda self, key: self._store.delete(key))
+
+
+# ---- joins with tables, which the workload `joins` must find
+
+
+def a_join_pairs_in_the_order_of_arrival(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Topology, "ordered", property(lambda self: {}))
+
+
+def a_source_passes_a_stamp_before_it_has_read_its_backlog(patch: pytest.MonkeyPatch) -> None:
+    right = SourceEnds.reached
+    patch.setattr(SourceEnds, "reached", lambda self, at: right(self, dict.fromkeys(at, NEVER)))
+
+
+def an_idle_source_holds_a_join_up(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(SourceEnds, "reached", lambda self, positions: {})

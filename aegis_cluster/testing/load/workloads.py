@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.testing.load.capture import Capture
 from aegis_cluster.testing.load.closing import Closing
 from aegis_cluster.testing.load.jobs import Jobs
+from aegis_cluster.testing.load.joins import Joins
 from aegis_cluster.testing.load.kafka.groups import KafkaGroups
 from aegis_cluster.testing.load.kafka.records import KafkaRecords, KafkaTables
 from aegis_cluster.testing.load.kafka.requests.workload import KafkaRequests
@@ -32,6 +33,7 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "capture": Capture,
     "closing": Closing,
     "jobs": Jobs,
+    "joins": Joins,
     "processors": Processors,
     "projections": Projections,
     "seeking": Seeking,
