@@ -118,6 +118,8 @@ class ShardLoop:
         can't be trusted."""
         while not self._stopping and not (until is not None and until()):
             self._turn()
+        if self._stopping:
+            self.shard.violations.flush()
         if self._stopping and self._unsynced is not None and not self._syncing_behind:
             self._store.sync(self._unsynced)
 

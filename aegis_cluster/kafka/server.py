@@ -57,6 +57,8 @@ class Server:
         self._user = None if users else ""
         self._numbers = itertools.count()
         self._quiet_until = 0.0
+        self._untold = 0
+        """The number of closed connections that the log does not have yet."""
 
     def accept(self, listener: str = FIRST_LISTENER) -> Client:
         return Client(self, Peer(user=self._user, number=next(self._numbers), listener=listener))
@@ -74,9 +76,18 @@ class Server:
         now = self.gateway.cluster.now()
         if now >= self._quiet_until:
             self._quiet_until = now + _QUIET_S
+            self._tell_of_others()
             _log.warning("The connection from %s is closed. %s", peer.host, why)
+        else:
+            self._untold += 1
+
+    def _tell_of_others(self) -> None:
+        if self._untold:
+            _log.warning("More connections were closed since the last such line: %s.", self._untold)
+            self._untold = 0
 
     def close(self) -> None:
+        self._tell_of_others()
         for client in list(self.clients):
             client.drop()
 

@@ -44,6 +44,11 @@ class ViolationLog:
         now_ms = self._now_ms()
         if now_ms < self._interval_ends_ms:
             return
+        self.flush()
+        self._interval_ends_ms = now_ms + EVERY_MS
+
+    def flush(self) -> None:
+        """Log how many lines were suppressed."""
         if self._lines > LINES_MAX:
             self._log.warning(
                 "%s more messages broke the protocol in %s s; %s since the start.",
@@ -51,4 +56,4 @@ class ViolationLog:
                 EVERY_MS // 1000,
                 self.count,
             )
-        self._interval_ends_ms, self._lines = now_ms + EVERY_MS, 0
+        self._lines = 0
