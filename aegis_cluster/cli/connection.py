@@ -11,6 +11,7 @@ import functools
 import os
 import signal
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.config import StreamingConfig
     from aegis_cluster.security.keys import LinkKeys
 
+_USUAL_TIMEOUT: Final = "30s"
 BOOTSTRAP_VARIABLE = "AEGIS_BOOTSTRAP"
 _SECURITY: Final = "aegis_cluster.security"
 
@@ -64,7 +66,7 @@ def prints(command: Callable[..., Found]) -> Callable[..., None]:
 
 
 def on_cluster(
-    timeout: str = "30s", *, with_engine: bool = True, with_json: bool = True
+    timeout: str = _USUAL_TIMEOUT, *, with_engine: bool = True, with_json: bool = True
 ) -> Callable[[Callable[..., Coroutine[Any, Any, Any]]], Callable[..., None]]:
     """Make a command of a coroutine function: `--bootstrap`, keys, `--timeout` and `--json`.
 
@@ -95,12 +97,20 @@ def duration(_context: click.Context, _option: click.Parameter, value: str) -> i
         raise click.BadParameter(str(error)) from error
 
 
-def timeout_option(default: str = "30s") -> Callable[[Command], Command]:
+def _request_timeout(context: click.Context, option: click.Parameter, value: str) -> int:
+    """Without the option, the setting `request_timeout` counts."""
+    if context.get_parameter_source("timeout_ms") is click.core.ParameterSource.DEFAULT:
+        with suppress(ConfigError):  # the command reports it when it connects
+            return load_streaming_config().request_timeout_ms
+    return duration(context, option, value)
+
+
+def timeout_option(default: str = _USUAL_TIMEOUT) -> Callable[[Command], Command]:
     """Give a command the option `--timeout`, as milliseconds in `timeout_ms`."""
     return click.option(
         "--timeout",
         "timeout_ms",
-        callback=duration,
+        callback=_request_timeout if default == _USUAL_TIMEOUT else duration,
         metavar="DURATION",
         default=default,
         help="How long to try before giving up.",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
+from contextlib import suppress
 from datetime import UTC
 from typing import TYPE_CHECKING, Any, Final
 
@@ -75,11 +76,13 @@ async def consume(
       aegis consume orders --from 2026-01-31T12:00:00Z --count 10
       aegis consume orders --group billing --from earliest --to-end
     """
-    from aegis_cluster import SubscribeConfig
+    from aegis_cluster import AckMode, SubscribeConfig
 
     render: Callable[[ReceivedMessage], str | tuple[str, ...]]
     render = as_json if is_json or kind == "json" else as_fields
-    config = SubscribeConfig(start=start, group_id=group)
+    config = SubscribeConfig(
+        start=start, group_id=group, ack_mode=AckMode.MANUAL if group else None
+    )
     with both_readings(start):
         async with engine.subscribe(topic, config) as subscriber:
             ends = await _ends(engine, topic, subscriber) if to_end else None
@@ -165,7 +168,7 @@ def _within(message: ReceivedMessage, ends: dict[int, int] | None) -> bool:
 
 
 def as_fields(message: ReceivedMessage) -> tuple[str, ...]:
-    """Partition and offset, key, payload; strings as they are, other values as JSON.
+    """Partition and offset, key, payload; text as it is, also in bytes, and other values as JSON.
 
     The payload is last, so its tabs may stay.
     """
@@ -173,20 +176,32 @@ def as_fields(message: ReceivedMessage) -> tuple[str, ...]:
     return f"{message.partition}/{message.offset}", key, *_text(message.payload).split("\t")
 
 
+def readable(value: Any) -> Any:
+    """A value for a person: bytes that are UTF-8 become text."""
+    if isinstance(value, bytes):
+        with suppress(UnicodeDecodeError):
+            return value.decode()
+    return value
+
+
 def _text(value: Any) -> str:
+    value = readable(value)
     return value if isinstance(value, str) else json.dumps(_jsonable(value), ensure_ascii=False)
 
 
-def as_json(message: ReceivedMessage) -> str:
-    """All fields of a message; bytes as {"base64": …}."""
+def as_json(message: ReceivedMessage, *, is_exact: bool = True) -> str:
+    """All fields of a message; bytes as {"base64": …}. is_exact: False: UTF-8 as text."""
+    key, payload = message.key, message.payload
+    if not is_exact:
+        key, payload = readable(key), readable(payload)
     assert message.timestamp is not None
     time = message.timestamp.astimezone(UTC).isoformat(timespec="milliseconds")
     fields = {
         "topic": message.topic,
         "partition": message.partition,
         "offset": message.offset,
-        "key": _jsonable(message.key),
-        "payload": _jsonable(message.payload),
+        "key": _jsonable(key),
+        "payload": _jsonable(payload),
         "headers": {name: _jsonable(content) for name, content in message.headers.items()},
         "timestamp": time.replace("+00:00", "Z"),
     }

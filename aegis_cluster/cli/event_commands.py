@@ -13,6 +13,7 @@ import click
 
 from aegis_cluster.cli.bars import Bars
 from aegis_cluster.cli.connection import Found, json_option, on_cluster, until_stopped
+from aegis_cluster.cli.consume import readable
 from aegis_cluster.cli.event_rows import events_of, row_of, shown
 from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.loading import load_variable, users_code
@@ -158,7 +159,9 @@ async def load(
         write_json([row_of(one) for one in found], ensure_ascii=False)
         return
     for one in found:
-        write((str(one.version), one.event_type, json.dumps(shown(one.data), ensure_ascii=False)))
+        data = readable(one.data)
+        text = json.dumps(shown(data), ensure_ascii=False) if data is one.data else data
+        write((str(one.version), one.event_type, text))
     if not found and limit != 0:
         where = (
             f"in the topic {topic}" if from_version is None else f"from version {from_version} on"

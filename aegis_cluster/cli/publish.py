@@ -55,6 +55,13 @@ def _encoding(_context: click.Context, _option: click.Parameter, value: str) -> 
     return "utf-8" if name == "utf-8-sig" else name
 
 
+def _columns(_context: click.Context, _option: click.Parameter, value: str | None) -> list[str]:
+    names = [] if value is None else [name.strip() for name in value.split(",")]
+    if not all(names) or len(set(names)) < len(names):
+        raise click.BadParameter("give different names with commas between them, such as id,amount")
+    return names
+
+
 @click.command()
 @click.argument("topic")
 @click.argument("name", metavar="[FILE]", type=UserPath(), required=False)
@@ -79,6 +86,12 @@ def _encoding(_context: click.Context, _option: click.Parameter, value: str) -> 
     "--separator",
     type=click.Choice(list(SEPARATORS)),
     help="What separates the fields of CSV.  [default: found in the first lines]",
+)
+@click.option(
+    "--columns",
+    metavar="NAMES",
+    callback=_columns,
+    help="For CSV without a header: the names of its columns, such as id,amount.",
 )
 @click.option(
     "--encoding",
@@ -107,6 +120,7 @@ def publish(
     none_values: tuple[str, ...],
     kind: str,
     separator: str | None,
+    columns: list[str],
     encoding: str,
     first: int,
     bootstrap: str | None,
@@ -115,8 +129,9 @@ def publish(
     """Publish the rows of FILE, or of standard input, to TOPIC.
 
     FILE is CSV with a header (each row becomes a JSON object of strings), JSON (one value per line,
-    or an array) or plain lines (each becomes a string), and may be gzipped. The output says how the
-    file was read. --timeout applies to each chunk of rows.
+    or an array) or plain lines (each becomes a string), and may be gzipped. With pyarrow installed,
+    it may be Parquet. The output says how the file was read. --timeout applies to each chunk of
+    rows.
 
     \b
     Examples:
@@ -129,11 +144,14 @@ def publish(
     tally = Tally(first)
     try:
         with open_source(file, encoding) as source, Bars("bytes") as bars:
+            if columns and decided(source, kind) not in ("csv", "tsv"):
+                raise click.UsageError("--columns is for CSV, which this is not (see --format)")
             if key is not None and decided(source, kind) == "lines":
                 raise click.UsageError(
                     "--key needs fields, and plain lines have none (see --format)"
                 )
-            rows = read_rows(source, kind, separator=SEPARATORS.get(separator or ""), first=first)
+            sign = SEPARATORS.get(separator or "")
+            rows = read_rows(source, kind, separator=sign, first=first, columns=columns)
             keys = KeyField(key, none_values)
             engine = connect(bootstrap, timeout_ms / 1000)
 
@@ -164,8 +182,9 @@ def publish(
 
     def show() -> None:
         say(f"{tally.summary(topic)}, read as {source.read_as}")
+        where = "in row" if source.is_parquet else "on line"
         for what, (count, line) in source.remarks.items():
-            note(f"{what}: {count:,}, the first on line {line}")
+            note(f"{what}: {count:,}, the first {where} {line}")
 
     return found, show
 

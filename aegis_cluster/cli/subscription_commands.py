@@ -114,7 +114,8 @@ async def print_parked(found: AsyncIterator[ParkedMessage], *, as_json: bool) ->
             if not count:
                 say(_PARKED_ROW.format("partition", "offset", "deliveries", "reason"))
             say(_PARKED_ROW.format(one.partition, one.offset, one.delivery_count, one.reason))
-            say(f"  {'no longer kept' if one.message is None else message_as_json(one.message)}")
+            text = one.message and message_as_json(one.message, is_exact=False)
+            say(f"  {text or 'no longer kept'}")
         count += 1
     if as_json:
         write("]" if count else "[]")

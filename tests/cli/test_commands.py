@@ -512,6 +512,15 @@ class TestConsume:
         assert '1/0\ta\t{"n": 1}' in printed
         assert "0/1\t-\tnull" in printed
 
+    def test_bytes_are_shown_as_text_if_they_are_text(
+        self, flights: FakeEngine, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        payloads = ['{"item": "thé"}'.encode(), b"\x1b[1m", b"\xff"]
+        asyncio.run(flights.publish_many("flights", [Message("a", one) for one in payloads]))
+        assert run(["consume", "flights", "--from", "earliest", "--to-end"]) == 0
+        shown = [line.split("\t")[2] for line in capsys.readouterr().out.splitlines()]
+        assert shown == ['{"item": "thé"}', "\\u001b[1m", '{"base64": "/w=="}']
+
     @pytest.mark.parametrize(
         ("arguments", "count"),
         [

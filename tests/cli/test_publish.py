@@ -50,6 +50,29 @@ def test_a_csv_file_is_published_with_keys(
     ]
 
 
+def test_a_file_without_a_header_gets_its_columns_from_an_option(
+    flights: FakeEngine, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "f.csv").write_text("N1,517\n")
+    assert run(["publish", "flights", "f.csv"]) == 0
+    assert "give --columns" in capsys.readouterr().err
+    assert run(["publish", "flights", "f.csv", "--columns", "tail,tail"]) == 2
+    assert run(["publish", "flights", "f.csv", "--columns", "tail, dep", "--key", "tail"]) == 0
+    (message,) = flights.messages("flights")
+    assert (message.key, message.payload) == ("N1", {"tail": "N1", "dep": "517"})
+
+
+def test_a_configured_request_timeout_counts_unless_the_option_is_given(
+    flights: FakeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts = []
+    monkeypatch.setattr(publish, "connect", lambda _, timeout: timeouts.append(timeout) or flights)
+    (tmp_path / "aegis.toml").write_text('[streaming]\nrequest_timeout = "7s"\n')
+    for options in ([], ["--timeout", "30s"]):
+        assert run(["publish", "flights", "-", *options]) == 0
+    assert timeouts == [7, 30]
+
+
 def test_a_dash_means_standard_input(
     flights: FakeEngine, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -1,4 +1,4 @@
-"""Reads the records of a file (CSV, JSON or plain lines, also gzipped) one at a time.
+"""Reads the records of a file (Parquet; CSV, JSON or plain lines, also gzipped) one at a time.
 
 The input is an open `Source` and the name of its format, or "auto". The output is rows, each of
 which becomes a message; `Source.read_as` describes the format that was found. Only the present rows
@@ -16,13 +16,14 @@ from typing import TYPE_CHECKING
 from aegis_cluster.cli.records.key import KeyField
 from aegis_cluster.cli.records.kinds import AUTO, FORMATS, decided, format_of, might_be_json
 from aegis_cluster.cli.records.lines import from_line, numbered, text_rows
+from aegis_cluster.cli.records.parquet import parquet_rows
 from aegis_cluster.cli.records.row import BadInput, Row
 from aegis_cluster.cli.records.source import LINE_BYTES_MAX, STANDARD_INPUT, Source, open_source
 from aegis_cluster.cli.records.table import Table
 from aegis_cluster.cli.records.values import document_values, line_values
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
 __all__ = [
     "AUTO", "FORMATS", "LINE_BYTES_MAX", "STANDARD_INPUT", "BadInput", "KeyField", "Row", "Source",
@@ -31,25 +32,33 @@ __all__ = [
 
 
 def read_rows(
-    source: Source, kind: str, *, separator: str | None = None, first: int = 1
+    source: Source,
+    kind: str,
+    *,
+    separator: str | None = None,
+    first: int = 1,
+    columns: Sequence[str] = (),
 ) -> Iterator[Row]:
     """The rows of a source in order. Raises `BadInput` at the first invalid one.
 
     separator: of a CSV file; None to find it out. first: the line at which to start, or in a JSON
-    document the number of the value. The header is read in any case.
+    document the number of the value. The header is read in any case. columns: the names for a CSV
+    file without a header.
     """
     form = decided(source, kind)
     if form in ("csv", "tsv"):
-        table = Table(source, separator, preferred="\t" if form == "tsv" else ",")
+        table = Table(source, separator, preferred="\t" if form == "tsv" else ",", names=columns)
         source.form = table.described
         yield from table.rows(first)
+    elif form == "parquet":
+        yield from parquet_rows(source, first)
     elif form == "json":
         yield from document_values(source, first)
     elif form == "jsonl":
         source.form = "JSON Lines"
         lines = from_line(numbered(source.with_line_ends()), first)
         was_guessed = kind == AUTO and format_of(source.name) == "lines"
-        yield from line_values(source, lines, "; --format lines takes text" if was_guessed else "")
+        yield from line_values(source, lines, is_guess=was_guessed)
     else:
         was_meant = kind == AUTO and might_be_json(source)
         source.form = "plain lines" + (" (--format jsonl reads JSON)" if was_meant else "")

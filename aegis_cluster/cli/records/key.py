@@ -29,10 +29,11 @@ class KeyField:
             return None
         if not isinstance(row.value, dict):
             raise row.bad("is not an object, so it has no field for the key")
-        if self.field not in row.value:
-            known = shortened(row.value) or "none"
+        field = self.field if self.field in row.value else self.field.strip()  # as headers are
+        if field not in row.value:
+            known = shortened(map(repr, row.value)) or "none"
             raise row.bad(f"has no field {self.field!r} for the key; its fields: {known}")
-        key = row.value[self.field]
+        key = row.value[field]
         if isinstance(key, bool) or not isinstance(key, str | int | None):
             raise row.bad(f"the key {json.dumps(key)} is neither text nor a whole number")
         text = "" if key is None else str(key)

@@ -2,8 +2,9 @@
 
 Suffixes such as `.gz` and `.txt` after the real one are ignored (`orders.csv.gz`). A `.json` file
 may be one document or have one value per line, which its first line shows. A file without a known
-suffix is JSON Lines if its first lines are all JSON objects, and plain lines otherwise. A pipe is
-always read as plain lines.
+suffix is JSON Lines if its first lines are all JSON objects, a document if they are the
+beginning of one, and plain lines otherwise. A pipe is always read as plain lines. A Parquet file is
+known by its first bytes.
 """
 
 from __future__ import annotations
@@ -13,10 +14,12 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.cli.records.values import begins_a_document
+
 if TYPE_CHECKING:
     from aegis_cluster.cli.records.source import Source
 
-FORMATS: Final = ("csv", "tsv", "json", "jsonl", "lines")
+FORMATS: Final = ("csv", "tsv", "json", "jsonl", "lines", "parquet")
 AUTO: Final = "auto"
 
 SUFFIXES: Final = {
@@ -45,13 +48,15 @@ def format_of(name: str) -> str:
 def decided(source: Source, kind: str) -> str:
     """One of `FORMATS`, where "json" is a document: values that may span lines. Raises `BadInput`,
     as reading does."""
+    if kind == AUTO and source.is_parquet:
+        return "parquet"
     promised = format_of(source.name) if kind == AUTO else kind
     if promised == "json":
         return "jsonl" if _is_value_a_line(source.head) else "json"
     if kind == AUTO and promised == "jsonl" and _OPENS.match(source.head):
         return "json"
     if kind == AUTO and promised == "lines" and source.size is not None:
-        return _by_content(source.head)
+        return _by_content(source.head, is_whole=len(source.head) == source.size)
     return promised
 
 
@@ -60,11 +65,11 @@ def might_be_json(source: Source) -> bool:
     return bool(_JSON.match(source.head))
 
 
-def _by_content(head: bytes) -> str:
+def _by_content(head: bytes, *, is_whole: bool) -> str:
     if not _JSON.match(head):
         return "lines"
     if not _is_value_a_line(head):
-        return "json"
+        return "json" if begins_a_document(head, is_whole=is_whole) else "lines"
     whole = head[: head.rfind(b"\n") + 1] or head
     objects = (isinstance(_value(line), dict) for line in whole.splitlines() if line.strip())
     return "jsonl" if all(objects) else "lines"

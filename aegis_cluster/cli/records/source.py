@@ -1,7 +1,7 @@
 """The bytes of an input, decompressed and converted to UTF-8. Progress is counted before that.
 
-The rule it protects: known binary formats (an archive, a spreadsheet, a Parquet file) are refused
-by name, before anything is published.
+The rule it protects: known binary formats (an archive, a spreadsheet) are refused by name, before
+anything is published.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ _UNMARKED: Final = (
 )
 """The start of Western text in UTF-16 without a byte order mark."""
 
+_PARQUET: Final = rb"PAR1[\0-\x08\x0e-\x1f]"
 _UNPACK: Final = "unpack it first"
 _EXPORT: Final = "save it as CSV or JSON first"
 _NO_TEXT: Final = (
@@ -57,7 +58,7 @@ _NO_TEXT: Final = (
     (rb"\x04\x22\x4d\x18", "packed with lz4", _UNPACK),
     (rb"7z\xbc\xaf\x27\x1c", "a 7z archive", _UNPACK),
     (rb".{257}ustar", "a tar archive", _UNPACK),
-    (rb"PAR1[\0-\x08\x0e-\x1f]", "a Parquet file", _EXPORT),
+    (_PARQUET, "a Parquet file", "give `aegis publish` its name, unpacked and without --format"),
     (rb"ORC[\0-\x08\x0e-\x1f]", "an ORC file", _EXPORT),
     (rb"Obj\x01", "an Avro file", _EXPORT),
     (rb"ARROW1\0", "an Arrow file", _EXPORT),
@@ -84,13 +85,26 @@ class Source:
         """Remarks about rows for users: the number of such rows, and the line of the first."""
         self.position = 0
         """The number of bytes read from the file, before decompression."""
-        self._raw = raw
+        self.raw = raw
+        self._is_parquet: bool | None = None
         self._stream: Stream | None = None
 
     @property
     def read_as(self) -> str:
         """The format in words, with the encoding if it is not UTF-8."""
         return self.form if self.encoding == UTF_8 else f"{self.form}, in {self.encoding}"
+
+    @property
+    def is_parquet(self) -> bool:
+        """Whether it is a Parquet file; that is read from its end, so a pipe is none. Raises
+        `BadInput`."""
+        if self._is_parquet is None:
+            self._is_parquet = False
+            if self.size is not None and self._stream is None:
+                with readable(1):
+                    self._is_parquet = bool(re.match(_PARQUET, self.raw.read(5) or b""))
+                    self.raw.seek(0)
+        return self._is_parquet
 
     @property
     def stream(self) -> Stream:
@@ -124,7 +138,7 @@ class Source:
         return chunk
 
     def _opened(self) -> Stream:
-        stream: Stream = changed(self._raw, self._count)
+        stream: Stream = changed(self.raw, self._count)
         if stream.peek(2)[:2] == _GZIP:
             stream = gzip.GzipFile(fileobj=stream)
         head = stream.peek(512)

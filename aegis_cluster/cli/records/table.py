@@ -3,15 +3,17 @@
 The separator is the one that splits the header and the first row into the same, largest number of
 columns, unless a first line such as `sep=;` names it, as Excel writes it. Some marks of programs
 are accepted: a first column without a name (the index of pandas and R), separators at the ends of
-lines, and spaces between separator and quote. Everything else that does not fit the header is
-refused.
+lines, rows of only separators, spaces around names, and spaces between separator and quote.
+Everything else that does not fit the header is refused.
 """
 
 from __future__ import annotations
 
 import csv
+import re
 from collections import Counter
 from itertools import islice
+from operator import eq
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cli.records.dialect import SEPARATORS, SPACED_QUOTE, dialect_of, fits, named
@@ -20,13 +22,17 @@ from aegis_cluster.cli.records.row import BadInput, Row
 from aegis_cluster.cli.records.source import LINE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
     from aegis_cluster.cli.records.lines import Line
     from aegis_cluster.cli.records.source import Source
 
 NAMES_SHOWN: Final = 10
-EMPTY: Final = "row without any value"
+EMPTY: Final = "row without any value was skipped"
+_NAME_THEM: Final = "if the file has no header, give --columns"
+NO_HEADER: Final = f"header that looks like a row of values ({_NAME_THEM})"
+_VALUE: Final = re.compile(r"[-+$€£]?\d[-+\d.,:/ TZ%]*|[^@ ]+@[^@ ]+\.\w+|https?://.*")
+"""A number, time or address, which is rarely the name of a column."""
 _ABOVE: Final = "cut off what stands above the header"
 _FIELD_BYTES: Final = 100
 """Approximate overhead of a field in memory, in bytes."""
@@ -35,17 +41,20 @@ _FIELD_BYTES: Final = 100
 class Table:
     """A CSV input."""
 
-    def __init__(self, source: Source, separator: str | None, preferred: str) -> None:
-        """separator: None to find it out; `preferred` is tried first. Raises `BadInput`."""
+    def __init__(
+        self, source: Source, separator: str | None, preferred: str, names: Sequence[str] = ()
+    ) -> None:
+        """separator: None to find it out; `preferred` is tried first. names: of the columns, if
+        there is no header. Raises `BadInput`."""
         csv.field_size_limit(LINE_BYTES_MAX)
         self._source = source
         lines = numbered(source.with_line_ends())
         self._dialect, lines = dialect_of(lines, separator, preferred)
         self._feed = _Feed(lines, f'{self._dialect.separator} "')
         self._reader = self._dialect.reader(self._feed)
-        header = next(self._fields(), None)
+        header = None if names else next(self._fields(), None)
         self._header_line = 0 if header is None else header.line
-        self.names = [] if header is None else _names(header)
+        self.names = list(names) if header is None else _names(header)
 
     @property
     def described(self) -> str:
@@ -59,17 +68,29 @@ class Table:
         """Rows from that line on, each a dict of strings."""
         self._feed.skip_to(first)
         names, columns = self.names, len(self.names)
+        is_first = bool(self._header_line)
+        if is_first and any(map(_VALUE.fullmatch, names)):
+            self._doubt_the_header()
         for line, fields, size, lines, _ in self._fields():
+            if len(fields) > 1 and not any(map(str.strip, fields)) and '"' not in self._feed.text:
+                self._source.remark([EMPTY], line)
+                continue
             if len(fields) != columns and not fits(fields, columns):
                 if len(fields) == 1 and fields[0].isspace():
                     continue  # a blank line
-                what = f"has {len(fields)} fields, the header has {columns}"
-                if columns == 1:
+                names_in = "the header" if self._header_line else "--columns"
+                what = f"has {len(fields)} fields, {names_in} has {columns}"
+                if columns == 1 and self._header_line:
                     what += f"; if line {self._header_line} is a title, {_ABOVE}"
                 raise BadInput(what, line)
-            if columns > 1 and not any(fields):
-                self._source.remark([EMPTY], line)
+            if is_first and any(map(eq, names, fields)):
+                self._doubt_the_header()
+            is_first = False
             yield Row(line, dict(zip(names, fields, strict=False)), size, lines)
+
+    def _doubt_the_header(self) -> None:
+        if NO_HEADER not in self._source.remarks:
+            self._source.remark([NO_HEADER], self._header_line)
 
     def _fields(self) -> Iterator[Row]:
         """Rows as lists of fields, without blank lines."""
@@ -131,6 +152,9 @@ class _Feed:
 
 def _names(header: Row) -> list[str]:
     names = named(header.value)
+    stripped = named([name.strip() for name in names])
+    if len(set(stripped)) == len(stripped) and all(stripped[1:]):
+        names = stripped
     is_comment = len(names) == 1 and names[0].startswith(("# ", "```"))
     if is_comment or len(header.value) > 2 * len(names) > 0:
         raise BadInput(f"looks like a title or a comment; {_ABOVE}", header.line)
@@ -138,10 +162,11 @@ def _names(header: Row) -> list[str]:
         names[0] = "column_1"
     if "" in names or not names:
         column = names.index("") + 1 if names else 1
-        raise BadInput(f"the header has no name for column {column}", header.line)
+        raise BadInput(f"the header has no name for column {column}; {_NAME_THEM}", header.line)
     twice = sorted(name for name, count in Counter(names).items() if count > 1)
     if twice:
-        raise BadInput(f"the header names {shortened(map(repr, twice))} twice", header.line)
+        what = f"the header names {shortened(map(repr, twice))} twice; {_NAME_THEM}"
+        raise BadInput(what, header.line)
     return names
 
 

@@ -17,7 +17,7 @@ from math import isinf
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import limits
-from aegis_cluster.cli.records.lines import TOO_LONG, text_of
+from aegis_cluster.cli.records.lines import TOO_LONG, text_of, text_rows
 from aegis_cluster.cli.records.row import BadInput, Row
 from aegis_cluster.cli.records.source import LINE_BYTES_MAX, UTF_8, readable, recoded
 
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 ROUNDED: Final = "number with more digits than a float has was rounded"
 TWICE: Final = "name that an object has twice got its last value"
+
+AS_TEXT: Final = "line that is not JSON was published as text"
 
 VALUE: Final = "value"
 """The unit of positions in a document, where one line may have many values."""
@@ -93,31 +95,62 @@ def _has_half_characters(text: str, value: Any) -> bool:
 # ---- one value per line
 
 
-def line_values(source: Source, lines: Iterator[Line], hint: str = "") -> Iterator[Row]:
-    """One row for each line that is not blank. hint: added to the error if a line is not JSON."""
+def line_values(source: Source, lines: Iterator[Line], *, is_guess: bool = False) -> Iterator[Row]:
+    """One row for each line that is not blank. is_guess: nobody has said that the lines are JSON,
+    so one that is not is taken as text."""
     decoder = _Decoder()
     for line in lines:
         text = text_of(line)
         if text.isspace():
             continue
-        number = line[0]
         try:
-            value = decoder.decode(text)
-        except json.JSONDecodeError as error:
-            what = f"is not JSON: {error.msg} at column {error.colno}{hint}"
-            raise BadInput(what, number) from error
-        except ValueError as error:
-            raise BadInput(f"is not JSON: {error}", number) from error
-        except RecursionError as error:
-            raise BadInput("is nested too deeply", number) from error
+            value = _line_value(decoder, text, line[0])
+        except BadInput:
+            if not is_guess:
+                raise
+            decoder.losses.clear()
+            source.remark([AS_TEXT], line[0])
+            yield from text_rows(iter([line]))
+            continue
         if decoder.losses:
-            source.remark(decoder.losses, number)
-        if "\\u" in text and _has_half_characters(text, value):
-            raise BadInput(_HALF, number)
-        yield Row(number, value, len(text))
+            source.remark(decoder.losses, line[0])
+        yield Row(line[0], value, len(text))
+
+
+def _line_value(decoder: _Decoder, text: str, number: int) -> Any:
+    try:
+        value = decoder.decode(text)
+    except json.JSONDecodeError as error:
+        raise BadInput(f"is not JSON: {error.msg} at column {error.colno}", number) from error
+    except ValueError as error:
+        raise BadInput(f"is not JSON: {error}", number) from error
+    except RecursionError as error:
+        raise BadInput("is nested too deeply", number) from error
+    if "\\u" in text and _has_half_characters(text, value):
+        raise BadInput(_HALF, number)
+    return value
 
 
 # ---- a document
+
+
+def begins_a_document(head: bytes, *, is_whole: bool) -> bool:
+    """Whether the first bytes of an input are JSON values. is_whole: nothing follows them."""
+    text, decoder, at = head.decode(errors="replace"), _Decoder(), 0
+    try:
+        while (space := _SPACE.match(text, at)) and space.end() < len(text):
+            _, at = decoder.raw_decode(text, space.end())
+    except json.JSONDecodeError as error:
+        return not is_whole and _may_be_cut(error)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
+def _may_be_cut(error: json.JSONDecodeError) -> bool:
+    """Whether the error may be gone when more text is read."""
+    near_end = error.pos > len(error.doc) - _WORD_CHARS
+    return near_end or error.msg.startswith("Unterminated string")
 
 
 def document_values(source: Source, first: int) -> Iterator[Row]:
@@ -187,7 +220,7 @@ class _Text:
             try:
                 value, end = decoder.raw_decode(self._text, self._at)
             except json.JSONDecodeError as error:
-                if self._ended or not self._may_be_cut(error):
+                if self._ended or not _may_be_cut(error):
                     raise self.bad(error.msg, number, error.pos) from error
             except ValueError as error:
                 raise self.bad(str(error), number) from error
@@ -206,11 +239,6 @@ class _Text:
         """An error for the value with this number."""
         line = self.line if at is None else self._line + self._text.count("\n", 0, at)
         return BadInput(f"is not JSON: {what} (line {line})", number, unit=VALUE)
-
-    def _may_be_cut(self, error: json.JSONDecodeError) -> bool:
-        """Whether the error may be gone when more text is read."""
-        near_end = error.pos > len(self._text) - _WORD_CHARS
-        return near_end or error.msg.startswith("Unterminated string")
 
     def _read(self) -> None:
         """Read more text. For a long value, the text doubles each time."""

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster.cli.records import BadInput, format_of, open_source, read_rows
-from tests.cli.records.reading import read_as, values
+from tests.cli.records.reading import opened, read_as, values
 
 SAMPLE = Path(__file__).parents[2] / "data" / "flights-sample.csv.gz"
 
@@ -134,6 +134,11 @@ def test_a_source_describes_the_format_it_was_read_as(
         b'{"level": "info"}\nTraceback: of another kind\n',
         b'{"a": 1}\n[2]\n',
         b"{{ a template }}\n",
+        b'{"level": "info"} started\nnext\n',
+        b'{"level": info}\n',
+        b'{"cut": "in the mid',
+        b"{} is empty\n",
+        b"[{worker 1}] started\n",
         b"[[a.table]]\nof = 'TOML'\n",
     ],
 )
@@ -141,10 +146,13 @@ def test_text_that_only_resembles_csv_or_json_is_read_as_lines(content: bytes) -
     assert values(content, name="notes") == content.decode().splitlines()
 
 
-def test_a_later_line_that_is_not_json_is_refused_with_a_hint_at_the_lines_format() -> None:
-    """The format is detected from the first lines alone."""
-    with pytest.raises(BadInput, match=r"line 20001: is not JSON.*--format lines takes text"):
-        values(b'{"level": "info"}\n' * 20_000 + b"Traceback\n", name="app.log")
+def test_a_later_line_that_is_not_json_is_text_if_the_format_was_only_guessed() -> None:
+    content = b'{"level": "info"}\n' * 20_000 + b"Traceback\n"
+    source = opened(content, "app.log")
+    assert [row.value for row in read_rows(source, "auto")][-2:] == [{"level": "info"}, "Traceback"]
+    assert source.remarks == {"line that is not JSON was published as text": (1, 20_001)}
+    with pytest.raises(BadInput, match="line 20001: is not JSON"):
+        values(content, name="app.jsonl")
 
 
 def test_a_pipe_is_read_as_lines_with_a_hint_if_it_looks_like_json() -> None:

@@ -198,7 +198,7 @@ class TestKeys:
         ("value", "says"),
         [
             ("text", "line 7: is not an object"),
-            ({"a": 1, "b": 2}, "line 7: has no field 'k' for the key; its fields: a, b"),
+            ({"a": 1, "b": 2}, "line 7: has no field 'k' for the key; its fields: 'a', 'b'"),
             ({"k": 1.5}, "line 7: the key 1.5 is neither"),
             ({"k": True}, "line 7: the key true is neither"),
             ({"k": {}}, "line 7: the key {} is neither"),

@@ -68,10 +68,10 @@ def test_an_ambiguous_or_malformed_table_is_refused(content: bytes, says: str) -
     assert str(caught.value).startswith(says)
 
 
-def test_blank_lines_are_skipped_and_rows_without_values_are_counted() -> None:
+def test_blank_lines_are_skipped_and_so_are_rows_without_values_with_a_remark() -> None:
     source = opened(b"a,b\n1,2\n  \n\n,\n,\n")
-    assert [row.value for row in read_rows(source, "csv")][1:] == [{"a": "", "b": ""}] * 2
-    assert source.remarks == {"row without any value": (2, 5)}
+    assert [row.value for row in read_rows(source, "csv")] == [{"a": "1", "b": "2"}]
+    assert source.remarks == {"row without any value was skipped": (2, 5)}
     assert values(b"a\n \n", "csv") == [{"a": " "}]
 
 
@@ -116,3 +116,24 @@ class TestStartingAtALaterLine:
     def test_a_row_knows_the_line_of_the_next_row(self) -> None:
         (first, second) = read(b'id\n"a\nb"\nc\n', "csv")
         assert (first.line, first.next_line) == (2, second.line)
+
+
+@pytest.mark.parametrize("content", [b"a1,5\nb2,7\n", b"ann,paid\nbob,paid\n", b"x,2026-01-31\n"])
+def test_a_header_that_looks_like_a_row_gets_a_warning(content: bytes) -> None:
+    source = opened(content)
+    list(read_rows(source, "csv"))
+    ((what, where),) = source.remarks.items()
+    assert ("--columns" in what, where) == (True, (1, 1))
+
+
+def test_given_columns_take_the_place_of_the_header() -> None:
+    wanted = [(1, {"id": "a1", "n": "5"}), (2, {"id": "b2", "n": "7"})]
+    assert rows(b"a1;5\nb2;7\n", "csv", columns=["id", "n"]) == wanted
+    assert rows(b"a1;5\nb2;7\n", "csv", columns=["id", "n"], first=2) == wanted[1:]
+    with pytest.raises(BadInput, match="line 1: has 2 fields, --columns has 1"):
+        rows(b"a1;5\n", "csv", columns=["id"])
+
+
+def test_spaces_around_names_are_removed_unless_they_tell_names_apart() -> None:
+    assert values(b"id ,name\t\n1 ,x\n", "csv") == [{"id": "1 ", "name": "x"}]
+    assert values(b"id ,id\n1,2\n", "csv") == [{"id ": "1", "id": "2"}]
