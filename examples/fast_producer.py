@@ -43,4 +43,5 @@ async def main() -> None:
             sys.exit("that is not what was sent")
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    asyncio.run(main())

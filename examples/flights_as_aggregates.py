@@ -84,6 +84,7 @@ def read_rows(path: Path, count: int | None) -> Iterator[Row]:
 def flights_of(rows: Iterable[Row]) -> Iterator[Flight]:
     """For each row, the stream of the aircraft and the events of the flight."""
     for number, row in enumerate(rows):
+        happened: list[tuple[str, dict[str, object]]]
         happened = [("Scheduled", {"at": row["time_hour"], "to": row["dest"]})]
         if row["dep_time"] == "NA":
             happened.append(("Cancelled", {}))
@@ -175,4 +176,5 @@ async def main() -> None:
     say("the same as a plain fold of the file")
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -13,7 +13,9 @@ import asyncio
 import json
 import sys
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Any
 
 from aiokafka import AIOKafkaConsumer, ConsumerRecord  # comes with aegis-cluster
 
@@ -22,13 +24,30 @@ from aegis_cluster import Message, StreamingEngine
 EPOCH = datetime.fromtimestamp(0, UTC)
 
 
+def payload_of(value: bytes | None) -> Any:
+    """JSON becomes a value, unless that would change it. Everything else stays bytes."""
+    with suppress(ValueError, RecursionError):
+        if value is not None:
+            payload = json.loads(value.decode())
+            again = json.dumps(payload, allow_nan=False, ensure_ascii=False).encode()
+            is_same = json.loads(again, parse_float=Decimal) == json.loads(
+                value, parse_float=Decimal
+            )
+            if is_same and not isinstance(payload, str | None):  # None would delete its key
+                return payload
+    return value
+
+
 def message_of(record: ConsumerRecord) -> Message:
-    """Here, keys are text and values are JSON. Change this function if yours are not."""
+    """Of two headers with one name, the last one is kept."""
+    key = record.key
+    with suppress(UnicodeDecodeError):
+        key = key if key is None else key.decode()
     return Message(
-        key=None if record.key is None else record.key.decode(),
-        payload=None if record.value is None else json.loads(record.value),
-        headers=dict(record.headers),
-        timestamp=datetime.fromtimestamp(record.timestamp / 1000, UTC),
+        key=key,
+        payload=payload_of(record.value),
+        headers={name: content or b"" for name, content in record.headers},
+        timestamp=EPOCH + timedelta(milliseconds=max(record.timestamp or 0, 0)),
     )
 
 
@@ -70,5 +89,7 @@ async def main(servers: str, topic: str, address: str) -> None:
 
 
 if __name__ == "__main__":
+    if len(sys.argv) != 4:
+        sys.exit(__doc__)
     with suppress(KeyboardInterrupt):
         asyncio.run(main(*sys.argv[1:]))

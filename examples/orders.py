@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
 from pathlib import Path
 
@@ -28,7 +29,10 @@ def load() -> tuple[int, dict[str, float]]:
 
 def save(offset: int, totals: dict[str, float]) -> None:
     aside = POSITION.with_suffix(".tmp")
-    aside.write_text(json.dumps({"offset": offset, "totals": totals}))
+    with aside.open("w") as file:
+        json.dump({"offset": offset, "totals": totals}, file)
+        file.flush()
+        os.fsync(file.fileno())  # else a power cut may leave an empty file
     aside.replace(POSITION)
 
 
@@ -40,11 +44,12 @@ async def main() -> None:
 
         offset, totals = load()
         async with engine.subscribe("orders", start=Offset.at(offset)) as orders:
-            while messages := await orders.poll(timeout=0.5):
+            while any((await orders.lag()).values()):  # an empty poll may just be a slow one
+                messages = await orders.poll(timeout=0.5)
                 for message in messages:
                     key = str(message.key)
                     totals[key] = totals.get(key, 0.0) + message.payload["amount"]
-                offset = messages[-1].offset + 1
+                offset = orders.position(0)
                 save(offset, totals)
 
     for customer, total in sorted(totals.items()):
@@ -54,4 +59,5 @@ async def main() -> None:
         sys.exit("the totals do not add up")
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    asyncio.run(main())

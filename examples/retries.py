@@ -28,7 +28,7 @@ async def handle(mail: LeasedMessage) -> None:
     """Send a mail. If that fails, have it delivered again after 0.1 s, 0.2 s, 0.4 s, …"""
     try:
         await asyncio.to_thread(send, mail.payload["to"])
-    except (OSError, ValueError) as error:
+    except Exception as error:  # noqa: BLE001 - no mail may end the worker, however wrong it is
         print(f"try {mail.delivery_count}: {error}")
         await mail.nack(delay=FIRST_DELAY_S * 2 ** (mail.delivery_count - 1))
     else:
@@ -51,4 +51,5 @@ async def main() -> None:
             print("given up:", letter.payload, letter.headers["aegis-dead-letter-deliveries"])
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -1,7 +1,7 @@
 """A web application that takes orders, and shows each one in all open browsers at once.
 
     pip install starlette uvicorn
-    python web_events.py
+    python web_events.py        # or: uvicorn web_events:app
     curl -N http://127.0.0.1:8000/events &
     curl -d '{"item": "tea"}' http://127.0.0.1:8000/orders
 
@@ -13,16 +13,18 @@ for example after a restart of the application, gets all orders that it has miss
 from __future__ import annotations
 
 import json
+import signal
 import sys
-from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import uvicorn
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route
 
-from aegis_cluster import Offset, StreamingEngine
+from aegis_cluster import MessageTooLarge, Offset, StreamingEngine, UnsupportedPayload
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -30,27 +32,48 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
 
+def note_the_end(app: Starlette) -> None:
+    """A server that is told to stop waits until all answers have ended, so they have to know."""
+
+    def stop(of_server: Any, *arguments: Any) -> None:
+        app.state.is_stopping = True
+        of_server(*arguments)
+
+    app.state.is_stopping = False
+    for number in (signal.SIGINT, signal.SIGTERM):
+        if callable(of_server := signal.getsignal(number)):
+            with suppress(ValueError):  # a test client runs the application in another thread
+                signal.signal(number, partial(stop, of_server))
+
+
 @asynccontextmanager
 async def lifespan(app: Starlette) -> AsyncIterator[None]:
     """One engine for all requests. Several server processes need a cluster, and `connect`."""
+    note_the_end(app)
     async with StreamingEngine.open("./web-log") as app.state.engine:
         await app.state.engine.create_topic("orders", exist_ok=True)
         yield
 
 
 async def order(request: Request) -> JSONResponse:
-    receipt = await request.app.state.engine.publish("orders", await request.json())
+    try:
+        receipt = await request.app.state.engine.publish("orders", await request.json())
+    except (ValueError, UnsupportedPayload, MessageTooLarge) as error:
+        return JSONResponse({"error": str(error)}, status_code=400)
     return JSONResponse({"order": receipt.offset}, status_code=201)
 
 
 async def events(request: Request) -> StreamingResponse:
-    last = request.headers.get("last-event-id")
-    start = "latest" if last is None else Offset.at(int(last) + 1)
+    start = Offset.LATEST
+    with suppress(KeyError, ValueError):  # a new browser
+        wanted = int(request.headers["last-event-id"]) + 1
+        kept = (await request.app.state.engine.offsets("orders"))[0]  # old orders are deleted
+        start = Offset.at(min(max(wanted, kept.log_start), kept.high_watermark))
 
     async def stream() -> AsyncIterator[str]:
         async with request.app.state.engine.subscribe("orders", start=start) as orders:
             yield f"id: {orders.positions[0] - 1}\n\n"  # where this browser begins
-            while not server.should_exit:  # it waits until all answers have ended
+            while not request.app.state.is_stopping:
                 for message in await orders.poll(timeout=1):
                     yield f"id: {message.offset}\ndata: {json.dumps(message.payload)}\n\n"
 
@@ -61,7 +84,5 @@ app = Starlette(
     routes=[Route("/orders", order, methods=["POST"]), Route("/events", events)], lifespan=lifespan
 )
 
-server = uvicorn.Server(uvicorn.Config(app, port=int(sys.argv[1]) if sys.argv[1:] else 8000))
-
 if __name__ == "__main__":
-    server.run()
+    uvicorn.run(app, port=int(sys.argv[1]) if sys.argv[1:] else 8000)

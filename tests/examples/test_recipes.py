@@ -15,7 +15,7 @@ import socket
 import sqlite3
 import subprocess
 import sys
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -64,6 +64,28 @@ def test_a_recipe_runs_twice(name: str, first: str, second: str, tmp_path: Path)
     assert run(command, tmp_path) == second
 
 
+def test_the_rows_of_a_frame_keep_their_digits() -> None:
+    pd = pytest.importorskip("pandas")
+    times = pd.to_datetime([1_000_000_001, None], utc=True)
+    columns = {"real": [4.2e-11, None], 7: pd.array([2**62 + 1, None]), "list": [[0.1], []]}
+    assert example("with_pandas").rows_of(pd.DataFrame(columns, index=times.rename("at"))) == [
+        {
+            "at": "1970-01-01T00:00:01.000000001+00:00",
+            "real": 4.2e-11,
+            "7": 2**62 + 1,
+            "list": [0.1],
+        },
+        {"at": None, "real": None, "7": None, "list": []},
+    ]
+
+
+def test_a_copy_from_kafka_changes_no_value() -> None:
+    payload_of = example("from_kafka").payload_of
+    assert payload_of(b'{"price": 2.50}') == {"price": 2.5}
+    for value in (b"text", b"\xff", b"null", b"[NaN]", b"0.12345678901234567890", b"", None):
+        assert payload_of(value) == value
+
+
 # ---- into_sql.py
 
 
@@ -104,12 +126,20 @@ def test_a_sale_counts_once_although_its_batch_comes_again(tmp_path: Path) -> No
 
 
 @contextmanager
-def web_application(directory: Path) -> Iterator[int]:
+def web_application(directory: Path, *, by_uvicorn: bool = False) -> Iterator[int]:
     """Run the example until the end of the block, and yield its port."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port: int = free.getsockname()[1]
     command = [sys.executable, str(ROOT / "examples" / "web_events.py"), str(port)]
+    if by_uvicorn:
+        command[1:2] = [
+            "-m",
+            "uvicorn",
+            "web_events:app",
+            f"--app-dir={ROOT / 'examples'}",
+            "--port",
+        ]
     with subprocess.Popen(command, cwd=directory) as process:
         try:
             wait_until(lambda: process.poll() is not None or answers(port), "for the server")
@@ -145,7 +175,8 @@ def next_event(stream: http.client.HTTPResponse) -> dict[str, str]:
 def test_a_browser_gets_every_order_although_the_application_restarts(tmp_path: Path) -> None:
     pytest.importorskip("starlette")
     pytest.importorskip("uvicorn")
-    with web_application(tmp_path) as port, ask(port, "GET", "/events") as browser:
+    with ExitStack() as browsers, web_application(tmp_path, by_uvicorn=True) as port:
+        browser = browsers.enter_context(ask(port, "GET", "/events"))  # open while the server stops
         first = next_event(browser)
         assert first == {"id": "-1"}
         for number in range(3):

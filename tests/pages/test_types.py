@@ -1,0 +1,54 @@
+"""pyright, the checker in VS Code, accepts the programs that people copy, and finds wrong words."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.pages.blocks import ROOT, UNNAMED, blocks, save
+from tests.pages.test_programs import PAGES
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
+
+MISTAKES = """from aegis_cluster.sync import StreamingEngine
+
+with StreamingEngine.open("./log") as engine:
+    engine.subscribe("jobs", start="earlist")
+    engine.subscribe("jobs", group="workers", ack_mode="manuel")
+    engine.producer(acks="all")
+    engine.persistent_subscription("jobs", "workers").reset("erliest")
+"""
+
+
+def test_pyright_accepts_the_programs_of_the_pages_and_the_examples(tmp_path):
+    pytest.importorskip("pyright")
+    for page in PAGES:
+        folder = tmp_path / page.stem
+        for block in blocks(page.read_text("utf-8")):
+            if block.language == "python":
+                folder.mkdir(exist_ok=True)
+                if save(block, folder) == UNNAMED:
+                    (folder / UNNAMED).rename(folder / f"line_{block.line}.py")
+    (tmp_path / "examples").mkdir()
+    for example in (ROOT / "examples").glob("*.py"):
+        (tmp_path / "examples" / example.name).write_bytes(example.read_bytes())
+    (tmp_path / "mistakes.py").write_text(MISTAKES)
+    (tmp_path / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
+    # With --outputjson, the wrapper does not look for a newer version.
+    command = [sys.executable, "-m", "pyright", "--outputjson", "--pythonpath", sys.executable]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    found = [
+        (
+            one["file"].removeprefix(f"{tmp_path}/"),
+            one["range"]["start"]["line"] + 1,
+            one["message"],
+        )
+        for one in json.loads(done.stdout)["generalDiagnostics"]
+        if one["severity"] == "error"
+    ]
+    wrong = [f"{file}:{line}: {what}" for file, line, what in found if file != "mistakes.py"]
+    assert not wrong, "\n".join(wrong)
+    assert {line for _, line, _ in found} == {4, 5, 6, 7}
