@@ -6,7 +6,8 @@ in flight, the batch is sent at once. Otherwise it is sent when it is full or ha
 `PartitionQueue` decides about order, sequences and retries; this module does the I/O.
 
 The rule it protects: memory is limited (`buffer_bytes`), and by its deadline every record is
-stored, refused or unknown.
+stored, refused or unknown. Deadlines stand still while the program blocks the event loop, in which
+nothing can be sent and no answer read.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from aegis_cluster.basics.waiting import held
 from aegis_cluster.client.publish.columns import (
     RECORD_OVERHEAD_BYTES,
     Columns,
+    check_size,
     headers_bytes,
 )
 from aegis_cluster.client.publish.outcome import NO_OFFSET, BatchOutcome, Lost, Stored
@@ -83,6 +85,9 @@ RAISES_MAX: Final = 20
 FOLLOW_S: Final = 0.05
 """Seconds after a change of the node in which a further change has to wait for the next retry."""
 EXPIRY_STEP_S: Final = 0.05
+STALL_S: Final = 0.15
+"""A producer with records has a turn after `EXPIRY_STEP_S`. If it has had none for this time, the
+event loop is blocked."""
 LOCATE_S: Final = 1.0
 """Seconds to wait for the metadata of a topic before the next request for it."""
 RENEW_S: Final = 5.0
@@ -245,6 +250,10 @@ class Producer:
         """The call of `_turn` that is due in the next turn of the event loop."""
         self._turn_later: asyncio.TimerHandle | None = None
         """The call of `_turn` that is due at a later time."""
+        self.stalled_s = 0.0
+        """The total time by which deadlines were moved."""
+        self._turned_at = self._excused_at = self.loop.time()
+        """The last call of `_turn`, and the time up to which deadlines were moved."""
         self._was_single = False
         """Whether the last request had only one record."""
         self._sends_at_once = False
@@ -495,13 +504,7 @@ class Producer:
                 f"{info.name} is compacted, so every message needs a key.",
                 topic=info.name,
             )
-        if size > info.settings.max_message_bytes + RECORD_OVERHEAD_BYTES:
-            raise MessageTooLarge(
-                f"A message of {size} bytes is over the limit of {info.name}:"
-                f" {info.settings.max_message_bytes}.",
-                have=size,
-                at_most=info.settings.max_message_bytes,
-            )
+        check_size(info.name, size, info.settings.max_message_bytes)
 
     def reserve(self, least: int, most: int) -> int:
         """Reserve room in the buffer. Returns the number of bytes; 0 if `least` do not fit."""
@@ -531,6 +534,25 @@ class Producer:
                 added = self.try_add_columns(info, to, part, done, deadline, is_admitted=True)
                 assert added is not None
                 done += added[2]
+
+    def excuse_stall(self, now: float) -> None:
+        """Move all deadlines by the time for which the event loop has been blocked. Call this before
+        a deadline is added or looked at."""
+        if now - self._turned_at <= STALL_S or now - self._excused_at <= EXPIRY_STEP_S:
+            return
+        seconds = now - max(self._turned_at + EXPIRY_STEP_S, self._excused_at)
+        self._excused_at = now
+        if not self._buffered:
+            return
+        self.stalled_s += seconds
+        self.posts.postpone(seconds)
+        for lane in self._busy.values():
+            lane.queue.postpone(seconds)
+            if lane.open is not None:
+                lane.open.deadline += seconds
+        for requests in self._in_flight.values():
+            for number, (until, on_link) in list(requests.items()):
+                requests[number] = (until + seconds, on_link)
 
     def lose(self, count: int, error: Exception) -> None:
         """Note that records are not stored. `flush` raises the error."""
@@ -656,6 +678,7 @@ class Producer:
         outcome = BatchOutcome(self.loop, self.lost)
         self.under_way.add(outcome)
         left, now = self._options.batch_bytes - builder.size_bytes, self.loop.time()
+        self.excuse_stall(now)
         lane.open = _Open(builder, outcome, now, deadline, left)
         self._cluster.renew_aside(now)  # sending alone would never refresh the metadata
         self._busy[lane.group] = lane
@@ -768,10 +791,12 @@ class Producer:
     def _pump(self) -> float | None:
         """Send batches. Returns the seconds until the next call; None if there is nothing to
         send."""
+        now = self.loop.time()
+        self.excuse_stall(now)
+        self._turned_at = now
         if self.posts.placed is not None:
             self.posts.take_all()
-        now = self.loop.time()
-        pause: float | None = None
+        pause = None if self.posts.placed is None else EXPIRY_STEP_S
         by_shard: dict[ShardAddress, list[_Lane]] = {}
         for lane in list(self._busy.values()):
             if lane.open is not None and lane.open.deadline <= now:
@@ -969,15 +994,19 @@ class Producer:
         """Register new partitions of the transaction with its coordinator."""
         lanes = [lane for lane in self._busy.values() if not lane.admitted]
         places = [TopicPartition(lane.info.name, lane.partition) for lane in lanes]
+        stalled_s = self.stalled_s
         try:
             if self._within is not None:
                 await self._within.join(places)
             for lane in lanes:
                 lane.admitted = True
         except AegisError as error:
-            for lane in lanes:
-                self._close_batch(lane)
-                lane.queue.fail(error)
+            self.excuse_stall(self.loop.time())
+            is_late = isinstance(error, RequestTimeout | OutcomeUnknown | Unavailable)
+            if not is_late or self.stalled_s == stalled_s:  # otherwise the next turn tries again
+                for lane in lanes:
+                    self._close_batch(lane)
+                    lane.queue.fail(error)
         self._wake()
 
     def _start_link(self, link: Link, lanes: list[_Lane], now: float) -> float:

@@ -6,6 +6,7 @@ from collections import defaultdict
 from itertools import repeat
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from aegis_cluster.errors import MessageTooLarge
 from aegis_cluster.wire.batch import check_row
 from aegis_cluster.wire.partitioner import partitions_for
 
@@ -36,15 +37,18 @@ class Columns:
         values: Sequence[bytes | None],
         headers: list[tuple[str, bytes | None]],
         times: Sequence[int] | None = None,
+        *,
+        are_checked: bool = False,
     ) -> None:
-        """Raises `Misuse` for a timestamp that a record cannot have."""
+        """Raises `Misuse` for a timestamp that a record cannot have. are_checked: whether `times`
+        is known to have none."""
         self.timestamp_ms = timestamp_ms
         self.keys = keys
         self.values = values
         self.headers = headers
         self.times = times
         check_row(0, timestamp_ms, headers)
-        if times is not None:
+        if times is not None and not are_checked:
             check_row(0, min(times), headers)
             check_row(0, max(times), headers)
         self._fixed_bytes = row_bytes((0, None, None, headers))
@@ -92,6 +96,7 @@ class Columns:
             [values[place] for place in places],
             self.headers,
             None if times is None else [times[place] for place in places],
+            are_checked=True,
         )
 
 
@@ -118,6 +123,17 @@ def row_bytes(row: Row) -> int:
     if value is not None:
         size += len(value)
     return size + headers_bytes(headers)
+
+
+def check_size(topic: str, size: int, at_most: int) -> None:
+    """Raise `MessageTooLarge` if a record of this size in the buffer is over a topic's limit."""
+    have = size - RECORD_OVERHEAD_BYTES
+    if have > at_most:
+        raise MessageTooLarge(
+            f"A message of {have} bytes is over the limit of {topic}: {at_most}.",
+            have=have,
+            at_most=at_most,
+        )
 
 
 def headers_bytes(headers: Sequence[tuple[str, bytes | None]]) -> int:

@@ -11,7 +11,7 @@ import asyncio
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import BatchReceipt, Message, Receipt, now_ms, to_row
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from aegis_cluster.client.publish.columns import Part
     from aegis_cluster.client.publish.outcome import BatchOutcome, Stored
     from aegis_cluster.wire.descriptions import TopicInfo
+
+T = TypeVar("T")
 
 CHUNK: Final = 2_500
 """The number of inputs to encode before other tasks run. Small values take half a millisecond, and
@@ -108,7 +110,7 @@ class Publication:
             if isinstance(keys, set | frozenset):
                 raise Misuse(f"keys is a set, whose order says nothing of the messages; {hint}.")
             keys = arguments.many(keys, "keys", hint)
-        for start, chunk, names in _chunks(messages, keys):
+        for start, chunk, names in self._without_their_time(_chunks(messages, keys)):
             if not await self._add_columns(start, chunk, names):
                 for number, message in enumerate(_messages(chunk, names), start):
                     try:
@@ -118,6 +120,15 @@ class Publication:
                     else:
                         await self._add_row(number, row)
             await asyncio.sleep(0)  # let the event loop send full batches and receive replies
+
+    def _without_their_time(self, chunks: Iterator[T]) -> Iterator[T]:
+        """Move the deadline by the time that the program's own iterator takes."""
+        loop = self._lanes.loop
+        asked = loop.time()
+        for chunk in chunks:
+            self._deadline += loop.time() - asked
+            yield chunk
+            asked = loop.time()
 
     # ---- in columns
 

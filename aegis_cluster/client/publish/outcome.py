@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     import asyncio
+    from collections.abc import Callable
 
 NO_OFFSET: Final = -1
 """The offset of messages sent with `acks="none"`, which does not wait for it."""
@@ -34,16 +35,27 @@ class Stored(NamedTuple):
 class Lost:
     """Counts messages of one producer that may not be stored, and whose sender has got no error.
 
-    first: the error of the first of these messages.
+    first: the error of the first of these messages. on_loss: called when messages are added.
+    taken: the number of calls of `take`.
     """
 
     count: int = 0
     first: BaseException | None = None
+    on_loss: Callable[[], None] | None = None
+    taken: int = 0
 
     def add(self, count: int, why: BaseException) -> None:
         """Add messages. A negative count removes messages whose sender has now got the error."""
         self.first = self.first if self.count else why
         self.count = max(0, self.count + count)
+        if count > 0 and self.on_loss is not None:
+            self.on_loss()
+
+    def take(self) -> tuple[int, BaseException | None]:
+        """Return the count and the first error, and begin to count again."""
+        count, self.count = self.count, 0
+        self.taken += 1
+        return count, self.first
 
 
 class BatchOutcome:
@@ -53,6 +65,8 @@ class BatchOutcome:
         """lost: counts the messages that are not stored and that no caller waits for."""
         self._loop = loop
         self._lost = lost
+        self._counted_after = 0
+        """`lost.taken` when the messages were counted as lost."""
         self._outcome: Stored | BaseException | None = None
         self._waiters: list[tuple[asyncio.Future[Stored], int]] = []
 
@@ -74,6 +88,7 @@ class BatchOutcome:
         """outcome: an error if the messages may not be stored. count: the number of messages."""
         self._outcome = outcome
         if isinstance(outcome, BaseException):
+            self._counted_after = self._lost.taken
             self._lost.add(count, outcome)
         for waiter, its_count in self._waiters:
             if not waiter.done():
@@ -86,6 +101,7 @@ class BatchOutcome:
         if isinstance(outcome, Stored):
             waiter.set_result(outcome)
         else:
-            self._lost.add(-count, outcome)
+            if self._counted_after == self._lost.taken:  # or the count is that of other messages
+                self._lost.add(-count, outcome)
             waiter.set_exception(outcome)
             waiter.exception()  # so that asyncio does not log it if nobody awaits this

@@ -243,6 +243,13 @@ class PartitionQueue:
         self.retry_at = max(self.retry_at, at)
         self._again(batch)
 
+    def postpone(self, seconds: float) -> None:
+        """Move the deadlines of all batches."""
+        for batch in self.waiting:
+            batch.deadline += seconds
+        for batch in self.in_flight:
+            batch.deadline += seconds
+
     def expire(self, now: float) -> None:
         """End batches whose deadline has passed. Those that may have been appended end as
         unknown."""

@@ -1,8 +1,8 @@
 """The call `post` of producers and transactions, which queues a message and returns at once.
 
-The idea: `post` only encodes a message and appends it to the queue of its topic. Its timestamp, its
-partition and the packing wait until the event loop runs again, or until the queue is full. Then all
-messages of the queue go into batches together, as those of `publish_many` do.
+The idea: `post` only encodes a message and appends it to the queue of its topic. Its partition and
+the packing wait until the event loop runs again, or until the queue is full. Then the messages of
+the queue go into batches together, as those of `publish_many` do.
 
 The rule it protects: every message that `post` has accepted is stored, or `flush` raises an error
 and the log counts it. This is also true if the topic must be found first, and if several threads
@@ -12,15 +12,21 @@ post at the same time.
 from __future__ import annotations
 
 import asyncio
+import time
 from functools import partial
-from itertools import chain
+from itertools import chain, pairwise, repeat
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
 
 from aegis_cluster.basics import arguments, system
 from aegis_cluster.client.message import now_ms, to_row
-from aegis_cluster.client.publish.columns import RECORD_OVERHEAD_BYTES, Columns, row_bytes
+from aegis_cluster.client.publish.columns import (
+    RECORD_OVERHEAD_BYTES,
+    Columns,
+    check_size,
+    row_bytes,
+)
 from aegis_cluster.errors import AegisError, BufferFull, Misuse, RequestTimeout
 from aegis_cluster.limits import MESSAGE_BYTES_MAX, MIB
 from aegis_cluster.wire.batch import check_row
@@ -41,6 +47,9 @@ times as long as adding a message."""
 TOGETHER_S: Final = 1.0
 """Seconds in which messages are put into one queue while their topic is not known. The earliest
 deadline applies to all."""
+CATCH_UP_S: Final = 1.0
+"""If the program has blocked the event loop for this time, `drain` waits up to as long for its
+messages. Finding a topic and its leader takes many turns of the loop."""
 
 
 class Lanes(Protocol):
@@ -49,6 +58,7 @@ class Lanes(Protocol):
     loop: asyncio.AbstractEventLoop
     is_ready: bool
     posts: Posts
+    stalled_s: float
 
     @property
     def is_ended(self) -> bool: ...
@@ -63,6 +73,8 @@ class Lanes(Protocol):
     def put_row(self, info: TopicInfo, row: Row, deadline: float) -> None: ...
     def put_columns(self, info: TopicInfo, columns: Columns, deadline: float) -> None: ...
     def lose(self, count: int, error: Exception) -> None: ...
+    def excuse_stall(self, now: float) -> None: ...
+    def waiters(self) -> set[asyncio.Future[Any]]: ...
     def wake_later(self, pause: float) -> None: ...
     def once(self, key: object, work: Callable[[], Coroutine[Any, Any, None]]) -> None: ...
     async def wait_for_room(self, deadline: float) -> None: ...
@@ -78,7 +90,7 @@ class Queue:
 
     __slots__ = (
         "deadline", "is_taken", "items", "left", "needs_keys", "posts", "reserved", "settings",
-        "size_max", "topic",
+        "since", "size_max", "times", "topic", "until",
     )  # fmt: skip
 
     def __init__(
@@ -88,8 +100,12 @@ class Queue:
         self.topic = topic
         self.items: list[Any] = []
         """For each message one of these: its value, if that is `bytes` and has no key; its encoded
-        key and such a value; or a row with all fields. A message without a row gets the time at
-        which it goes into a batch."""
+        key and such a value; or a row with all fields. A message without a row has its time in
+        `times`."""
+        self.times: list[tuple[int, int]] = []
+        """For each millisecond with messages: the index of the first one, and that time."""
+        self.since = self.until = 0.0
+        """The bounds of the last of these milliseconds, in seconds since 1970."""
         self.left = self.reserved = room
         """`left`: the bytes that the queue still accepts, of those `reserved` in the buffer."""
         self.settings = None if info is None else info.settings
@@ -99,6 +115,26 @@ class Queue:
         self.deadline = deadline
         self.is_taken = False
         """Whether its messages were moved into batches, so that nobody looks at later ones."""
+
+    def note_time(self) -> None:
+        """Give the next messages the present millisecond."""
+        time_ms = now_ms()
+        self.times.append((len(self.items), time_ms))
+        self.since, self.until = time_ms / 1_000, (time_ms + 1) / 1_000
+
+    def pop_all(self) -> tuple[list[Any], list[tuple[int, int]]]:
+        """Remove all items, and return them with their `times`. Another thread may add more
+        meanwhile, and calls `take_rest` then."""
+        items = self.items[:]
+        del self.items[: len(items)]
+        times = self.times or [(0, now_ms())]
+        self.times = [(0, times[-1][1])]
+        return items, times
+
+
+NO_QUEUE: Final = Queue.__new__(Queue)
+"""Stands for a queue that is not open: it has no room."""
+NO_QUEUE.left = 0
 
 
 class Posting:
@@ -143,16 +179,14 @@ class Posting:
             check_row(0, item[0], item[3])
             size, key = row_bytes(item), item[1]
         try:
-            queue = self._queues.get(topic)
-        except TypeError:  # it has no hash, so it is no name
-            queue = None
-        if (
-            queue is None
-            or size > queue.left
-            or size > queue.size_max
-            or (key is None and queue.needs_keys)
-        ):
+            queue = self._queues[topic]
+        except (KeyError, TypeError):  # what has no hash is no name
+            queue = NO_QUEUE
+        if size > queue.left or size > queue.size_max or (queue.needs_keys and key is None):
             queue = self._queue_for(topic, size, has_key=key is not None)
+        now = time.time()  # floats compare faster than large integers
+        if now >= queue.until or now < queue.since:
+            queue.note_time()
         queue.left -= size
         queue.items.append(item)
         if queue.is_taken:  # meanwhile, by the event loop in another thread
@@ -170,12 +204,22 @@ class Posting:
 class LoopPosting(Posting):
     """The call `post` of an object that belongs to an event loop."""
 
+    _stalled_s = 0.0
+    """`Lanes.stalled_s` at the last `drain`."""
+
     async def drain(self, *, timeout: Timeout = None) -> None:
         """Let the event loop send posted messages, and wait while the buffer is more than half
         full. A program that calls `post` in a loop awaits this after every thousand messages or so.
         Raises `RequestTimeout` if the cluster stores nothing."""
         await asyncio.sleep(0)
-        await self._lanes_now().drained(self._deadline(timeout))
+        lanes, deadline = self._lanes_now(), self._deadline(timeout)
+        if lanes.stalled_s >= self._stalled_s + CATCH_UP_S:
+            self._stalled_s = lanes.stalled_s
+            until = min(deadline, lanes.loop.time() + CATCH_UP_S)
+            while (left := until - lanes.loop.time()) > 0 and (waiting := lanes.waiters()):
+                if (await asyncio.wait(waiting, timeout=left))[1]:
+                    break
+        await lanes.drained(deadline)
 
     def _queue_for(self, topic: str, size: int, *, has_key: bool, pause: float = 0.0) -> Queue:
         """pause: the seconds after which the event loop takes the messages."""
@@ -242,6 +286,11 @@ class Posts:
     def _all(self) -> Iterable[Queue]:
         return chain(self.queues.values(), *self._unplaced.values())
 
+    def postpone(self, seconds: float) -> None:
+        """Move the deadlines of all messages."""
+        for queue in self._all():
+            queue.deadline += seconds
+
     def queue_for(
         self, topic: str, size: int, *, has_key: bool, deadline: float, pause: float
     ) -> Queue:
@@ -251,6 +300,9 @@ class Posts:
         info = lanes.known_topic(arguments.name(topic))
         if info is not None:
             lanes.check_message(info, size, has_key=has_key)
+        else:
+            check_size(topic, size, MESSAGE_BYTES_MAX)
+        lanes.excuse_stall(self.loop.time())
         queue = self.queues.get(topic)
         if queue is not None:
             if size <= queue.left:
@@ -274,12 +326,15 @@ class Posts:
 
     def take_all(self) -> None:
         """Move all messages into batches, if their partitions are known."""
+        self._lanes.excuse_stall(self.loop.time())
         for queue in list(self.queues.values()):
             self._take(queue)
         for topic in list(self._unplaced):
             info = self._lanes.known_topic(topic)
             if info is not None and self._lanes.is_ready:
                 self._place_waiting(topic, info)
+            else:  # the end of `asyncio.run` cancels every task
+                self._lanes.once(("posted", topic), partial(self._find, topic))
         self._settle()
 
     def take_rest(self, queue: Queue) -> None:
@@ -353,8 +408,8 @@ class Posts:
             waiting.append(queue)
             return
         last.settings = None  # add rows: with columns, one large message would make batches small
-        items = queue.items[:]
-        del queue.items[: len(items)]
+        items, times = queue.pop_all()
+        last.times += [(len(last.items) + first, time_ms) for first, time_ms in times]
         last.items += items
         last.reserved += queue.reserved
         queue.reserved = 0
@@ -366,6 +421,7 @@ class Posts:
                 info = await self._lanes.find_topic(topic, deadline)
             except AegisError as error:
                 now = self.loop.time()
+                self._lanes.excuse_stall(now)
                 for queue in self._unplaced.pop(topic, ()):
                     if deadline <= now < queue.deadline:  # later messages have more time
                         self._unplaced.setdefault(topic, []).append(queue)
@@ -378,6 +434,7 @@ class Posts:
         self._settle()
 
     def _place_waiting(self, topic: str, info: TopicInfo) -> None:
+        self._lanes.excuse_stall(self.loop.time())
         for queue in self._unplaced.pop(topic, ()):
             self._place(queue, info)
 
@@ -385,38 +442,48 @@ class Posts:
 
     def _place(self, queue: Queue, info: TopicInfo) -> None:
         self._free(queue)
-        items = queue.items[:]  # another thread may add more now, and calls `take_rest` then
-        del queue.items[: len(items)]
+        items, times = queue.pop_all()
         if not items:
             return
-        lanes, at_ms = self._lanes, now_ms()
+        lanes, at_ms = self._lanes, times[0][1]
+        each_ms = None if len(times) == 1 else _for_each(times, len(items))
         if queue.settings == info.settings:  # which `post` has checked
-            columns = _as_columns(items, at_ms)
+            columns = _as_columns(items, at_ms, each_ms)
             if columns is not None:
                 lanes.put_columns(info, columns, queue.deadline)
                 return
-        for item in items:
+        for row in map(_as_row, items, each_ms or repeat(at_ms)):
             try:
-                lanes.put_row(info, _as_row(item, at_ms), queue.deadline)
+                lanes.put_row(info, row, queue.deadline)
             except AegisError as error:  # `post` did not know the present limits of the topic
                 lanes.lose(1, error)
 
 
-def _as_columns(items: list[Any], at_ms: int) -> Columns | None:
-    """Turn the items of a queue into columns; None if their headers differ, or only some have
-    keys."""
+def _for_each(times: list[tuple[int, int]], count: int) -> list[int]:
+    """Turn the `times` of a queue into one for each of its items."""
+    each_ms: list[int] = []
+    for (_, time_ms), (end, _) in pairwise([*times, (count, 0)]):
+        each_ms += [time_ms] * (min(end, count) - len(each_ms))
+    return each_ms
+
+
+def _as_columns(items: list[Any], at_ms: int, each_ms: list[int] | None) -> Columns | None:
+    """Turn the items of a queue into columns; None if their headers differ, or only some have keys.
+    each_ms: their times; None: all have `at_ms`."""
     kinds = set(map(type, items))
     if kinds == {bytes}:
-        return Columns(at_ms, None, items, [])
+        return Columns(at_ms, None, items, [], each_ms, are_checked=True)
     if kinds == {tuple} and set(map(len, items)) == {2}:
         keys, values = zip(*items, strict=True)
-        return Columns(at_ms, keys, values, [])
-    rows = [_as_row(item, at_ms) for item in items]
+        return Columns(at_ms, keys, values, [], each_ms, are_checked=True)
+    rows = map(_as_row, items, each_ms or repeat(at_ms))
     times, keys, values, headers = zip(*rows, strict=True)
     without_key = keys.count(None)
-    if without_key not in (0, len(rows)) or headers.count(headers[0]) < len(rows):
+    if without_key not in (0, len(items)) or headers.count(headers[0]) < len(items):
         return None
-    return Columns(at_ms, None if without_key else keys, values, headers[0], times)
+    return Columns(
+        at_ms, None if without_key else keys, values, headers[0], times, are_checked=True
+    )
 
 
 def _as_row(item: Any, at_ms: int) -> Row:

@@ -11,12 +11,10 @@ then refuses late copies of the message: it is stored before all newer messages,
 from __future__ import annotations
 
 import asyncio
-import atexit
-import logging
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypedDict
 
-from aegis_cluster.basics import arguments, system
+from aegis_cluster.basics import arguments
 from aegis_cluster.basics.earlier_calls import EarlierCalls
 from aegis_cluster.basics.options import (
     BOOLEAN,
@@ -31,6 +29,7 @@ from aegis_cluster.basics.options import (
 from aegis_cluster.client.message import BatchReceipt, now_ms, to_row
 from aegis_cluster.client.publish.batches import Producer as Lanes
 from aegis_cluster.client.publish.batches import ProducerOptions
+from aegis_cluster.client.publish.losses import LossLog
 from aegis_cluster.client.publish.many import Publication
 from aegis_cluster.client.publish.pending import Pending as Pending  # noqa: TC001 - found here too
 from aegis_cluster.client.publish.posting import LoopPosting
@@ -55,27 +54,10 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Size, Span, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.message import Message, Receipt
-    from aegis_cluster.client.publish.outcome import Lost
     from aegis_cluster.client.publish.transaction import Transaction, TransactionalProducer
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.client.session import Session
     from aegis_cluster.config import StreamingConfig
-
-
-log = logging.getLogger(__name__)
-
-_SENDING: Final[set[Producer]] = set()
-"""Producers that have sent messages and are not closed. At the end of the interpreter, the log has
-the number of their messages that are not acknowledged."""
-
-
-@atexit.register
-def _warn_at_exit() -> None:
-    for producer in tuple(_SENDING):
-        producer._abandon()
-
-
-system.after_fork(_SENDING.clear)  # they belong to the parent process
 
 
 _ACKS: Final = {"quorum": Acks.QUORUM, "leader": Acks.LEADER, "none": Acks.NONE}
@@ -109,7 +91,8 @@ class ProducerConfig(Options):
     its open transaction is aborted. Give each running instance a different name.
     transaction_timeout: the time after which an open transaction is aborted, `"60s"`, from `"1s"`
     to `"15m"`.
-    request_timeout: the deadline of every message, `"30s"`.
+    request_timeout: the deadline of every message, `"30s"`. The time in which the program keeps the
+    event loop from sending does not count.
     """
 
     acks: str | None = option(one_of(*_ACKS))
@@ -179,15 +162,6 @@ class ProducerKeywords(TypedDict, total=False):
     transaction_timeout: Span | None
 
 
-def _warn_of_losses(lost: Lost) -> None:
-    """Log the number of lost messages whose sender has not got an error."""
-    if lost.count:
-        log.warning(
-            "%d messages that were sent are not known to be stored: %s", lost.count, lost.first
-        )
-        lost.count = 0
-
-
 class Producer(LoopPosting, EarlierCalls):
     """Sends messages without waiting for each receipt; made by `engine.producer(...)`. An async
     context manager for one event loop.
@@ -211,6 +185,7 @@ class Producer(LoopPosting, EarlierCalls):
         self._options = options
         self._request_timeout = arguments.seconds(request_timeout)
         self._lanes: Lanes | None = None
+        self._losses: LossLog | None = None
         self._closed = False
 
     def __repr__(self) -> str:
@@ -323,7 +298,8 @@ class Producer(LoopPosting, EarlierCalls):
                 raise OutcomeUnknown(f"{len(late)} batches are still under way after {timeout} s.")
         failure, lanes.failure = lanes.failure, None
         if failure is not None:
-            _warn_of_losses(lanes.lost)
+            assert self._losses is not None
+            self._losses.warn()
             raise failure
 
     async def close(self, *, timeout: Timeout = None) -> None:
@@ -344,18 +320,15 @@ class Producer(LoopPosting, EarlierCalls):
                 await self._lanes.finish(until)
         finally:
             self._session.producers.discard(self)
-            _SENDING.discard(self)
-            if self._lanes is not None:
+            if self._lanes is not None and self._losses is not None:
                 await self._lanes.close()
-                _warn_of_losses(self._lanes.lost)
+                self._losses.close()
 
     def _abandon(self) -> None:
         """Log the number of unsent messages, because the event loop has ended."""
-        _SENDING.discard(self)
-        if self._lanes is not None and not self._closed:
-            ended = OutcomeUnknown("The event loop has ended, and the producer was not closed.")
-            self._lanes.lost.add(self._lanes.unfinished, ended)
-            _warn_of_losses(self._lanes.lost)
+        if self._losses is not None and not self._closed:
+            self._losses.abandon("The event loop has ended, and the producer was not closed.")
+            self._losses.close()
         self._closed = True
 
     # ---- for the engine
@@ -406,5 +379,5 @@ class Producer(LoopPosting, EarlierCalls):
             raise Misuse("A producer with a transactional_id sends in producer.transaction() only.")
         if self._lanes is None:
             self._lanes = Lanes(self._cluster, self._options)
-            _SENDING.add(self)
+            self._losses = LossLog(self._lanes, is_awaited=self._options.is_awaited)
         return self._lanes

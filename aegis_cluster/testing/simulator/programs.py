@@ -8,9 +8,10 @@ import sqlite3
 import warnings
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics import process_end
 from aegis_cluster.client.connection import background, cluster, link
 from aegis_cluster.client.leases import Leases
-from aegis_cluster.client.publish import producer
+from aegis_cluster.client.publish import losses
 from aegis_cluster.stream import running
 from aegis_cluster.stream.sqlite_store import Place
 from aegis_cluster.testing.simulator import aiokafka_parts
@@ -66,7 +67,8 @@ class Programs:
             (link, "PlainSocket", SimulatedSocket),
             (cluster, "new_context", NoContext),
             (background, "LoopThread", SimulatedLoopThread),
-            (producer, "_SENDING", set()),
+            (losses, "_SENDING", set()),
+            (process_end, "watch", lambda _: None),
             (Leases, "ask", ViewLeases(scheduler).ask),
             (sqlite3, "connect", self._open_file),
             (running, "Place", self._lock_place),

@@ -1,0 +1,117 @@
+"""Warnings about messages that may not be stored, and whose sender has got no error.
+
+The rule it protects: the log has every such message. It says so when losses begin, once a minute
+while they last, and when the producer or its process ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics import process_end, system
+from aegis_cluster.errors import OutcomeUnknown
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+    from aegis_cluster.client.publish.batches import Producer as Lanes
+
+FIRST_S: Final = 0.5
+"""Seconds from a loss to its warning, in which the sender may still await the error."""
+AGAIN_S: Final = 60.0
+"""The least time between the warnings of a producer that goes on."""
+LAST_S: Final = 5.0
+"""Seconds that a process which ends waits for the producers in its other threads."""
+
+log = logging.getLogger("aegis_cluster.client.publish.producer")
+
+_SENDING: Final[set[LossLog]] = set()
+"""Those of the producers that are not closed, and whose messages nobody waits for."""
+
+
+class LossLog:
+    """The warnings of one producer."""
+
+    def __init__(self, lanes: Lanes, *, is_awaited: bool) -> None:
+        """is_awaited: whether each caller waits for its message."""
+        self._lanes = lanes
+        self._timer: asyncio.TimerHandle | None = None
+        self._warned_at = -math.inf
+        lanes.lost.on_loss = self._warn_soon
+        if not is_awaited:
+            _SENDING.add(self)
+            process_end.watch(self)
+
+    def _warn_soon(self) -> None:
+        loop = self._lanes.loop
+        if self._timer is None and not loop.is_closed():
+            due = max(loop.time() + FIRST_S, self._warned_at + AGAIN_S)
+            self._timer = loop.call_at(due, self._warn_in_time)
+
+    def _warn_in_time(self) -> None:
+        self._timer = None
+        if self._lanes.lost.count:
+            self._warned_at = self._lanes.loop.time()
+            self.warn()
+
+    def warn(self, unfinished: int = 0, why: str = "") -> None:
+        """Log the losses since the last warning. unfinished: the number of messages that get no
+        outcome any more, for the reason `why`."""
+        count, first = self._lanes.lost.take()
+        if count + unfinished:
+            log.warning(
+                "%d messages that were sent are not known to be stored: %s",
+                count + unfinished,
+                first if count else OutcomeUnknown(why),
+            )
+
+    def close(self) -> None:
+        """Log the last losses of a producer that is closed."""
+        _SENDING.discard(self)
+        process_end.unwatch(self)
+        self._lanes.lost.on_loss = None
+        if self._timer is not None:
+            self._timer.cancel()
+        self.warn()
+
+    def abandon(self, why: str) -> None:
+        """Count all messages without an outcome as lost."""
+        while True:
+            with suppress(RuntimeError):  # the event loop has changed them, in another thread
+                unfinished = self._lanes.unfinished
+                break
+        self.warn(unfinished, why)
+
+    def hurry(self) -> Future[None] | None:
+        """Send all messages now, if the event loop can do so while this thread waits."""
+        loop = self._lanes.loop
+        if not loop.is_running() or loop is asyncio._get_running_loop():
+            return None
+        return asyncio.run_coroutine_threadsafe(self._send_all(), loop)
+
+    async def _send_all(self) -> None:
+        self._lanes.close_batches()
+        await self._lanes.emptied()
+
+
+def _store_or_tell(why: str) -> None:
+    logs = tuple(_SENDING)
+    try:
+        until = time.monotonic() + LAST_S
+        for sent in [losses.hurry() for losses in logs]:
+            if sent is not None:
+                with suppress(Exception):  # its messages are counted below
+                    sent.result(max(0.0, until - time.monotonic()))
+    finally:
+        for losses in logs:
+            losses.abandon(why)
+
+
+process_end.at_exit(lambda: _store_or_tell("The process ends, and the producer was not closed."))
+process_end.at_signal(lambda: _store_or_tell("A signal ends the process."))
+system.after_fork(_SENDING.clear)  # they belong to the parent process
