@@ -10,10 +10,13 @@ not load a broker.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+import gc
+import os
+import threading
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics import system
-from aegis_cluster.basics.loop_thread import in_thread
+from aegis_cluster.basics.loop_thread import in_thread, started_in_thread
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
 from aegis_cluster.errors import AegisError, Refused, StorageFailed
@@ -22,20 +25,37 @@ from aegis_cluster.node.gateways import KAFKA_MODULE, Gateway
 from aegis_cluster.node.in_process import CONTROL_ENDPOINT, DATA_ENDPOINT, InProcessNode
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from aegis_cluster.config import HostPort, KafkaSettings
+
+_DROPPED_S: Final = 60.0
+"""Seconds to wait until an engine that nothing refers to has closed its directory."""
+
+_OPEN: Final[dict[str, EmbeddedNode]] = {}
+"""The nodes of this process, by their directories."""
+system.after_fork(_OPEN.clear)
 
 
 class EmbeddedNode:
     """The node of `StreamingEngine.open`. Belongs to one event loop."""
 
     def __init__(
-        self, directory: Path, durability: str, kafka: HostPort | None, settings: KafkaSettings
+        self,
+        directory: Path,
+        durability: str,
+        kafka: HostPort | None,
+        settings: KafkaSettings,
+        is_dropped: Callable[[], bool],
     ) -> None:
-        """kafka: the address at which it also serves clients of Kafka, with these settings."""
+        """kafka: the address at which it also serves clients of Kafka, with these settings.
+        is_dropped: whether nothing refers to its engine any more, which then closes itself."""
         system.require_nodes()
         self._directory = directory
+        self._path = os.path.realpath(os.path.expanduser(directory))
+        self._is_dropped = is_dropped
+        self._ended = threading.Event()
         self._asyncio = asyncio.get_running_loop()
         self.kafka = kafka
         """The address at which it serves clients of Kafka."""
@@ -54,7 +74,7 @@ class EmbeddedNode:
 
         There is no deadline: an interrupted recovery would have to start again.
         """
-        starting = self._asyncio.run_in_executor(None, self._start)
+        starting = started_in_thread(self._start)
         try:
             await asyncio.shield(starting)
         except asyncio.CancelledError:
@@ -67,12 +87,27 @@ class EmbeddedNode:
 
     def _start(self) -> None:
         try:
+            self._wait_for_dropped()
             if self._gateway is not None and self.kafka is not None:
                 self.kafka = self._gateway.start(Gateway("kafka", KAFKA_MODULE, self.kafka))
             self._node.start()
         except BaseException:
             self._end_gateway()
             raise
+        _OPEN[self._path] = self
+
+    def _wait_for_dropped(self) -> None:
+        """Let an engine close the directory that a notebook has lost, as by `%reset`."""
+        holder = _OPEN.get(self._path)
+        if holder is None:
+            return
+        gc.collect()
+        if not holder._is_dropped():
+            return
+        if holder._asyncio.is_closed():
+            holder._end()
+        elif holder._asyncio.is_running():
+            holder._ended.wait(_DROPPED_S)
 
     def another_client(self) -> ClusterClient:
         """A client of this node for the running event loop. Close it before the node."""
@@ -92,6 +127,9 @@ class EmbeddedNode:
     def _end(self) -> None:
         self._end_gateway()
         self._node.close()
+        if _OPEN.get(self._path) is self:
+            _OPEN.pop(self._path, None)
+        self._ended.set()
 
     def _end_gateway(self) -> None:
         gateway, self._gateway = self._gateway, None

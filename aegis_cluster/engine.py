@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import functools
 import inspect
 import logging
 import os
 import sys
+import weakref
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
@@ -34,7 +36,7 @@ from aegis_cluster.client.topics import (
     create_topic,
 )
 from aegis_cluster.config import SERVED_HERE, StreamingConfig, load_streaming_config
-from aegis_cluster.errors import ConfigError, InvalidTopic, Misuse, TopicNotFound
+from aegis_cluster.errors import AegisError, ConfigError, InvalidTopic, Misuse, TopicNotFound
 from aegis_cluster.ids import is_internal_topic
 
 if TYPE_CHECKING:
@@ -71,6 +73,8 @@ log = logging.getLogger(__name__)
 
 PATIENCE_S: Final = 3.0
 """Seconds without an answer after which the log says that the engine still tries to connect."""
+GLANCE_S: Final = 1.0
+"""Seconds that a forked process waits for its first answer, before it goes on without."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -141,6 +145,15 @@ class StreamingEngine(EarlierCalls):
         """The connections and defaults, for the other parts of this package."""
         self._node: EmbeddedNode | None = None
         self._publisher: Producer | None = None
+        self._is_dropped: Callable[[], bool] | None = None
+        """Tells whether the program has dropped the blocking form of this engine."""
+
+    def _unopened(self) -> Self:
+        """A new engine with the same arguments, for a forked process."""
+        twin = copy.copy(self)
+        twin.session = Session(self.settings, self.request_timeout)
+        twin._node = twin._publisher = None
+        return twin
 
     def __repr__(self) -> str:
         where = (
@@ -243,8 +256,10 @@ class StreamingEngine(EarlierCalls):
             else:
                 from aegis_cluster.embedded import EmbeddedNode  # a client never loads a broker
 
+                itself = weakref.ref(self)
+                is_dropped = self._is_dropped or (lambda: itself() is None)
                 node = EmbeddedNode(
-                    self._directory, self._durability, self._kafka, self.settings.kafka
+                    self._directory, self._durability, self._kafka, self.settings.kafka, is_dropped
                 )
                 cluster = await node.start()
                 self._node = node
@@ -253,6 +268,16 @@ class StreamingEngine(EarlierCalls):
             await self.close()
             raise
         return self
+
+    async def _connect_again(self) -> None:
+        """Open the engine of a forked process. If no node answers at once, the call that needs the
+        engine tries on, within its own timeout."""
+        self.session.home = HomeLoop(self.close)
+        await self.session.home.enter()
+        cluster = self._client()
+        self.session.use(cluster, self._client)
+        with contextlib.suppress(AegisError):
+            await cluster.connect(cluster.deadline(min(self.request_timeout, GLANCE_S)))
 
     async def _connect(self) -> None:
         notice = asyncio.get_running_loop().call_later(

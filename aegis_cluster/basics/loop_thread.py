@@ -4,26 +4,61 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from concurrent.futures import Future
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
+T = TypeVar("T")
+
+
+def started_in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
+    """Call a blocking function in another thread, also after the end of the main thread."""
+    try:
+        return asyncio.get_running_loop().run_in_executor(None, work)
+    except RuntimeError:
+        return _without_executor(work)
+
+
+def _without_executor(work: Callable[[], T]) -> asyncio.Future[T]:
+    """Executors take no work once the main thread has ended. While the interpreter shuts down, no
+    thread can start either, and the function is called in this one."""
+    done: Future[T] = Future()
+
+    def call() -> None:
+        if done.set_running_or_notify_cancel():
+            try:
+                done.set_result(work())
+            except BaseException as error:  # noqa: BLE001 - the caller gets it
+                done.set_exception(error)
+
+    try:
+        threading.Thread(target=call, name="aegis-late", daemon=True).start()
+    except RuntimeError:
+        call()
+    return asyncio.wrap_future(done)
+
 
 async def in_thread(work: Callable[[], object]) -> None:
     """Call a blocking function in another thread, and wait for its end, even if the caller is
-    cancelled.
+    cancelled."""
+    await asyncio.shield(started_in_thread(work))
 
-    While the interpreter shuts down, no new thread can start, and nothing else needs the event
-    loop. The function is then called in this thread.
-    """
-    try:
-        done = asyncio.get_running_loop().run_in_executor(None, work)
-    except RuntimeError:
-        work()
-    else:
-        await asyncio.shield(done)
+
+class _Loop(asyncio.SelectorEventLoop):
+    """An event loop that watches sockets on every system, and outlives the main thread."""
+
+    def run_in_executor(  # type: ignore[override]  # the same, with simpler types
+        self, executor: Any, func: Callable[..., T], *args: Any
+    ) -> asyncio.Future[T]:
+        try:
+            return super().run_in_executor(executor, func, *args)
+        except RuntimeError:
+            if executor is not None or self.is_closed():
+                raise
+            return _without_executor(lambda: func(*args))
 
 
 async def end_tasks() -> None:
@@ -41,7 +76,7 @@ class LoopThread:
         self, last: Callable[[], Coroutine[Any, Any, None]] = end_tasks, *, name: str = "aegis-loop"
     ) -> None:
         """last: runs on the event loop before it is closed."""
-        self.loop = asyncio.new_event_loop()
+        self.loop = _Loop()
         self._last = last
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
@@ -60,6 +95,10 @@ class LoopThread:
         if self._thread.is_alive():
             with suppress(RuntimeError):  # the loop was closed meanwhile
                 self.loop.call_soon_threadsafe(self.loop.stop)
+        self.join()
+
+    def join(self) -> None:
+        """Wait for the end of the thread."""
         self._thread.join()
 
     async def end(self) -> None:

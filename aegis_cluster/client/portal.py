@@ -2,21 +2,26 @@
 
 The loop runs in a separate thread. A `Portal` runs a coroutine there and waits for its end;
 `blocking`, `made` and the others turn a method of such an object into one that blocks.
+
+Whatever needs an object refers to its portal, so the end of the portal closes the object. A forked
+process has no such thread: there each object is made again, by the call that has made it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
-import os
+import gc
 import sys
 import threading
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Final, Generic, ParamSpec, TypeVar
 
-from aegis_cluster.basics.loop_thread import LoopThread
+from aegis_cluster.basics import system
+from aegis_cluster.client.portal_loop import PortalLoop
 from aegis_cluster.client.session import CALLER, IS_FAILING
 from aegis_cluster.errors import Misuse
 
@@ -25,21 +30,78 @@ if TYPE_CHECKING:
     from typing import Self
 
 Inner = TypeVar("Inner")
+Lasting = TypeVar("Lasting", bound="Blocking[Any]")
 P = ParamSpec("P")
 T = TypeVar("T")
 Method = Callable[Concatenate[Any, P], T]
 
 
 class Portal:
-    """Runs coroutines on an event loop in a separate thread. An engine and all objects that it
-    creates share one portal."""
+    """Runs coroutines on an event loop in a separate thread, which an engine shares with all
+    objects that it creates."""
 
-    def __init__(self) -> None:
-        self._thread = LoopThread(name="aegis-sync")
-        self._process = os.getpid()
-        self._closed = False
-        self._ending = threading.Lock()
-        """Held while a coroutine is submitted, so that none is submitted after the end."""
+    _working: ClassVar[set[Portal]] = set()
+    """The portals of processors and other background work, which goes on without a reference."""
+    _owns_loop = False
+
+    def __init__(self, parent: Portal | None = None) -> None:
+        """parent: the portal whose loop it shares, and keeps open; None: start a loop."""
+        self._parent = parent
+        self._close: Callable[[], Awaitable[object]] | None = None
+        self._loop: PortalLoop = PortalLoop() if parent is None else parent._loop
+        self._owns_loop = parent is None
+
+    def __del__(self) -> None:
+        if self._close is not None:
+            self._loop.close_dropped(self._close)
+        elif self._owns_loop:
+            self._loop.end_soon()
+
+    def branch(self, close: Callable[[], Awaitable[object]] | None = None) -> Portal:
+        """A portal for one object. close: called when nothing refers to that portal any more."""
+        portal = Portal(self)
+        portal._close = close
+        return portal
+
+    @functools.cached_property
+    def loose(self) -> Portal:
+        """A portal for results, which do not keep the engine open."""
+        portal = Portal(self)
+        portal._parent = None
+        return portal
+
+    def owns(self, close_engine: Callable[[], Awaitable[object]]) -> None:
+        """Have the engine closed when nothing refers to this portal, and when the process ends."""
+        self._loop.owns(close_engine)
+
+    def keep(self) -> None:
+        """Keep the engine open for background work, until `release`."""
+        self._working.add(self)
+
+    def release(self) -> None:
+        """Note that the object of this portal is closed."""
+        self._close = None
+        self._working.discard(self)
+
+    def drop_test(self) -> Callable[[], bool]:
+        """A function that tells whether the program has dropped the engine. If only background work
+        keeps the engine open, the function ends that."""
+        itself, loop = weakref.ref(self), self._loop
+
+        def is_dropped() -> bool:
+            working = weakref.WeakSet(Portal._let_go(loop))
+            if working:
+                gc.collect()
+            Portal._working.update(working)
+            return itself() is None
+
+        return is_dropped
+
+    @classmethod
+    def _let_go(cls, loop: PortalLoop) -> list[Portal]:
+        portals = [portal for portal in list(cls._working) if portal._loop is loop]
+        cls._working.difference_update(portals)
+        return portals
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and return its result. An interrupted wait cancels it.
@@ -61,68 +123,145 @@ class Portal:
         if self.is_inherited:
             work.close()
             raise Misuse(
-                "The engine belongs to the process that has forked this one. Open another one."
+                "This belongs to the process that has forked this one, like every transaction,"
+                " received message, running job, and engine of `open`. Make another one here. To"
+                " share data, let the processes `connect` to a node."
             )
-        with self._ending:
+        with self._loop.submitting:
             if not self.is_open:
                 work.close()
                 raise Misuse("The engine is closed, or called from a callback of its own loop.")
             context = copy_context()
             context.run(CALLER.set, threading.current_thread())
             context.run(IS_FAILING.set, sys.exception() is not None)
-            return context.run(asyncio.run_coroutine_threadsafe, work, self._thread.loop)
+            return context.run(asyncio.run_coroutine_threadsafe, work, self._loop.thread.loop)
 
     def end(self, work: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine that closes an object or leaves its block. In a forked process this does
         nothing, because the object belongs to the parent."""
+        self.release()
         if self.is_inherited:
             work.close()
         else:
             self.run(work)
 
+    def end_engine(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run a coroutine that closes the engine, and end the thread."""
+        try:
+            if self._loop.is_closed:  # at the end of the process
+                work.close()
+            else:
+                self.end(self._loop.after_dropped(work) if self.is_open else work)
+        finally:
+            self.close()
+
     @property
     def is_inherited(self) -> bool:
-        """Whether this process was forked from the one that has the thread. Check this before
-        taking any lock, which another thread may have held at the fork."""
-        return self._process != os.getpid()
+        """Whether this process was forked from the one that has the thread."""
+        return self._loop.is_inherited
+
+    @property
+    def was_open_at_fork(self) -> bool:
+        return self._loop.is_inherited and not self._loop.is_closed
 
     @property
     def is_open(self) -> bool:
         """Whether this process may call `run`, from outside of the loop's thread."""
-        usable = not self.is_inherited and not self._closed and self._thread.is_alive
-        return usable and not self._thread.is_current
+        loop = self._loop
+        usable = not loop.is_inherited and not loop.is_closed and loop.thread.is_alive
+        return usable and not loop.thread.is_current
 
     def close(self) -> None:
         """End the thread, and cancel the coroutines that still run there."""
-        if self.is_inherited:
-            return
-        with self._ending:
-            self._closed = True
-        self._thread.stop()
+        self._let_go(self._loop)
+        self._loop.close()
 
 
 class Blocking(Generic[Inner]):
     """The blocking form of an object that belongs to the event loop."""
 
+    _renewing: ClassVar = threading.RLock()
+    _inherited: ClassVar[list[object]] = []
+    """Objects of the parent process. Their end could disturb the sockets that it still uses."""
+
+    _again: Callable[[], Blocking[Inner]] | None = None
+    """Makes an equal object in a forked process; None: this one stays with the parent."""
+
     def __init__(self, portal: Portal, inner: Inner) -> None:
-        self._portal = portal
+        self._present = portal
         self._inner = inner
 
     def __repr__(self) -> str:
         return f"<blocking {repr(self._inner).removeprefix('<').removesuffix('>')}>"
 
+    @property
+    def _portal(self) -> Portal:
+        """The portal for this process. Ask for it before `_inner`, which it may replace."""
+        if self._again is not None and self._present.was_open_at_fork:
+            with Blocking._renewing:
+                if self._present.was_open_at_fork:
+                    self._become(self._again())
+        return self._present
+
+    @property
+    def _own(self) -> Inner:
+        """The inner object for this process."""
+        _ = self._portal
+        return self._inner
+
+    def _become(self, twin: Blocking[Inner]) -> None:
+        self._inherited.append(self._inner)
+        self._inner = twin._inner
+        self._present = twin._present
+
+    def _end(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run a coroutine that closes the inner object."""
+        self._again = None
+        self._present.end(work)
+
 
 class Entered(Blocking[Inner]):
-    """The blocking form of an async context manager."""
+    """The blocking form of an async context manager. If the program drops it, it is closed."""
+
+    _is_entered = False
+
+    def __init__(self, portal: Portal, inner: Inner) -> None:
+        super().__init__(portal.branch(self._closer(inner)), inner)
+
+    @staticmethod
+    def _closer(inner: Any) -> Callable[[], Awaitable[object]] | None:
+        return getattr(inner, "close", None)
+
+    def _become(self, twin: Blocking[Inner]) -> None:
+        if self._is_entered and isinstance(twin, Entered):
+            twin.__enter__()
+        super()._become(twin)
 
     def __enter__(self) -> Self:
+        portal = self._portal
         inner: Any = self._inner
-        self._portal.run(inner.__aenter__())
+        portal.run(inner.__aenter__())
+        self._is_entered = True
         return self
 
     def __exit__(self, *raised: object) -> None:
         inner: Any = self._inner
-        self._portal.end(inner.__aexit__(*raised))
+        self._end(inner.__aexit__(*raised))
+
+
+class Job(Entered[Inner]):
+    """Works in the background from entering to leaving, also without a reference, and only in the
+    process that has entered it."""
+
+    @staticmethod
+    def _closer(inner: Any) -> None:
+        return None
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        self._again = None
+        self._present.keep()
+        return self
 
 
 def made(
@@ -134,6 +273,21 @@ def made(
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
         found = self._portal.run(result_of(lambda: method(self._inner, *args, **kwargs)))
         return kind(self._portal, found)
+
+    return call
+
+
+def lasting(
+    kind: Callable[[Portal, Any], Lasting], method: Callable[Concatenate[Any, P], Any]
+) -> Method[P, Lasting]:
+    """Like `made`, for an object that a forked process can go on to use."""
+    make = made(kind, method)
+
+    @functools.wraps(method)
+    def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> Lasting:
+        blocking_form = make(self, *args, **kwargs)
+        blocking_form._again = lambda: make(self, *args, **kwargs)
+        return blocking_form
 
     return call
 
@@ -162,7 +316,7 @@ def closing(
 
     @functools.wraps(method)
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
-        self._portal.end(method(self._inner, *args, **kwargs))
+        self._end(method(self._inner, *args, **kwargs))
 
     return call
 
@@ -172,8 +326,9 @@ def stepping(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Method[
 
     @functools.wraps(method)
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        portal = self._portal
         steps = method(self._inner, *args, **kwargs)
-        while (found := self._portal.run(next_of(steps))) is not None:
+        while (found := portal.run(next_of(steps))) is not None:
             yield found
 
     return call
@@ -202,8 +357,11 @@ class Turn:
     """Lets one thread read at a time. Otherwise the messages of one thread would count as handled
     when another asks for the next ones."""
 
+    everywhere: ClassVar[weakref.WeakSet[Turn]] = weakref.WeakSet()
+
     def __init__(self) -> None:
         self._lock = threading.Lock()
+        self.everywhere.add(self)
 
     def __enter__(self) -> None:
         if not self._lock.acquire(blocking=False):
@@ -232,6 +390,10 @@ class Steps(Entered[Inner]):
         self._turn = Turn()
         self._unseen: list[Any] = []
         """Items of a call that Ctrl-C has interrupted. The next call returns them."""
+
+    def _become(self, twin: Blocking[Inner]) -> None:
+        self._unseen = []
+        super()._become(twin)
 
     def _taken(self, count: int, take: Callable[[], Awaitable[Sequence[Any]]]) -> list[Any]:
         async def work() -> list[Any]:
@@ -275,6 +437,16 @@ class _NoPortal(Portal):
     def __init__(self) -> None:
         """Start no thread."""
 
+    def __del__(self) -> None:
+        """Close nothing."""
+
+    def branch(self, close: Callable[[], Awaitable[object]] | None = None) -> Portal:
+        return self
+
+    @property
+    def was_open_at_fork(self) -> bool:
+        return False
+
     def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         work.close()
         raise Misuse("The engine is not open; use 'with StreamingEngine.open(…)' or 'connect'.")
@@ -282,8 +454,20 @@ class _NoPortal(Portal):
     def end(self, work: Coroutine[Any, Any, object]) -> None:
         work.close()
 
+    end_engine = end
+
     def close(self) -> None:
         """Do nothing, because there is no thread."""
 
 
 NO_PORTAL: Final = _NoPortal()
+
+
+def _forked() -> None:
+    """Replace the locks that other threads may have held."""
+    Blocking._renewing = threading.RLock()
+    for turn in Turn.everywhere:
+        turn._lock = threading.Lock()
+
+
+system.after_fork(_forked)

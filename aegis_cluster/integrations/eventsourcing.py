@@ -101,9 +101,17 @@ class _Datastore:
     """Accesses one topic of a shared engine from any thread, and raises the library's errors."""
 
     def __init__(self, engine: SharedEngine, topic: str) -> None:
-        self._engine = engine
-        self.store: EventStore = engine.store(topic)
+        self._shared, self._topic = engine, topic
         self._tips: OrderedDict[str, _Tip] = OrderedDict()
+        engine.store(topic)  # refuses a wrong name
+
+    @property
+    def _engine(self) -> SharedEngine:
+        return self._shared.here
+
+    @property
+    def store(self) -> EventStore:
+        return self._engine.store(self._topic)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the engine's loop, and wait for its result. Raises the errors of the

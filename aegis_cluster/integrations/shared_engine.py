@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import threading
 
+from aegis_cluster.basics import system
 from aegis_cluster.client.portal import Portal
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.event import EventStore
@@ -32,11 +33,21 @@ class SharedEngine:
             StreamingEngine.connect(bootstrap) if bootstrap else StreamingEngine.open(directory)
         )
         self._stores: dict[str, EventStore] = {}
+        self._successor: SharedEngine | None = None
         try:
             self.run(self._engine.__aenter__())
         except BaseException:
             self._portal.close()
             raise
+
+    @property
+    def here(self) -> SharedEngine:
+        """This engine, or in a forked process the one that takes its place there."""
+        if self.is_ours:
+            return self
+        if self._successor is None or not self._successor.is_ours:
+            self._successor = shared_engine(self._place[0], self._place[1])
+        return self._successor
 
     def store(self, topic: str) -> EventStore:
         """Return the event store on a topic of one partition."""
@@ -64,6 +75,15 @@ class SharedEngine:
         if self._portal.is_open:
             self.run(self._engine.close())
             self._portal.close()
+
+
+def _forked() -> None:
+    """Replace the lock, which another thread may have held."""
+    global _lock
+    _lock = threading.Lock()
+
+
+system.after_fork(_forked)
 
 
 def shared_engine(bootstrap: str | None, directory: str) -> SharedEngine:

@@ -221,7 +221,7 @@ def lock_directory(disk: Disk, directory: str) -> Lock:
     try:
         return disk.lock(f"{directory}/{LOCK_NAME}")
     except NotReady as error:
-        holder = holder_of(directory) or "another engine or node"
+        holder = holder_of(directory, LOCK_NAME) or "another engine or node"
         raise NotReady(
             f"{directory} is in use by {holder}. Close that engine or stop that node, or connect to"
             " its cluster; one process at a time may use a directory.",

@@ -138,7 +138,7 @@ def unused(node_dir: Path | None) -> Iterator[None]:
         return
     with lock.open("rb") as file:
         if not system.try_lock(file.fileno(), shared=True):
-            holder = holder_of(str(node_dir)) or "another process"
+            holder = holder_of(str(node_dir), LOCK_NAME) or "another process"
             raise NotReady(
                 f"{node_dir} is in use by {holder}. Stop it first (`aegis cluster down`), or work"
                 " on a copy of the directory."

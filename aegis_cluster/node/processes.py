@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 CREATED_TOLERANCE_SECONDS: Final = 2.0
 """The tolerance for marks without ticks, because the clock may be adjusted."""
 _POLL_SECONDS: Final = 0.02
+_SEARCH_SECONDS: Final = 2.0
 _NAMELESS_SECONDS: Final = 1.0
 """The longest time until a new process has its command line, on a busy machine."""
 
@@ -80,6 +81,22 @@ def _command_line(process: psutil.Process) -> list[str]:
     while not (found := process.cmdline()) and _runs(process) and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
     return found
+
+
+def user_of_file(path: str) -> tuple[int, str] | None:
+    """The id and the name of a process that has a file open, this one only if no other has; None
+    if there is none among those that this user may see, or if the search takes too long."""
+    if not os.path.exists(path):
+        return None
+    path, deadline = os.path.realpath(path), time.monotonic() + _SEARCH_SECONDS
+    for pid in sorted(psutil.pids(), key=lambda pid: (pid == os.getpid(), -pid)):
+        if time.monotonic() > deadline and pid != os.getpid():
+            continue
+        with contextlib.suppress(psutil.Error, OSError):
+            process = psutil.Process(pid)
+            if any(file.path == path for file in process.open_files()):
+                return pid, process.name()
+    return None
 
 
 def is_alive(mark: ProcessMark) -> bool:

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from aegis_cluster.node.processes import ProcessMark, is_alive
+from aegis_cluster.node.processes import ProcessMark, is_alive, user_of_file
 
 RUN_NAME: Final = "node.run"
 
@@ -74,9 +74,16 @@ def remove_run_file(directory: Path) -> None:
         os.unlink(directory / RUN_NAME)
 
 
-def holder_of(directory: str) -> str | None:
-    """Describe the process that runs this directory's node, or return None if none does."""
+def holder_of(directory: str, lock: str) -> str | None:
+    """Describe the process that uses this directory; None if none is found. lock: the name of the
+    file that it keeps open."""
     found = read_run_file(Path(directory))
-    if found is None or not is_alive(found.mark):
+    if found is not None and is_alive(found.mark):
+        return f"process {found.mark.pid} (`aegis node run`, since {found.started})"
+    user = user_of_file(f"{directory}/{lock}")
+    if user is None:
         return None
-    return f"process {found.mark.pid} (`aegis node run`, since {found.started})"
+    pid, name = user
+    if pid == os.getpid():
+        return f"another engine of this process ({pid}), to which the program still refers"
+    return f"process {pid} (`{name}`)"

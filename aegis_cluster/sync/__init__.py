@@ -10,7 +10,8 @@ takes and raises.
         engine.create_topic("orders", exist_ok=True)
         engine.publish("orders", {"id": 1})
 
-Several threads may use an engine at the same time, but only one thread may use a subscriber.
+Several threads may use an engine at the same time, but only one thread may use a subscriber. In a
+forked process, an engine of `connect` and its objects connect again by themselves.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from aegis_cluster import cdc
-from aegis_cluster.client.portal import Entered, Steps, blocking, closing, made
+from aegis_cluster.client.portal import Job, Steps, blocking, closing, lasting
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ class ChangeSubscription(Steps[cdc.ChangeSubscription]):
         return self._turn.stepped(self._portal, self._inner.transactions())
 
 
-class Mirror(Entered[cdc.Mirror]):
+class Mirror(Job[cdc.Mirror]):
     """See `aegis_cluster.cdc.Mirror`; it works in the background from entering to leaving."""
 
     caught_up = blocking(cdc.Mirror.caught_up)
@@ -43,7 +43,7 @@ class Mirror(Entered[cdc.Mirror]):
         return self._inner.applied
 
 
-class OutboxRouter(Entered[cdc.OutboxRouter]):
+class OutboxRouter(Job[cdc.OutboxRouter]):
     """See `aegis_cluster.cdc.OutboxRouter`; it works in the background."""
 
     stopped = blocking(cdc.OutboxRouter.stopped)
@@ -56,7 +56,7 @@ class OutboxRouter(Entered[cdc.OutboxRouter]):
         return self._inner.published
 
 
-class DebeziumPublisher(Entered[cdc.DebeziumPublisher]):
+class DebeziumPublisher(Job[cdc.DebeziumPublisher]):
     """See `aegis_cluster.cdc.DebeziumPublisher`; it works in the background."""
 
     stopped = blocking(cdc.DebeziumPublisher.stopped)
@@ -69,17 +69,17 @@ class DebeziumPublisher(Entered[cdc.DebeziumPublisher]):
         return self._inner.published
 
 
-class CDCEngine(Entered[cdc.CDCEngine]):
+class CDCEngine(Job[cdc.CDCEngine]):
     """See `aegis_cluster.cdc.CDCEngine`; uses an engine of `aegis_cluster.sync`."""
 
     snapshot = blocking(cdc.CDCEngine.snapshot)
     stopped = blocking(cdc.CDCEngine.stopped)
     wait = blocking(cdc.CDCEngine.wait)
     close = closing(cdc.CDCEngine.close)
-    subscribe = made(ChangeSubscription, cdc.CDCEngine.subscribe)
-    apply_to = made(Mirror, cdc.CDCEngine.apply_to)
-    outbox = made(OutboxRouter, cdc.CDCEngine.outbox)
-    debezium = made(DebeziumPublisher, cdc.CDCEngine.debezium)
+    subscribe = lasting(ChangeSubscription, cdc.CDCEngine.subscribe)
+    apply_to = lasting(Mirror, cdc.CDCEngine.apply_to)
+    outbox = lasting(OutboxRouter, cdc.CDCEngine.outbox)
+    debezium = lasting(DebeziumPublisher, cdc.CDCEngine.debezium)
 
     def __init__(
         self,
@@ -94,6 +94,9 @@ class CDCEngine(Entered[cdc.CDCEngine]):
         portal, inner = parts(engine)
         made = cdc.CDCEngine(inner, source, connector=connector, topic=topic, tables=tables)
         super().__init__(portal, made)
+        self._again = lambda: CDCEngine(
+            engine, source, connector=connector, topic=topic, tables=tables
+        )
 
     @property
     def feed(self) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
@@ -20,6 +19,7 @@ from aegis_cluster.client.portal import (
     blocking,
     closing,
     each,
+    lasting,
     made,
     one_of,
     plain,
@@ -27,7 +27,7 @@ from aegis_cluster.client.portal import (
     result_of,
 )
 from aegis_cluster.client.publish import pending, producer, transaction
-from aegis_cluster.client.publish.posting import Posting
+from aegis_cluster.client.publish.posting import LoopPosting, Posting
 from aegis_cluster.client.read import consumer_group, subscriber
 from aegis_cluster.client.subscriptions import persistent
 from aegis_cluster.errors import Misuse
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Sender = TypeVar("Sender", bound=LoopPosting)
 
 
 class Pending(Blocking[pending.Pending]):
@@ -58,11 +59,8 @@ class Pending(Blocking[pending.Pending]):
         return self._inner.done
 
 
-class ThreadPosting(Posting):
+class ThreadPosting(Posting, Entered[Sender]):
     """The call `post` from any thread. It waits while the buffer is full."""
-
-    _portal: Portal
-    _inner: Any
 
     def _queue_for(self, topic: str, size: int, *, has_key: bool) -> Queue:
         queue: Queue = self._portal.run(self._inner._queue_in_time(topic, size, has_key=has_key))
@@ -73,7 +71,7 @@ class ThreadPosting(Posting):
         self._portal.run(result_of(lambda: queue.posts.take_rest(queue)))
 
 
-class Transaction(ThreadPosting, Entered[transaction.Transaction]):
+class Transaction(ThreadPosting[transaction.Transaction]):
     """See `aegis_cluster.Transaction`: a `with` block that commits at its end, and aborts if it
     ends with an exception."""
 
@@ -87,11 +85,11 @@ class Transaction(ThreadPosting, Entered[transaction.Transaction]):
         self, subscriber: Subscriber, *, unmoved: bool = False, timeout: Timeout = None
     ) -> None:
         """See `aegis_cluster.Transaction.send_offsets`."""
-        inner: Any = getattr(subscriber, "_inner", subscriber)
+        inner: Any = getattr(subscriber, "_own", subscriber)
         self._portal.run(self._inner.send_offsets(inner, unmoved=unmoved, timeout=timeout))
 
 
-class Producer(ThreadPosting, Entered[producer.Producer]):
+class Producer(ThreadPosting[producer.Producer]):
     """See `aegis_cluster.Producer`. `post` waits while the buffer is full."""
 
     send = made(Pending, producer.Producer.send)
@@ -101,9 +99,13 @@ class Producer(ThreadPosting, Entered[producer.Producer]):
     buffered_bytes = reads(producer.Producer.buffered_bytes)
     _transaction = made(Transaction, producer.Producer.transaction)
 
+    def _become(self, twin: Blocking[producer.Producer]) -> None:
+        self._is_entered = False  # it connects by itself, within the timeout of each call
+        super()._become(twin)
+
     def transaction(self, *subscribers: Subscriber) -> Transaction:
         """See `aegis_cluster.Producer.transaction`."""
-        return self._transaction(*(subscriber._inner for subscriber in subscribers))
+        return self._transaction(*(subscriber._own for subscriber in subscribers))
 
 
 class ReceivedMessage(message.ReceivedMessage):
@@ -123,6 +125,10 @@ class ReceivedMessage(message.ReceivedMessage):
     def nack(self, delay: Seconds | None = None) -> None:  # type: ignore[override]
         """See `aegis_cluster.ReceivedMessage.nack`."""
         self._portal.run(self._inner.nack(delay))
+
+
+def _of_history(portal: Portal, inner: message.ReceivedMessage) -> ReceivedMessage:
+    return ReceivedMessage(portal.loose, inner)
 
 
 class Settled:
@@ -187,6 +193,12 @@ class Subscriber(Entered[subscriber.Subscriber]):
     def __init__(self, portal: Portal, inner: subscriber.Subscriber) -> None:
         super().__init__(portal, inner)
         self._turn = Turn()
+
+    def _become(self, twin: Blocking[subscriber.Subscriber]) -> None:
+        self._unseen = ()
+        twin._inner.on_assigned = _in_thread(self._on_assigned)
+        twin._inner.on_revoked = _in_thread(self._on_revoked)
+        super()._become(twin)
 
     lag = blocking(subscriber.Subscriber.lag)
     seek = blocking(subscriber.Subscriber.seek)
@@ -257,7 +269,7 @@ class Subscriber(Entered[subscriber.Subscriber]):
 
     def close(self) -> None:
         """See `aegis_cluster.Subscriber.close`."""
-        self._portal.end(self._after_giving_back(self._inner.close))
+        self._end(self._after_giving_back(self._inner.close))
 
     def ack(self, message: ReceivedMessage) -> None:
         """Call `message.ack()`."""
@@ -280,7 +292,7 @@ class Subscriber(Entered[subscriber.Subscriber]):
         raise StopIteration
 
     def __exit__(self, *raised: Any) -> None:
-        self._portal.end(self._after_giving_back(lambda: self._inner.__aexit__(*raised)))
+        self._end(self._after_giving_back(lambda: self._inner.__aexit__(*raised)))
 
 
 class PersistentSubscription(Entered[persistent.PersistentSubscription]):
@@ -344,10 +356,10 @@ class Channel(Blocking[engine.Channel]):
     alter = blocking(engine.Channel.alter)
     describe = blocking(engine.Channel.describe)
     delete = blocking(engine.Channel.delete)
-    history = each(ReceivedMessage, engine.Channel.history)
-    history_after = each(ReceivedMessage, engine.Channel.history_after)
-    subscribe = made(Subscriber, engine.Channel.subscribe)
-    persistent_subscription = made(PersistentSubscription, engine.Channel.persistent_subscription)
+    history = each(_of_history, engine.Channel.history)
+    history_after = each(_of_history, engine.Channel.history_after)
+    subscribe = lasting(Subscriber, engine.Channel.subscribe)
+    persistent_subscription = lasting(PersistentSubscription, engine.Channel.persistent_subscription)
 
     @property
     def topic(self) -> str:
@@ -380,20 +392,20 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     publish = blocking(engine.StreamingEngine.publish)
     publish_many = blocking(engine.StreamingEngine.publish_many)
     publish_to_many = blocking(engine.StreamingEngine.publish_to_many)
-    history = each(ReceivedMessage, engine.StreamingEngine.history)
-    history_after = each(ReceivedMessage, engine.StreamingEngine.history_after)
-    producer = made(Producer, engine.StreamingEngine.producer)
-    subscribe = made(Subscriber, engine.StreamingEngine.subscribe)
-    group = made(ConsumerGroup, engine.StreamingEngine.group)
+    history = each(_of_history, engine.StreamingEngine.history)
+    history_after = each(_of_history, engine.StreamingEngine.history_after)
+    producer = lasting(Producer, engine.StreamingEngine.producer)
+    subscribe = lasting(Subscriber, engine.StreamingEngine.subscribe)
+    group = lasting(ConsumerGroup, engine.StreamingEngine.group)
     list_groups = blocking(engine.StreamingEngine.list_groups)
     list_transactions = blocking(engine.StreamingEngine.list_transactions)
     describe_transaction = blocking(engine.StreamingEngine.describe_transaction)
     abort_transaction = blocking(engine.StreamingEngine.abort_transaction)
-    persistent_subscription = made(
+    persistent_subscription = lasting(
         PersistentSubscription, engine.StreamingEngine.persistent_subscription
     )
     list_subscriptions = blocking(engine.StreamingEngine.list_subscriptions)
-    channel = made(Channel, engine.StreamingEngine.channel)
+    channel = lasting(Channel, engine.StreamingEngine.channel)
     kafka_address = reads(engine.StreamingEngine.kafka_address)
 
     def __init__(self, inner: engine.StreamingEngine) -> None:
@@ -404,33 +416,42 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         return self.__enter__()
 
     def __enter__(self) -> Self:
-        if self._portal is not NO_PORTAL:
+        if self._present is not NO_PORTAL:
             raise Misuse("The engine is open already.")
-        portal = Portal()
+        return self._opened_by(self._inner.__aenter__)
+
+    def _opened_by(self, opening: Callable[[], Coroutine[Any, Any, object]]) -> Self:
+        portal, inner = Portal(), self._inner
+        inner._is_dropped = portal.drop_test()
         try:
-            portal.run(self._inner.__aenter__())
+            portal.run(opening())
         except BaseException:
             portal.close()
             raise
-        self._portal = portal
-        atexit.register(self.close)
+        portal.owns(inner.close)
+        self._present = portal
+        if not inner.is_embedded:
+            self._again = functools.partial(_connected_again, inner)
         return self
 
     def __exit__(self, *raised: Any) -> None:
         self._end(self._inner.__aexit__(*raised))
 
     def close(self, *, timeout: Timeout = None) -> None:
-        """See `aegis_cluster.StreamingEngine.close`; also ends the thread. Engines that are still
-        open at the end of the interpreter are closed then."""
+        """See `aegis_cluster.StreamingEngine.close`; also ends the thread. An engine is also
+        closed when nothing refers to it or to its objects any more, and at the end of the process."""
         self._end(self._inner.close(timeout=timeout))
 
-    def _end(self, work: Coroutine[Any, Any, None]) -> None:
-        portal, self._portal = self._portal, NO_PORTAL
-        atexit.unregister(self.close)
-        try:
-            portal.end(work)
-        finally:
-            portal.close()
+    def _end(self, work: Coroutine[Any, Any, object]) -> None:
+        portal, self._present, self._again = self._present, NO_PORTAL, None
+        if portal.was_open_at_fork:
+            self._become(StreamingEngine(self._inner._unopened()))
+        portal.end_engine(work)
+
+
+def _connected_again(inherited: engine.StreamingEngine) -> StreamingEngine:
+    twin = inherited._unopened()
+    return StreamingEngine(twin)._opened_by(twin._connect_again)
 
 
 def parts(of: StreamingEngine) -> tuple[Portal, engine.StreamingEngine]:

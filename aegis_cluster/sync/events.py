@@ -8,12 +8,13 @@ from aegis_cluster import event
 from aegis_cluster.client.portal import (
     Blocking,
     Entered,
+    Job,
     Portal,
     Steps,
     blocking,
     closing,
     each,
-    made,
+    lasting,
     one_of,
     plain,
     reads,
@@ -70,7 +71,10 @@ class EventConsumer(Entered[event.EventConsumer]):
     @property
     def subscription(self) -> PersistentSubscription:
         """See `aegis_cluster.event.EventConsumer.subscription`."""
-        return PersistentSubscription(self._portal, self._inner.subscription)
+        subscription = PersistentSubscription(self._portal, self._inner.subscription)
+        subscription._present.release()  # it is closed with this consumer
+        subscription._again = lambda: self.subscription
+        return subscription
 
     def __iter__(self) -> Self:
         return self
@@ -95,8 +99,8 @@ class EventStore(Blocking[event.EventStore]):
     save = blocking(event.EventStore.save)
     snapshot = blocking(event.EventStore.snapshot)
     partition_of = blocking(event.EventStore.partition_of)
-    subscribe = made(EventSubscription, event.EventStore.subscribe)
-    persistent_subscription = made(EventConsumer, event.EventStore.persistent_subscription)
+    subscribe = lasting(EventSubscription, event.EventStore.subscribe)
+    persistent_subscription = lasting(EventConsumer, event.EventStore.persistent_subscription)
 
     def __init__(
         self,
@@ -109,19 +113,25 @@ class EventStore(Blocking[event.EventStore]):
         subject_keys: event.SubjectKeys | None = None,
     ) -> None:
         """See `aegis_cluster.event.EventStore`."""
-        portal, inner = parts(engine)
-        store = event.EventStore(
-            inner,
-            topic,
-            partitions=partitions,
-            upcasters=upcasters,
-            snapshot_every=snapshot_every,
-            subject_keys=subject_keys,
-        )
-        super().__init__(portal, store)
+
+        def make() -> Blocking[event.EventStore]:
+            portal, inner = parts(engine)
+            store = event.EventStore(
+                inner,
+                topic,
+                partitions=partitions,
+                upcasters=upcasters,
+                snapshot_every=snapshot_every,
+                subject_keys=subject_keys,
+            )
+            return Blocking(portal, store)
+
+        first = make()
+        super().__init__(first._present, first._inner)
+        self._again = make
 
 
-class ProjectionRunner(Entered[event.ProjectionRunner]):
+class ProjectionRunner(Job[event.ProjectionRunner]):
     """See `aegis_cluster.event.ProjectionRunner`; `run` blocks until the engine is closed."""
 
     catch_up = blocking(event.ProjectionRunner.catch_up)
@@ -137,6 +147,7 @@ class ProjectionRunner(Entered[event.ProjectionRunner]):
     ) -> None:
         """See `aegis_cluster.event.ProjectionRunner`."""
         super().__init__(store._portal, event.ProjectionRunner(store._inner, projection, target))
+        self._again = lambda: ProjectionRunner(store, projection, target)
 
     @property
     def position(self) -> Any:

@@ -78,4 +78,6 @@ class StreamProcessor(stream.StreamProcessor):
         """See `aegis_cluster.stream.StreamProcessor.start`."""
         chosen = self._blocking_engine if engine is None else engine
         portal, inner = (NO_PORTAL, None) if chosen is None else parts(chosen)
-        return Running(portal, portal.run(super().start(inner, on_restore=on_restore)))
+        started = Running(portal.branch(), portal.run(super().start(inner, on_restore=on_restore)))
+        started._portal.keep()
+        return started

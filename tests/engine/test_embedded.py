@@ -137,7 +137,7 @@ def test_a_closed_engine_leaves_no_threads_and_no_open_files(tmp_path: Path) -> 
 def test_a_second_process_cannot_use_a_data_directory(tmp_path: Path) -> None:
     async def work() -> None:
         async with opened(tmp_path) as engine:
-            with pytest.raises(NotReady, match="in use by another engine or node"):
+            with pytest.raises(NotReady, match="in use by another engine of this process"):
                 await opened(tmp_path).__aenter__()
             program = f"import asyncio; from aegis_cluster import *; asyncio.run(\
                 StreamingEngine.open({str(tmp_path)!r}).__aenter__())"
@@ -145,7 +145,7 @@ def test_a_second_process_cannot_use_a_data_directory(tmp_path: Path) -> None:
                 sys.executable, "-c", program, env=ENVIRONMENT, stderr=subprocess.PIPE
             )
             _, said = await other.communicate()
-            assert b"in use by another engine or node" in said
+            assert b"in use by process %d (`" % os.getpid() in said
             await engine.create_topic("t")  # the first engine still works
 
     run(work)

@@ -208,7 +208,7 @@ def test_a_damaged_identity_is_reported_with_a_remedy(tmp_path: Path) -> None:
 def test_only_one_process_can_lock_a_directory(tmp_path: Path) -> None:
     disk = RealDisk()
     lock = lock_directory(disk, str(tmp_path))
-    with pytest.raises(NotReady, match="is in use by another engine or node"):
+    with pytest.raises(NotReady, match="is in use by another engine of this process"):
         lock_directory(disk, str(tmp_path))
     lock.release()
     lock_directory(disk, str(tmp_path)).release()
