@@ -359,7 +359,9 @@ class Channel(Blocking[engine.Channel]):
     history = each(_of_history, engine.Channel.history)
     history_after = each(_of_history, engine.Channel.history_after)
     subscribe = lasting(Subscriber, engine.Channel.subscribe)
-    persistent_subscription = lasting(PersistentSubscription, engine.Channel.persistent_subscription)
+    persistent_subscription = lasting(
+        PersistentSubscription, engine.Channel.persistent_subscription
+    )
 
     @property
     def topic(self) -> str:
@@ -439,7 +441,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
 
     def close(self, *, timeout: Timeout = None) -> None:
         """See `aegis_cluster.StreamingEngine.close`; also ends the thread. An engine is also
-        closed when nothing refers to it or to its objects any more, and at the end of the process."""
+        closed when nothing refers to it or to its objects any more, and when the process ends."""
         self._end(self._inner.close(timeout=timeout))
 
     def _end(self, work: Coroutine[Any, Any, object]) -> None:

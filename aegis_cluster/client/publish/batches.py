@@ -258,7 +258,7 @@ class Producer:
         """Whether the last request had only one record."""
         self._sends_at_once = False
         """Whether `_turn` is called as soon as the present record is added."""
-        self.lost = Lost()
+        self.lost: Lost = Lost()
         self._finishing = False
         """Whether new records are refused. Buffered ones are still sent."""
         self._closed = False
@@ -536,8 +536,8 @@ class Producer:
                 done += added[2]
 
     def excuse_stall(self, now: float) -> None:
-        """Move all deadlines by the time for which the event loop has been blocked. Call this before
-        a deadline is added or looked at."""
+        """Move all deadlines by the time for which the event loop has been blocked. Call this
+        before a deadline is added or looked at."""
         if now - self._turned_at <= STALL_S or now - self._excused_at <= EXPIRY_STEP_S:
             return
         seconds = now - max(self._turned_at + EXPIRY_STEP_S, self._excused_at)

@@ -1,0 +1,103 @@
+"""What the program no longer refers to is closed, as a notebook needs it, and nothing else is."""
+
+import asyncio
+import gc
+import signal
+
+import pytest
+
+from aegis_cluster import StreamingEngine, sync
+from aegis_cluster.errors import NotReady
+from tests.waiting import PATIENCE_S, wait_until
+
+pytestmark = pytest.mark.slow
+
+
+def started(path):
+    engine = sync.StreamingEngine.open(path, request_timeout=PATIENCE_S).start()
+    engine.create_topic("t", exist_ok=True)
+    return engine
+
+
+def stored(path):
+    with sync.StreamingEngine.open(path, request_timeout=PATIENCE_S) as engine:
+        return [one.payload for one in engine.history("t", 100)]
+
+
+@pytest.mark.parametrize("in_a_cycle", [False, True])
+def test_a_dropped_engine_stores_its_messages_and_frees_its_directory(tmp_path, in_a_cycle, caplog):
+    cell = {"engine": started(tmp_path)}
+    cell["engine"].publish("t", 0)
+    history = cell["engine"].history("t", 1)
+    cell["producer"] = cell["engine"].producer()
+    cell["producer"].post("t", 1)
+    cell["itself"] = cell if in_a_cycle else None
+    del cell
+    assert stored(tmp_path) == [history[0].payload, 1]
+    assert not caplog.messages
+
+
+def test_a_dropped_engine_of_asyncio_frees_its_directory(tmp_path):
+    async def notebook():
+        for offset in range(2):
+            engine = await StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S).start()
+            await engine.create_topic("t", exist_ok=True)
+            assert (await engine.publish("t", 0)).offset == offset
+            if not offset:
+                del engine
+        await engine.close()
+
+    asyncio.run(notebook())
+
+
+def test_an_engine_stays_open_for_its_objects_and_their_messages(tmp_path):
+    channel = started(tmp_path).channel("t")
+    channel.publish(0)
+    job = next(channel.persistent_subscription("jobs", start="earliest").__enter__())
+    del channel
+    with pytest.raises(NotReady, match="another engine of this process"):
+        started(tmp_path)
+    job.ack()
+    del job
+    assert stored(tmp_path) == [0]
+
+
+def test_a_dropped_subscriber_leaves_its_group_and_its_last_message_to_others(tmp_path):
+    with sync.StreamingEngine.open(tmp_path, request_timeout=PATIENCE_S) as engine:
+        engine.create_topic("t")
+        engine.publish_many("t", range(3))
+        subscriber = engine.subscribe("t", group="g", start="earliest").__enter__()
+        assert [next(subscriber).payload for _ in range(2)] == [0, 1]
+        del subscriber
+        gc.collect()
+        wait_until(lambda: not engine.group("g").describe().members, "it has left")
+        with engine.subscribe("t", group="g") as subscriber:
+            assert next(subscriber).payload == 1
+
+
+def test_a_processor_works_without_a_reference_until_its_directory_is_wanted(tmp_path):
+    engine, seen = started(tmp_path / "log"), []
+    processor = sync.StreamProcessor(engine, "copy", state_dir=tmp_path / "state")
+    engine.create_topic("copies")
+    processor.source("t").map(lambda value: seen.append(value) or value).sink("copies")
+    processor.start()
+    engine.publish("t", 1)
+    inner = engine._inner
+    del engine, processor
+    gc.collect()
+    wait_until(lambda: seen == [1], "it has the message")
+    assert inner.session.is_open
+    assert stored(tmp_path / "log") == [1]
+
+
+def test_the_handlers_of_signals_are_as_before_after_the_end(tmp_path, monkeypatch):
+    monkeypatch.setattr("aegis_cluster.basics.process_end._ENDS.watchers", set())
+    before = signal.getsignal(signal.SIGTERM)
+    try:
+        for handler in (signal.SIG_DFL, print):
+            signal.signal(signal.SIGTERM, handler)
+            with sync.StreamingEngine.open(tmp_path):
+                assert (signal.getsignal(signal.SIGTERM) is handler) is (handler is print)
+            assert signal.getsignal(signal.SIGTERM) is handler
+    finally:
+        signal.signal(signal.SIGTERM, before)
