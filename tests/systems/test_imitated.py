@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import stat
 import subprocess
 import sys
 import sysconfig
@@ -58,10 +57,13 @@ class Machine:
         return self.run("-m", "aegis_cluster", *words.split(), **how)
 
     @contextmanager
-    def node(self, options=""):
+    def node(self, options="", *others):
         port = free_base_port()
         try:
             self.aegis(f"cluster up --nodes 1 --base-port {port} {options}")
+            for machine in (self, *others) if "--secure" in options else ():
+                machine.variables["AEGIS_STREAMING__SECURITY__KEY"] = "nodes/keys/client.key"
+                machine.variables["AEGIS_STREAMING__SECURITY__SERVERS"] = "nodes/keys/peers"
             yield f"tcp://127.0.0.1:{port + 101}"
         finally:
             self.aegis("cluster down")
@@ -129,9 +131,9 @@ for module in pkgutil.walk_packages(aegis_cluster.__path__, "aegis_cluster."):
 @pytest.mark.parametrize("options", ["", "--secure"], ids=["without keys", "with keys"])
 def test_programs_and_commands_of_windows_use_a_node(tmp_path, options):
     windows = Machine(tmp_path, "windows")
-    with Machine(tmp_path).node(options) as address:
-        for key in tmp_path.rglob("*.key"):
-            key.chmod(key.stat().st_mode | stat.S_IROTH)  # as every file seems to be there
+    with Machine(tmp_path).node(options, windows) as address:
+        for key in tmp_path.rglob("client.key"):
+            key.chmod(0o666)  # as every file seems to be there
         assert windows.run("-c", LEASE_AND_PROCESSOR, address) == "8\n"
         if not options:
             windows.passes_a_message()
