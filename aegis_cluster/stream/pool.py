@@ -24,6 +24,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.blame import keep_place
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.errors import Misuse
@@ -148,3 +149,6 @@ def _sendable(error: Exception) -> Exception:
 @cache
 def _pool(processes: int) -> ProcessPoolExecutor:
     return ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"))
+
+
+system.after_fork(_pool.cache_clear)  # the pools belong to the parent
