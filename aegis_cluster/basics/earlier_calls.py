@@ -2,22 +2,48 @@
 
 from __future__ import annotations
 
+from abc import ABCMeta
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, ClassVar
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
 
-class EarlierCalls:
+class _Earlier:
+    """One such name. A `__getattr__` instead would slow down every attribute of its class."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: EarlierCalls | None, owner: type[EarlierCalls]) -> Any:
+        if instance is None or self._name not in owner._EARLIER:
+            raise AttributeError(f"{owner.__name__!r} object has no attribute {self._name!r}")
+        return attrgetter(owner._EARLIER[self._name])(instance)
+
+
+def _listed(names: Iterable[str], kind: type) -> list[str]:
+    """The names of a class or of its object, without the earlier ones."""
+    own = {name for base in kind.__mro__ if base is not EarlierCalls for name in vars(base)}
+    earlier = {name for name, value in vars(EarlierCalls).items() if isinstance(value, _Earlier)}
+    return [name for name in names if name in own or name not in earlier]
+
+
+class _Unlisted(ABCMeta):
+    def __dir__(cls) -> list[str]:
+        return _listed(super().__dir__(), cls)
+
+
+class EarlierCalls(metaclass=_Unlisted):
     """Gives an object its attributes of release 0.1.0 under their names of that time."""
 
     _EARLIER: ClassVar[Mapping[str, str]]
     """The attribute that each of these names stands for."""
 
-    if not TYPE_CHECKING:  # which would take every misspelt name for one of these
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        for name in cls._EARLIER:
+            setattr(EarlierCalls, name, _Earlier(name))
 
-        def __getattr__(self, name: str) -> Any:
-            if name not in self._EARLIER:
-                raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-            return attrgetter(self._EARLIER[name])(self)
+    def __dir__(self) -> list[str]:
+        return _listed(super().__dir__(), type(self))

@@ -231,7 +231,7 @@ class Subscriber(EarlierCalls):
 
         steps: the program's iterator, which needs another generator after an error.
         """
-        run = self._run  # `EarlierCalls` makes attributes too slow for the inner loop
+        run = self._run
         while not self._closed:
             try:
                 message = await self.__anext__()
