@@ -7,6 +7,14 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster import limits
 from aegis_cluster.config import HostPort
 from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.kafka.config_values import (
+    BATCH_BYTES,
+    CONFIGS,
+    WITHOUT_EFFECT,
+    Type,
+    items_of,
+    type_of,
+)
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.gateway import Settings
 from aegis_cluster.kafka.leaders import METADATA_S, Leaders
@@ -23,16 +31,7 @@ from aegis_cluster.kafka.messages.topics import (
     IncrementalAlterConfigsRequest,
     IncrementalAlterConfigsResponse,
 )
-from aegis_cluster.kafka.topic_settings import (
-    ALL,
-    DEFAULTS,
-    FIXED,
-    WITHOUT_EFFECT,
-    Type,
-    changes_for,
-    configs_of,
-    type_of,
-)
+from aegis_cluster.kafka.topic_settings import DEFAULTS, changes_for, configs_of
 from aegis_cluster.kafka.topics import (
     DEFAULT_REPLICAS,
     FROM_DEFAULT,
@@ -86,8 +85,8 @@ def _documentation(config: DescribeConfigsResourceResult) -> str:
     """Return what differs from Kafka, which tools show beside the value."""
     if config.read_only:
         return "This describes the broker. Its settings are in its node's file."
-    if config.name in FIXED:
-        return "This is the only value that is possible here."
+    if config.name == BATCH_BYTES:
+        return f"No batch has more than {limits.BATCH_BYTES_MAX} bytes here."
     return "This is stored, and has no effect here." if config.name in WITHOUT_EFFECT else ""
 
 
@@ -159,8 +158,10 @@ async def alter_configs(
     """The request has all configs of a topic: those that it leaves out get their defaults."""
     responses = []
     for one in request.resources:
-        steps = [IncrementalAlterableConfig(name, DELETE) for name in sorted(ALL)]
-        steps += [IncrementalAlterableConfig(new.name, SET, new.value) for new in one.configs]
+        given = [new for new in one.configs if new.value is not None]
+        left_out = sorted(CONFIGS.keys() - {new.name for new in given})
+        steps = [IncrementalAlterableConfig(name, DELETE) for name in left_out]
+        steps += [IncrementalAlterableConfig(new.name, SET, new.value) for new in given]
         which = one.resource_type, one.resource_name
         responses.append(await _alter(gateway, *which, steps, dry=request.validate_only))
     return AlterConfigsResponse(responses=responses)
@@ -190,6 +191,10 @@ async def _alter(
         if kind != TOPIC:
             why = "Only topics can be changed here. A broker's settings are in its node's file."
             raise Refusal(ErrorCode.INVALID_REQUEST, why)
+        if len({one.name for one in steps}) < len(steps):
+            raise Refusal(ErrorCode.INVALID_REQUEST, "The request names a config twice.")
+        if any(one.value is None and one.config_operation != DELETE for one in steps):
+            raise Refusal(ErrorCode.INVALID_REQUEST, "Only a deletion can be without a value.")
         info = await changeable(gateway, name)
         configs = {one.name: _after(info, one) for one in steps}
         changes = changes_for(name, info.settings, configs, stores=stores_configs(gateway))
@@ -210,12 +215,10 @@ def _after(info: TopicInfo, step: IncrementalAlterableConfig) -> str | None:
     now = configs_of(info.settings, info.replication_factor).get(step.name, "")
     if type_of(step.name, now) is not Type.LIST or step.config_operation not in (APPEND, SUBTRACT):
         raise ConfigError(f"{step.name[:300]} can only be set or deleted.")
-    have, given = _items(now), _items(step.value or "")
-    return ",".join(sorted(have | given if step.config_operation == APPEND else have - given))
-
-
-def _items(text: str) -> set[str]:
-    return {word.strip() for word in text.split(",")} - {""}
+    have, given = items_of(now), dict.fromkeys(items_of(step.value or ""))
+    if step.config_operation == APPEND:
+        return ",".join([*have, *given])
+    return ",".join(item for item in have if item not in given)
 
 
 HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {

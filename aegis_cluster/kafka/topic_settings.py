@@ -1,30 +1,42 @@
 """Translates between the settings of our topics and Kafka's configs.
 
+The idea: the text of each config is stored beside the settings. It is described as long as it means
+what the setting is, so tools that compare see what they have set.
+
 The rule it protects: a config is accepted only if the topic keeps its promise. Those that tune
 Kafka's files and replicas are stored and have no effect, because programs set them as a habit.
 """
 
 from __future__ import annotations
 
-import math
-import re
-from enum import IntEnum
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster import versions
+from aegis_cluster import limits, versions
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.errors import ConfigError, InvalidTopic
-from aegis_cluster.limits import MESSAGE_BYTES_MAX
+from aegis_cluster.kafka.config_values import (
+    AFTER_MS,
+    BATCH_BYTES,
+    BEFORE_MS,
+    CONFIGS,
+    DIFFERENCE_MS,
+    INTERNAL,
+    LIST_CHARS_MAX,
+    LONG_MAX,
+    RECORD_BYTES,
+    TEXT_CHARS_MAX,
+    checked,
+    items_of,
+)
 from aegis_cluster.wire import kafka_configs
 from aegis_cluster.wire.descriptions import TopicSettings, settings_with
-from aegis_cluster.wire.protocol import NUMBER_MAX
 from aegis_cluster.wire.topic_rules import check_settings
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 DEFAULTS: Final = TopicSettings(retention_ms=StreamingConfig().default_retention_ms)
-_NEVER: Final = str(2**63 - 1)
 
 
 class Setting(NamedTuple):
@@ -35,20 +47,19 @@ class Setting(NamedTuple):
     write: Callable[[Any], str] = str
 
 
-def _number(text: str) -> int:
-    if int(text) < 0:
-        raise ValueError(text)
-    return min(int(text), NUMBER_MAX)
-
-
 def _size(text: str) -> int:
     """Programs ask for generous limits as a habit. They get the largest, and are told so if they
-    read the config or send more."""
-    return min(_number(text), MESSAGE_BYTES_MAX)
+    send more."""
+    return max(1, min(int(text), limits.MESSAGE_BYTES_MAX))
+
+
+def _size_text(size: int) -> str:
+    """Kafka's default is ours and the first 12 bytes of a batch."""
+    return CONFIGS[BATCH_BYTES].default if size == DEFAULTS.max_message_bytes else str(size)
 
 
 def _limit(text: str) -> int | None:
-    return None if int(text) == -1 or int(text) >= NUMBER_MAX else max(1, _number(text))
+    return max(1, int(text)) if 0 <= int(text) < LONG_MAX else None
 
 
 def _limit_text(limit: int | None) -> str:
@@ -56,104 +67,67 @@ def _limit_text(limit: int | None) -> str:
 
 
 SETTINGS: Final = {
-    "cleanup.policy": Setting(
-        "cleanup", lambda text: ",".join(sorted({word.strip() for word in text.split(",")}))
-    ),
+    "cleanup.policy": Setting("cleanup", lambda text: ",".join(sorted(items_of(text)))),
     "compression.type": Setting(
         "compression",
         lambda text: "none" if text in ("producer", "uncompressed") else text,
         lambda codec: "producer" if codec == "none" else codec,
     ),
-    "delete.retention.ms": Setting("tombstone_retention_ms", _number),
-    "max.message.bytes": Setting("max_message_bytes", _size),
+    "delete.retention.ms": Setting("tombstone_retention_ms", int),
+    BATCH_BYTES: Setting("max_message_bytes", _size, _size_text),
     "retention.bytes": Setting("retention_bytes", _limit, _limit_text),
     "retention.ms": Setting("retention_ms", _limit, _limit_text),
 }
-FIXED: Final = {"remote.storage.enable": "false"}
-"""Configs that can have only this value."""
-_CREATE_TIME: Final = "CreateTime"
-OBEYED: Final = {
-    kafka_configs.COMPACTION_LAG_MS: _NEVER,
-    kafka_configs.DIRTY_RATIO: "0.5",
-    kafka_configs.SEGMENT_MS: "604800000",
-    kafka_configs.TIMESTAMP_TYPE: _CREATE_TIME,
-    kafka_configs.UNCOMPACTED_MS: "0",
-}
-"""Configs that the shards read as they are stored, each with its default."""
-_PROMISES: Final = (kafka_configs.TIMESTAMP_TYPE, kafka_configs.UNCOMPACTED_MS)
-"""Those of them that are refused, not ignored, by a cluster that cannot store them."""
-_RANGES: Final = {
-    kafka_configs.COMPACTION_LAG_MS: (1, math.inf, "1 or more"),
-    kafka_configs.DIRTY_RATIO: (0, 1, "0 to 1"),
-    kafka_configs.SEGMENT_MS: (1, math.inf, "1 or more"),
-    kafka_configs.UNCOMPACTED_MS: (0, math.inf, "0 or more"),
-}
-WITHOUT_EFFECT: Final = {
-    "compression.gzip.level": "-1",
-    "compression.lz4.level": "9",
-    "compression.zstd.level": "3",
-    "file.delete.delay.ms": "0",
-    "flush.messages": "1",
-    "flush.ms": "0",
-    "follower.replication.throttled.replicas": "",
-    "index.interval.bytes": "65536",
-    "leader.replication.throttled.replicas": "",
-    "local.retention.bytes": "-2",
-    "local.retention.ms": "-2",
-    "message.downconversion.enable": "false",
-    "message.format.version": "3.0-IV1",
-    "message.timestamp.after.max.ms": _NEVER,
-    "message.timestamp.before.max.ms": _NEVER,
-    "message.timestamp.difference.max.ms": _NEVER,
-    "min.insync.replicas": "1",
-    "preallocate": "false",
-    "remote.log.copy.disable": "false",
-    "remote.log.delete.on.disable": "false",
-    "segment.bytes": "134217728",
-    "segment.index.bytes": "10485760",
-    "segment.jitter.ms": "0",
-    "unclean.leader.election.enable": "false",
-}
-"""Configs that take any value of their type, each with its default."""
-_STORED: Final = OBEYED | WITHOUT_EFFECT
-ALL: Final = SETTINGS.keys() | FIXED.keys() | _STORED.keys()
-VALUE_CHARS_MAX: Final = 100
+_LAGS: Final = (kafka_configs.UNCOMPACTED_MS, kafka_configs.COMPACTION_LAG_MS)
+_PROMISES: Final = (
+    AFTER_MS,
+    BEFORE_MS,
+    DIFFERENCE_MS,
+    RECORD_BYTES,
+    kafka_configs.TIMESTAMP_TYPE,
+    kafka_configs.UNCOMPACTED_MS,
+)
+"""Configs that are refused, not ignored, by a cluster that cannot store them."""
 
 
-class Type(IntEnum):
-    """Kafka's numbers for the types of configs."""
+class WriteRules(NamedTuple):
+    """What a topic asks of a batch.
 
-    BOOLEAN = 1
-    STRING = 2
-    LONG = 5
-    DOUBLE = 6
-    LIST = 7
+    record_bytes_max: in a compressed batch. stamps: the time of the append replaces the timestamps.
+    before_ms_max, after_ms_max: how far they may otherwise be from the broker's clock.
+    """
 
-
-_FORMS: Final = {
-    Type.BOOLEAN: ("true|false", "true or false"),
-    Type.LONG: ("[-+]?[0-9]+", "a whole number"),
-    Type.DOUBLE: (r"([0-9]+\.?[0-9]*|\.[0-9]+)([eE]-?[0-9]+)?", "a number"),
-}
+    batch_bytes_max: int
+    record_bytes_max: int
+    needs_keys: bool
+    stamps: bool
+    before_ms_max: int
+    after_ms_max: int
 
 
-def type_of(name: str, usual: str) -> Type:
-    """Return the type of a config that usually has this value."""
-    if name.endswith(("cleanup.policy", ".throttled.replicas")):
-        return Type.LIST
-    if usual in ("true", "false"):
-        return Type.BOOLEAN
-    if usual.removeprefix("-").isdecimal():
-        return Type.LONG
-    return Type.DOUBLE if name.endswith(".ratio") else Type.STRING
+def write_rules(settings: TopicSettings) -> WriteRules:
+    configs, stored = configs_of(settings, 1), _stored(settings)
+
+    def span(name: str) -> int:
+        """Kafka 3 had one config for both directions."""
+        return int(stored.get(name, stored.get(DIFFERENCE_MS, configs[name])))
+
+    return WriteRules(
+        min(int(configs[BATCH_BYTES]), limits.BATCH_BYTES_MAX),
+        int(configs[RECORD_BYTES]),
+        settings.compacts,
+        kafka_configs.stamps_append_time(settings),
+        span(BEFORE_MS),
+        span(AFTER_MS),
+    )
 
 
 def configs_of(settings: TopicSettings, replicas: int) -> dict[str, str]:
     """Return all configs of a topic, sorted by name."""
+    defaults = {name: config.default for name, config in CONFIGS.items() if name != INTERNAL}
     own = {name: one.write(getattr(settings, one.field)) for name, one in SETTINGS.items()}
     majority = {"min.insync.replicas": str(replicas // 2 + 1)}
-    stored = {name: text for name, text in settings.kafka_configs if name in _STORED}
-    return dict(sorted((FIXED | _STORED | majority | stored | own).items()))
+    return dict(sorted((defaults | own | majority | _stored(settings)).items()))
 
 
 def set_in(settings: TopicSettings) -> set[str]:
@@ -173,20 +147,26 @@ def changes_for(
 
     stores: the cluster can store the configs themselves. Raises `ConfigError`.
     """
-    changes = {}
-    for name, text in configs.items():
-        if name in SETTINGS:
-            changes[SETTINGS[name].field] = _value(name, text)
-        elif name in FIXED and text not in (None, FIXED[name]):
-            raise ConfigError(f"{name} is always {FIXED[name]} here; leave it out.")
-        elif name not in ALL:
-            raise ConfigError(f"Topics have no config {name[:300]!r}.")
-    texts = {name: None if text is None else _checked(name, text) for name, text in configs.items()}
+    # MirrorMaker deletes all that its source has at the default, also configs of a later Kafka.
+    texts = {
+        name: None if text is None else checked(name, text)
+        for name, text in configs.items()
+        if text is not None or name in CONFIGS
+    }
+    changes = {
+        one.field: getattr(DEFAULTS, one.field) if text is None else one.read(text)
+        for name, text in texts.items()
+        if (one := SETTINGS.get(name))
+    }
     if stores and texts:
-        changes["kafka_configs"] = texts
+        changes["kafka_configs"] = _in_pieces(texts)
     for name in () if stores else _PROMISES:
-        if texts.get(name) not in (None, OBEYED[name]):
+        if texts.get(name) not in (None, CONFIGS[name].default):
             raise ConfigError(str(versions.not_finalized(name, versions.FIRST)))
+    after = {name: CONFIGS[name].default for name in _LAGS} | _stored(settings)
+    after |= {name: text or CONFIGS[name].default for name, text in texts.items()}
+    if texts.keys() & _LAGS and int(after[_LAGS[0]]) > int(after[_LAGS[1]]):
+        raise ConfigError(f"{_LAGS[0]} is above {_LAGS[1]}.")
     try:
         check_settings(topic, settings_with(settings, changes))
     except InvalidTopic as error:
@@ -194,27 +174,31 @@ def changes_for(
     return changes
 
 
-def _checked(name: str, text: str) -> str:
-    """Return the text to store for a value. Raises `ConfigError` if it has another type."""
-    text, kind = text.strip(), type_of(name, _STORED.get(name, ""))
-    text = text.lower() if kind is Type.BOOLEAN else text
-    if len(text) > VALUE_CHARS_MAX:
-        raise ConfigError(f"{name} has more than {VALUE_CHARS_MAX} characters.")
-    if kind in _FORMS and not re.fullmatch(_FORMS[kind][0], text):
-        raise ConfigError(f"{name} is {text!r}; give {_FORMS[kind][1]}.")
-    if name in _RANGES and not _RANGES[name][0] <= float(text) <= _RANGES[name][1]:
-        raise ConfigError(f"{name} is {text}; give {_RANGES[name][2]}.")
-    types = _CREATE_TIME, kafka_configs.APPEND_TIME
-    if name == kafka_configs.TIMESTAMP_TYPE and text not in types:
-        raise ConfigError(f"{name} is {text!r}; give {' or '.join(types)}.")
-    return text
+def _stored(settings: TopicSettings) -> dict[str, str]:
+    """Return the stored texts that are valid, and that our own client has not outdated."""
+    pieces, texts = dict(settings.kafka_configs), {}
+    for name in pieces.keys() & CONFIGS.keys():
+        text = ""
+        for start, piece in _piece_names(name).items():
+            text += pieces.get(piece, "") if len(text) == start else ""
+        with suppress(ConfigError):  # any client can store any text
+            text, setting = checked(name, text), SETTINGS.get(name)
+            if setting is None or setting.read(text) == getattr(settings, setting.field):
+                texts[name] = text
+    return texts
 
 
-def _value(name: str, text: str | None) -> Any:
-    setting = SETTINGS[name]
-    if text is None:
-        return getattr(DEFAULTS, setting.field)
-    try:
-        return setting.read(text.strip()[:100])
-    except ValueError as error:
-        raise ConfigError(f"{name} is {text[:100]!r}; give a whole number.") from error
+def _in_pieces(texts: Mapping[str, str | None]) -> dict[str, str | None]:
+    pieces: dict[str, str | None] = {}
+    for name, text in texts.items():
+        for start, piece in _piece_names(name).items():
+            is_there = text is not None and start < max(1, len(text))
+            pieces[piece] = (text or "")[start : start + TEXT_CHARS_MAX] if is_there else None
+    return pieces
+
+
+def _piece_names(name: str) -> dict[int, str]:
+    """Return the names under which a text is stored, by their first positions in it. Clients of
+    release 0.2 refuse all metadata that has a longer piece."""
+    most = LIST_CHARS_MAX if name.endswith(".throttled.replicas") else TEXT_CHARS_MAX
+    return {at: f"{name}+{at}" if at else name for at in range(0, most, TEXT_CHARS_MAX)}

@@ -133,6 +133,8 @@ async def _create(
     check_underscores(name, cluster.metadata.release)
     partitions, replicas = _counts(asked, gateway.settings.partitions)
     configs = {one.name: one.value for one in asked.configs}
+    if None in configs.values():
+        raise Refusal(ErrorCode.INVALID_CONFIG, "A config has no value; leave it out.")
     changes = changes_for(name, DEFAULTS, configs, stores=stores_configs(gateway))
     settings = settings_with(DEFAULTS, changes)
     nodes = len(cluster.metadata.nodes)

@@ -74,7 +74,7 @@ def check_settings(name: str, settings: TopicSettings) -> None:
     """Raise `InvalidTopic` unless a topic may have these settings."""
     for what, value, allowed in (
         ("kind", settings.kind, _KINDS),
-        ("cleanup", settings.cleanup, _CLEANUPS),
+        ("cleanup", settings.cleanup or "delete", _CLEANUPS),  # Kafka's empty policy keeps all
         ("compression", settings.compression, _COMPRESSIONS),
     ):
         if value not in allowed:

@@ -113,7 +113,7 @@ def settings_in_words(settings: TopicSettings) -> dict[str, str]:
         "kind": None if settings.kind == TOPIC_KIND else settings.kind,
         "retention": "unlimited" if retention is None else duration_text(retention),
         "retention-bytes": "unlimited" if most is None else size_text(most),
-        "cleanup": settings.cleanup,
+        "cleanup": settings.cleanup or "none",
         "tombstone-retention": duration_text(settings.tombstone_retention_ms)
         if settings.compacts
         else None,
