@@ -20,6 +20,7 @@ BATCH_BYTES_DEFAULT: Final = 1 * MIB
 BATCH_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 64 * KIB
 """A batch has room for one record of the largest size and the batch header."""
 BATCH_RECORDS_MAX: Final = 100_000
+"""Records that our own producers put into one batch, and that release 0.2 reads in one."""
 RECORD_HEADERS_MAX: Final = 1_000
 TOPIC_NAME_CHARS_MAX: Final = 249
 """The same limit as in Kafka. Longer names made from a topic's name are shortened, see `names`."""
@@ -296,6 +297,8 @@ KAFKA_LOGIN_BYTES_MAX: Final = 64 * KIB
 """One request of a client that has not logged in yet."""
 KAFKA_REQUEST_ITEMS_MAX: Final = 200_000
 """The items of all arrays in one request. An item takes far more memory than it has bytes."""
+KAFKA_BATCH_RECORDS_MAX: Final = 1_000_000
+"""Records in one batch, which is the most that librdkafka can be set to."""
 KAFKA_WRITES_IN_FLIGHT_MAX: Final = 16
 """Produce requests of one connection that are under way together."""
 KAFKA_WRITES_IN_FLIGHT_BYTES_MAX: Final = 8 * MIB

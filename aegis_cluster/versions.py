@@ -200,6 +200,18 @@ HELD_RECORDS: Final = Addition(
     "records that wait for a join with a table, and the times at which they were stored",
     3,
 )
+LARGE_BATCHES: Final = Addition(
+    "frames of a log", "batches of Kafka's clients with more than 100,000 records", 3
+)
+LONG_CONFIGS: Final = Addition(
+    "topics in `__cluster` and its snapshots",
+    "a config of Kafka with more than 100 characters, in pieces",
+    3,
+    True,
+)
+RANDOM_TOPIC_IDS: Final = Addition(
+    "topics in `__cluster`, its snapshots and replies", "a random id for Kafka's clients", 3
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec import UNSET
 
-from aegis_cluster.errors import AegisError
+from aegis_cluster.errors import AegisError, CorruptRecord
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.kafka.errors import ErrorCode, fetch_code_of
 from aegis_cluster.kafka.fetch import ANSWER_S, READ_COMMITTED, Reads
@@ -29,8 +29,9 @@ from aegis_cluster.wire.messages.records import Fetch, FetchItem, FoundOffsets, 
 from aegis_cluster.wire.protocol import NUMBER_MAX, Isolation
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
+    from aegis_cluster.kafka.fetch import Read
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handler, Peer
     from aegis_cluster.kafka.leaders import Route
     from aegis_cluster.kafka.messages.base import Request
@@ -40,6 +41,7 @@ EARLIEST: Final = -2
 NEWEST_TIME: Final = -3
 """These stand in place of a time. The last one asks for the record with the largest timestamp."""
 _STEP_BYTES: Final = 64 * 1024
+_GROWTH: Final = 16
 
 
 class Found(NamedTuple):
@@ -77,29 +79,39 @@ class Search:
         leg = Leg(route.endpoint, {0: route})
         offset = _raised((await self._ask(leg, time_ms))[0]).at_time
         while offset is not None and offset < end:
-            item = FetchItem(route.log, RecordOffset(offset), _STEP_BYTES)
-            fetch = Fetch(0, [item], Isolation.UNCOMMITTED)
-            read = _raised((await self._gateway.state(Reads).ask(self._peer, leg, fetch))[0])
             first, offset = offset, None
-            for batch in read.batches:
+            for batch in await self._read(route, first, _STEP_BYTES):
                 header = batch_header(batch)
                 offset = header.base_offset + header.last_offset_delta + 1
                 if header.is_control or header.max_timestamp < time_ms:
                     continue
-                records = decode_columns(batch)
-                for found in map(Found, records.timestamps, records.offsets):
+                for found in _records_of(batch, first):
                     if found.time_ms >= time_ms and first <= found.offset < end:
                         return found
         return Found()
 
-    async def newest(self, route: Route, end: int) -> Found:
-        """Return the first record with the largest timestamp, by bisection of times."""
-        best, too_late = await self.at(route, 0, end), NUMBER_MAX
+    async def newest(self, route: Route, start: int, end: int) -> Found:
+        """Return the first record with the largest timestamp.
+
+        That is usually the time of the last batch, so the search begins there, with growing steps.
+        """
+        last = await self._read(route, end - 1, 1) if start < end else []
+        guess = max(0, batch_header(last[0]).max_timestamp) if last else 0
+        best, too_late, step = await self.at(route, guess, end), NUMBER_MAX + 1, 1
+        if best.offset < 0 and guess:
+            best, too_late = await self.at(route, 0, end), guess
         while best.offset >= 0 and best.time_ms + 1 < too_late:
-            middle = (best.time_ms + 1 + too_late) // 2
-            found = await self.at(route, middle, end)
-            best, too_late = (best, middle) if found.offset < 0 else (found, too_late)
+            time_ms = min(best.time_ms + step, (best.time_ms + 1 + too_late) // 2)
+            found = await self.at(route, time_ms, end)
+            best, too_late = (best, time_ms) if found.offset < 0 else (found, too_late)
+            step *= _GROWTH
         return best
+
+    async def _read(self, route: Route, offset: int, most: int) -> list[memoryview]:
+        leg = Leg(route.endpoint, {0: route})
+        fetch = Fetch(0, [FetchItem(route.log, RecordOffset(offset), most)], Isolation.UNCOMMITTED)
+        read: Read = _raised((await self._gateway.state(Reads).ask(self._peer, leg, fetch))[0])
+        return read.batches
 
     async def _ask(
         self, leg: Leg, time_ms: int | None = None
@@ -113,6 +125,16 @@ class Search:
             return results_of(FoundOffsets, reply, leg)
         except AegisError as error:
             return [error] * len(logs)
+
+
+def _records_of(batch: memoryview, first: int) -> Iterable[Found]:
+    """A batch that release 0.2 has stored may be unreadable. It then counts as one record."""
+    try:
+        records = decode_columns(batch)
+    except CorruptRecord:
+        header = batch_header(batch)
+        return [Found(header.max_timestamp, max(first, header.base_offset))]
+    return map(Found, records.timestamps, records.offsets)
 
 
 def _raised(outcome: Any) -> Any:
@@ -129,7 +151,7 @@ async def _offset(
     if time_ms == LATEST:
         return Found(offset=end)
     if time_ms == NEWEST_TIME:
-        return await search.newest(route, end)
+        return await search.newest(route, ends.log_start, end)
     if time_ms < 0:
         return Found(offset=ends.log_start if time_ms == EARLIEST else -1)
     return await search.at(route, time_ms, end)

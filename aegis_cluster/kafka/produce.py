@@ -1,4 +1,4 @@
-"""Writes: each batch goes to its leader's shard as the client has packed it.
+"""Writes: each batch is checked, and goes to its leader's shard as the client has packed it.
 
 Every write waits for a majority, whatever `acks` asks for.
 
@@ -10,6 +10,7 @@ The rule it protects: the batches of one connection reach a shard in the order o
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import deque
 from functools import partial
@@ -21,15 +22,13 @@ from msgspec.structs import astuple
 from aegis_cluster import limits
 from aegis_cluster.errors import (
     AegisError,
-    CorruptRecord,
-    InvalidBatch,
-    KeyRequired,
-    MessageTooLarge,
     NoOpenTransaction,
     NotReady,
+    OutcomeUnknown,
     UnknownProducer,
 )
-from aegis_cluster.kafka.errors import ErrorCode, leader_code_of
+from aegis_cluster.kafka.batch_checks import BadRecords, check
+from aegis_cluster.kafka.errors import ErrorCode, Refusal, leader_code_of
 from aegis_cluster.kafka.gateway import HangUp
 from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.kafka.messages.records import (
@@ -41,10 +40,8 @@ from aegis_cluster.kafka.messages.records import (
 )
 from aegis_cluster.kafka.shards import legs_of, results_of
 from aegis_cluster.kafka.transactions.first_batches import FirstBatches
-from aegis_cluster.wire.batch import check_client_batch, decode_columns, with_producer
-from aegis_cluster.wire.crc import crc32c
-from aegis_cluster.wire.kafka_configs import stamps_append_time
-from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, BATCH_UNCOVERED_BYTES, MAGIC, batch_header
+from aegis_cluster.kafka.write_rules import TopicRules
+from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, batch_header
 from aegis_cluster.wire.messages.records import Batch, Produce, Produced
 from aegis_cluster.wire.protocol import Acks
 
@@ -68,9 +65,10 @@ _JOINS_SINCE: Final = 12
 _NO_ACKS: Final = 0
 _ACKS: Final = (-1, _NO_ACKS, 1)
 _QUORUM: Final = Acks.QUORUM
+_REFUSED: Final = AegisError("The batch is refused here.")
 WAIT_MS_MIN: Final = 1_000
-NAMED_MAX: Final = 1_000
-"""The most records that a refusal names as its reason (KIP-467)."""
+TURN_BYTES: Final = 16 * limits.MIB
+"""Other connections go first when so many bytes of this one were checked without a pause."""
 
 
 class Item(msgspec.Struct):
@@ -79,10 +77,15 @@ class Item(msgspec.Struct):
     batch: Part
     response: PartitionProduceResponse
     header: BatchHeader | None = None
+    is_stamped: bool = False
 
 
 class Write(msgspec.Struct):
-    """A request under way. places: topic and partition of each item. legs: those without reply."""
+    """A request under way.
+
+    places: topic and partition of each item. routes: of the items that are checked. legs: those
+    without reply.
+    """
 
     version: int
     request: ProduceRequest
@@ -90,6 +93,7 @@ class Write(msgspec.Struct):
     places: list[tuple[str, int]]
     items: list[Item]
     done: Done
+    routes: list[Route | AegisError]
     legs: int = 0
 
 
@@ -100,9 +104,11 @@ class Writer:
         self._gateway = gateway
         self._peer = peer
         self._leaders = gateway.state(Leaders)
+        self._rules = gateway.state(TopicRules)
         self._firsts = FirstBatches()
+        self._checked_bytes = 0
         self._waiting: deque[Write] = deque()
-        """Writes that wait for a route or a link, and all that came after them."""
+        """Writes that wait for a route, a link, rules or their turn, and all after them."""
 
     def write(self, version: int, request: ProduceRequest, done: Done) -> None:
         """Begin a write. done: gets the response, maybe at once; None: the client expects none."""
@@ -111,8 +117,13 @@ class Writer:
             for item in write.items:
                 _refuse(item, *refusal)
             _finish(write)
-        elif not self._waiting and (routes := self._leaders.open_routes(write.places, self._peer)):
-            self._send(write, routes)
+        elif (
+            not self._waiting
+            and self._rules.are_current(write.places)
+            and (routes := self._leaders.open_routes(write.places, self._peer))
+            and self._check(write, routes)
+        ):
+            self._send(write)
         else:
             self._waiting.append(write)
             if len(self._waiting) == 1:
@@ -122,7 +133,11 @@ class Writer:
         while self._waiting:
             write = self._waiting[0]
             try:
-                self._send(write, await self._open(write.places))
+                routes = await self._open(write.places)
+                while not self._check(write, routes):
+                    await asyncio.sleep(0)
+                    self._checked_bytes = 0
+                self._send(write)
             except Exception:  # noqa: BLE001 - the writes behind it would wait for ever
                 _log.exception("A write could not be sent.")
                 write.done(HangUp())
@@ -131,6 +146,7 @@ class Writer:
     async def _open(self, places: Sequence[tuple[str, int]]) -> list[Route | AegisError]:
         """Return the routes, after their links have had the time to connect."""
         routes = await self._leaders.routes(places)
+        await self._rules.renew(places)
         for leg in legs_of(routes):
             try:
                 await self._leaders.link(leg.endpoint, self._peer)
@@ -140,19 +156,34 @@ class Writer:
                     self._leaders.doubt(route, error)
         return routes
 
-    def _send(self, write: Write, routes: Sequence[Route | AegisError]) -> None:
-        checked = list(routes)
-        for slot, item in enumerate(write.items):
-            route = routes[slot]
+    def _check(self, write: Write, routes: Sequence[Route | AegisError]) -> bool:
+        """Check further batches, as long as it is this connection's turn. Returns whether all are
+        checked."""
+        release = self._gateway.cluster.metadata.release
+        while len(write.routes) < len(write.items):
+            if self._checked_bytes >= TURN_BYTES:
+                return False
+            item, route = write.items[len(write.routes)], routes[len(write.routes)]
+            write.routes.append(route)
             if isinstance(route, AegisError):
                 _fail(item, route)
                 continue
+            rules = self._rules.of(route.topic)
             try:
-                _prepare(item, needs_keys=route.topic.settings.compacts)
-            except AegisError as error:
-                checked[slot] = error
+                item.batch, item.header, unpacked = check(item.batch, rules, write.version, release)
+                item.is_stamped = rules.stamps
+                self._checked_bytes += unpacked
+            except (AegisError, Refusal) as error:
                 _fail(item, error)
-        legs = legs_of(checked)
+                write.routes[-1] = _REFUSED
+                self._checked_bytes += TURN_BYTES  # a few bytes may have taken long to unpack
+                if len(item.batch) >= BATCH_HEADER_BYTES:
+                    is_damaged = item.response.error_code == ErrorCode.CORRUPT_MESSAGE
+                    self._firsts.refused(route.log, batch_header(item.batch), is_damaged=is_damaged)
+        return True
+
+    def _send(self, write: Write) -> None:
+        legs = legs_of(write.routes)
         write.legs = len(legs)
         for leg in legs:
             self._send_leg(write, leg)
@@ -182,15 +213,15 @@ class Writer:
             done(error)
 
     def _replied(self, write: Write, leg: Leg, reply: Reply | AegisError) -> None:
+        self._checked_bytes = 0
         try:
             results = iter(_results(leg, reply))
             for slot, route in leg.routes.items():
                 item, result = write.items[slot], next(results)
+                assert item.header is not None
                 if isinstance(result, Produced):
-                    assert item.header is not None
                     item.response.base_offset = result.offset
-                    settings = route.topic.settings
-                    if settings.kafka_configs and stamps_append_time(settings):
+                    if item.is_stamped:
                         item.response.log_append_time_ms = result.time_ms
                     self._firsts.stored(route.log, item.header)
                 elif isinstance(result, UnknownProducer) and _joins(write):
@@ -202,6 +233,8 @@ class Writer:
                 else:
                     _fail(item, result)
                     self._leaders.doubt(route, result)
+                    if not result.retriable and not isinstance(result, OutcomeUnknown):
+                        self._firsts.refused(route.log, item.header)
             write.legs -= 1
             if not write.legs:
                 _finish(write)
@@ -220,7 +253,7 @@ def _write_of(version: int, request: ProduceRequest, done: Done) -> Write:
             places.append((topic.name, one.index))
             items.append(Item(one.records or b"", row))
         topics.append(TopicProduceResponse(topic.name, rows))
-    return Write(version, request, ProduceResponse(topics), places, items, done)
+    return Write(version, request, ProduceResponse(topics), places, items, done, [])
 
 
 def _joins(write: Write) -> bool:
@@ -249,47 +282,11 @@ def _finish(write: Write) -> None:
         write.done(HangUp(f"A write with acks=0 has failed: {failed.error_message}"))
 
 
-def _prepare(item: Item, *, needs_keys: bool) -> None:
-    """Do what our own producer does before it sends a batch; the shard checks the rest."""
-    batch = item.batch
-    if len(batch) > limits.BATCH_BYTES_MAX:
-        raise MessageTooLarge(
-            f"A batch has {len(batch)} bytes; at most {limits.BATCH_BYTES_MAX} are possible."
-        )
-    if len(batch) < BATCH_HEADER_BYTES:
-        raise InvalidBatch(f"{len(batch)} bytes are too short for a batch.")
-    header = item.header = batch_header(batch)
-    # Kafka ignores epoch and sequence without a producer id, and some clients send 0 there.
-    is_odd = header.producer_id < 0 and (header.producer_epoch, header.base_sequence) != (-1, -1)
-    if is_odd and header.magic == MAGIC and not _is_damaged(batch):
-        batch = with_producer(batch, producer_id=-1, producer_epoch=-1, base_sequence=-1)
-        item.batch, item.header = batch, batch_header(batch)
-    if needs_keys:
-        check_client_batch(batch)
-        try:
-            keys = decode_columns(batch).keys
-        except CorruptRecord as error:
-            raise InvalidBatch(f"The records of a batch cannot be read: {error}.") from error
-        if None in keys:
-            keyless = [number for number, key in enumerate(keys) if key is None][:NAMED_MAX]
-            raise KeyRequired("This topic is compacted, so every record needs a key.", at=keyless)
-
-
-def _is_damaged(batch: Part) -> bool:
-    """Whether this is one batch that fails its checksum."""
-    if len(batch) < BATCH_HEADER_BYTES:
-        return False
-    header = batch_header(batch)
-    is_whole = header.magic == MAGIC and header.size == len(batch)
-    return is_whole and crc32c(memoryview(batch)[BATCH_UNCOVERED_BYTES:]) != header.crc
-
-
-def _fail(item: Item, error: AegisError) -> None:
-    is_damaged = isinstance(error, InvalidBatch) and _is_damaged(item.batch)
-    _refuse(item, ErrorCode.CORRUPT_MESSAGE if is_damaged else leader_code_of(error), str(error))
-    if isinstance(error, KeyRequired):
-        keyless = error.details.get("at", ())
-        item.response.record_errors = [BatchIndexAndErrorMessage(at, "No key.") for at in keyless]
+def _fail(item: Item, error: AegisError | Refusal) -> None:
+    _refuse(item, error.code if isinstance(error, Refusal) else leader_code_of(error), str(error))
+    if isinstance(error, BadRecords):
+        named = error.reasons.items()
+        item.response.record_errors = [BatchIndexAndErrorMessage(at, why) for at, why in named]
 
 
 def _refuse(item: Item, code: ErrorCode, why: str) -> None:

@@ -117,10 +117,10 @@ def check_client_batch(batch: Bytes) -> BatchHeader:
 
 
 def _check_claims(header: BatchHeader) -> None:
-    if not 0 < header.count <= limits.BATCH_RECORDS_MAX:
+    most = limits.KAFKA_BATCH_RECORDS_MAX
+    if not 0 < header.count <= most:
         raise InvalidBatch(
-            f"A batch has {header.count} records; 1 to {limits.BATCH_RECORDS_MAX} are possible.",
-            have=header.count,
+            f"A batch has {header.count} records; 1 to {most} are possible.", have=header.count
         )
     if header.last_offset_delta != header.count - 1:
         raise InvalidBatch(
@@ -161,7 +161,12 @@ def with_append_time(batch: Bytes, time_ms: int) -> bytes:
     """Return the batch with a time in its header that readers use for every record (KIP-32)."""
     header = batch_header(batch)
     stamped = header._replace(attributes=header.attributes | APPEND_TIME_BIT, max_timestamp=time_ms)
-    head = BATCH_STRUCT.pack(*stamped)
+    return with_header(batch, stamped)
+
+
+def with_header(batch: Bytes, header: BatchHeader) -> bytes:
+    """Return the records under another header, whose checksum is computed here."""
+    head = BATCH_STRUCT.pack(*header)
     covered = b"".join((head[BATCH_UNCOVERED_BYTES:], memoryview(batch)[BATCH_HEADER_BYTES:]))
     return b"".join((head[:17], _CRC.pack(crc32c(covered)), covered))
 
@@ -352,14 +357,25 @@ def decode_columns(batch: Bytes, *, codec: CompiledCodec | None = None) -> Recor
     """Decode a stored batch into columns, for callers that need only some of them."""
     header = batch_header(batch)
     _check_stored(header, batch)
-    padded = _uncompressed(header, batch)
+    padded = uncompressed(header, batch)
     if codec is None and record_scan.IS_COMPILED:
         found = record_scan.scan(header, bytes(padded), len(padded) - PADDING_BYTES)
         if found is not None:
             return found
-    with memoryview(padded) as whole, whole[:-PADDING_BYTES] as view:
-        records = (codec or record_codec()).read(header, view)
-    _check_offsets(header, records.offsets)
+    try:
+        with memoryview(padded) as whole, whole[:-PADDING_BYTES] as view:
+            records = (codec or record_codec()).read(header, view)
+    except CorruptRecord as error:
+        # Release 0.2 has stored any name of a header. Java's consumer replaces such bytes, too.
+        if isinstance(error.__cause__, UnicodeDecodeError):
+            found = record_scan.scan(header, bytes(padded), len(padded) - PADDING_BYTES, "replace")
+            if found is not None:
+                return found
+        raise
+    if header.count == header.last_offset_delta + 1:  # it has stored any offsets of records, too
+        records.offsets = list(range(header.base_offset, header.base_offset + header.count))
+    else:
+        _check_offsets(header, records.offsets)
     return records
 
 
@@ -373,19 +389,22 @@ def _check_stored(header: BatchHeader, batch: Bytes) -> None:
         raise CorruptRecord(
             "batch checksum", base_offset=header.base_offset, have=crc, want=header.crc
         )
-    possible = 0 <= header.count <= limits.BATCH_RECORDS_MAX and header.last_offset_delta >= 0
+    possible = 0 <= header.count <= limits.KAFKA_BATCH_RECORDS_MAX and header.last_offset_delta >= 0
     if not possible or not 0 <= header.base_offset <= _OFFSET_MAX - header.last_offset_delta:
         raise CorruptRecord(
             "impossible batch header", base_offset=header.base_offset, count=header.count
         )
 
 
-def _uncompressed(header: BatchHeader, batch: Bytes) -> Bytes:
-    """Return the batch uncompressed and followed by padding, which record codecs need."""
+def uncompressed(header: BatchHeader, batch: Bytes, most: int | None = None) -> Bytes:
+    """Return the batch uncompressed and followed by padding, which record codecs need. Raises the
+    errors of `decompress`."""
     if header.codec == CODEC_NONE:
         return b"".join((batch, _PADDING))
     data = bytes(batch[BATCH_HEADER_BYTES:])
-    padded = decompress(header.codec, data, before=BATCH_HEADER_BYTES, after=PADDING_BYTES)
+    padded = decompress(
+        header.codec, data, before=BATCH_HEADER_BYTES, after=PADDING_BYTES, most=most
+    )
     plain = header._replace(attributes=header.attributes & ~CODEC_MASK)
     BATCH_STRUCT.pack_into(padded, 0, *plain)
     return padded
@@ -394,8 +413,6 @@ def _uncompressed(header: BatchHeader, batch: Bytes) -> Bytes:
 def _check_offsets(header: BatchHeader, offsets: list[int]) -> None:
     """Check that offsets rise and stay within the header's range. Compaction may leave gaps."""
     first, last = header.base_offset, header.base_offset + header.last_offset_delta
-    if len(offsets) == header.last_offset_delta + 1 and offsets == list(range(first, last + 1)):
-        return
     bounded = not offsets or (first <= offsets[0] and offsets[-1] <= last)
     if not bounded or any(a >= b for a, b in pairwise(offsets)):
         raise CorruptRecord("a batch's records are out of order", base_offset=first)

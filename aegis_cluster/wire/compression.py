@@ -15,13 +15,15 @@ from typing import TYPE_CHECKING, Any, Final
 import cramjam
 
 from aegis_cluster import limits
-from aegis_cluster.errors import ConfigError, CorruptRecord, invariant
+from aegis_cluster.errors import ConfigError, CorruptRecord, InvalidBatch, invariant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 DECOMPRESSED_BYTES_MAX: Final = 4 * limits.BATCH_BYTES_MAX
 """Clients limit a batch by its compressed size, so its records may be several times as large."""
+STORED_BYTES_MAX: Final = 256 * limits.MIB
+"""What readers decompress. Release 0.2 has stored batches of Kafka's clients without a limit."""
 
 CODEC_OF_NAME: Final = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
 CODEC_NONE: Final = 0
@@ -37,6 +39,14 @@ _GROWTH: Final = 8
 
 invariant(2 * limits.BATCH_BYTES_MAX <= DECOMPRESSED_BYTES_MAX, "the first guess has a limit")
 
+_FULL: Final = "failed to write whole buffer"
+"""cramjam has one class of error for garbage and for a full buffer; this text is the second."""
+_LZ4_MAGIC: Final = b"\x04\x22\x4d\x18"
+_LZ4_INDEPENDENT: Final = 0x20
+_LZ4_BLOCK_CHECKSUMS: Final = 0x10
+_LZ4_CONTENT_SIZE: Final = 0x08
+_LZ4_CONTENT_CHECKSUM: Final = 0x04
+_LZ4_DICTIONARY: Final = 0x01
 _XERIAL_MAGIC: Final = b"\x82SNAPPY\x00"
 _XERIAL_HEADER: Final = _XERIAL_MAGIC + b"\x00\x00\x00\x01\x00\x00\x00\x01"
 _XERIAL_BLOCK_BYTES: Final = 32 * limits.KIB
@@ -58,32 +68,40 @@ def compress(codec: int, data: bytes) -> bytes:
     return _COMPRESSORS[codec](data)
 
 
-def decompress(codec: int, data: bytes, *, before: int, after: int) -> memoryview:
-    """Decompress into a buffer with `before` free bytes in front and `after` zero bytes behind."""
+def decompress(
+    codec: int, data: bytes, *, before: int, after: int, most: int | None = None
+) -> memoryview:
+    """Decompress into a buffer with `before` free bytes in front and `after` zero bytes behind.
+
+    Raises `CorruptRecord`, which has the detail `at_most` if there are more than `most` bytes.
+    """
+    most = STORED_BYTES_MAX if most is None else most
     try:
         if codec == CODEC_OF_NAME["snappy"]:
-            return _unsnappy(data, before, after)
-        return _decompress_growing(_DECOMPRESSORS[codec], data, before, after)
+            return _unsnappy(data, before, after, most)
+        return _decompress_growing(_DECOMPRESSORS[codec], data, before, after, most)
     except (cramjam.DecompressionError, KeyError) as cause:
         raise CorruptRecord("records do not decompress", codec=codec, cause=str(cause)) from cause
 
 
 def _decompress_growing(
-    into: Callable[[bytes, memoryview], int], data: bytes, before: int, after: int
+    into: Callable[[bytes, memoryview], int], data: bytes, before: int, after: int, most: int
 ) -> memoryview:
     """Retry with a larger buffer until the output fits, because few formats state its size."""
-    room = _first_guess(len(data))
+    room = min(_first_guess(len(data)), most)
     while True:
         output = bytearray(before + room + after)
         try:
             with memoryview(output) as view, view[before : before + room] as target:
                 size = int(into(data, target))
             return _cut(output, before + size, after)
-        except cramjam.DecompressionError:
-            # cramjam raises the same error for garbage and for a full buffer, so both are retried.
-            if room == DECOMPRESSED_BYTES_MAX:
+        except cramjam.DecompressionError as cause:
+            # The text is not relied on for what a producer may write, since it could change.
+            if _FULL not in str(cause) and room >= min(most, DECOMPRESSED_BYTES_MAX):
                 raise
-            room = min(room * _GROWTH, DECOMPRESSED_BYTES_MAX)
+            if room == most:
+                raise CorruptRecord("records are too large", at_most=most) from cause
+            room = min(room * _GROWTH, most)
 
 
 def _first_guess(size: int) -> int:
@@ -97,12 +115,12 @@ def _cut(output: bytearray, end: int, after: int) -> memoryview:
     return memoryview(output)[: end + after]
 
 
-def _unsnappy(data: bytes, before: int, after: int) -> memoryview:
+def _unsnappy(data: bytes, before: int, after: int, most: int) -> memoryview:
     """Decompress into a buffer of the exact size, which the snappy blocks state."""
     sizes = map(cramjam.snappy.decompress_raw_len, _snappy_blocks(data))
     total = int(sum(sizes))
-    if total > DECOMPRESSED_BYTES_MAX:
-        raise CorruptRecord("records are too large", have=total, at_most=DECOMPRESSED_BYTES_MAX)
+    if total > most:
+        raise CorruptRecord("records are too large", have=total, at_most=most)
     output = bytearray(before + total + after)
     position = before
     with memoryview(output) as view:
@@ -124,6 +142,34 @@ def _snappy_blocks(data: bytes) -> Iterator[bytes]:
         if start >= position or position > len(data):
             raise CorruptRecord("a snappy block does not fit", have=len(data), want=position)
         yield data[start:position]
+
+
+def has_usual_framing(codec: int, data: memoryview, size: int) -> bool:
+    """Whether every client gets the same from data that decompresses to `size` bytes here.
+
+    Some read only the first member of gzip, or only one version of xerial's header. Raises
+    `InvalidBatch` for lz4 that Kafka refuses.
+    """
+    if codec == CODEC_OF_NAME["gzip"]:
+        return int.from_bytes(data[-4:], "little") == size
+    if codec == CODEC_OF_NAME["snappy"]:
+        head = bytes(data[: len(_XERIAL_HEADER)])
+        return head == _XERIAL_HEADER or not head.startswith(_XERIAL_MAGIC)
+    return codec != CODEC_OF_NAME["lz4"] or _lz4_end(data) == len(data)
+
+
+def _lz4_end(data: memoryview) -> int:
+    """Return where the first frame ends. Raises `InvalidBatch`."""
+    flags = data[4] if bytes(data[:4]) == _LZ4_MAGIC else 0
+    if flags & (_LZ4_INDEPENDENT | _LZ4_DICTIONARY) != _LZ4_INDEPENDENT:
+        raise InvalidBatch("A batch's lz4 is not a frame of independent blocks.")
+    at = 15 if flags & _LZ4_CONTENT_SIZE else 7
+    while block := int.from_bytes(data[at : at + 4], "little"):
+        at += 4 + (block & 0x7FFF_FFFF) + (4 if flags & _LZ4_BLOCK_CHECKSUMS else 0)
+    at += 8 if flags & _LZ4_CONTENT_CHECKSUM else 4
+    if at > len(data):
+        raise InvalidBatch("A batch's lz4 frame is cut off.")
+    return at
 
 
 def _gzip(data: bytes) -> bytes:

@@ -226,6 +226,24 @@ def decode_key(key: bytes | None, headers: Sequence[Header]) -> str | bytes | No
         return key
 
 
+def true_headers(value: bytes | None, headers: list[Header]) -> list[Header]:
+    """Return the headers without those of ours that are wrong about their record.
+
+    Kafka's frameworks pass headers on while they change the payload.
+    """
+    return [header for header in headers if _is_true(header, value)]
+
+
+def _is_true(header: Header, value: bytes | None) -> bool:
+    name, marker = header
+    if name == PAYLOAD_HEADER and value is not None:
+        try:
+            _decode_marked(value, marker)
+        except CorruptRecord:
+            return False
+    return name != KEY_HEADER or marker == _BYTES_KEY
+
+
 def _utf8(text: str, what: str) -> bytes:
     try:
         return text.encode()

@@ -1,4 +1,4 @@
-"""Reads the records of a usual batch straight into columns. It is only used if it is compiled.
+"""Reads the records of a usual batch straight into columns. It is only quick if it is compiled.
 
 The idea: aiokafka's codec makes an object for each record, from which the columns are then taken.
 Without these objects, compiled Python needs less than half the time.
@@ -22,24 +22,29 @@ _NUMBER_BITS_MAX: Final = 49
 _TIMESTAMP_MAX: Final = 2**61
 
 
-def scan(header: BatchHeader, data: bytes, size: int) -> RecordColumns | None:
-    """Return the records of an uncompressed batch; None if it is unusual. size: where it ends."""
-    if (
-        header.attributes & APPEND_TIME_BIT
-        or header.count != header.last_offset_delta + 1
-        or not 0 <= header.first_timestamp <= _TIMESTAMP_MAX
-    ):
+def scan(
+    header: BatchHeader, data: bytes, size: int, errors: str = "strict"
+) -> RecordColumns | None:
+    """Return the records of an uncompressed batch; None if it is unusual.
+
+    size: where it ends. errors: what `bytes.decode` does about the names of headers.
+    """
+    is_whole = header.count == header.last_offset_delta + 1
+    if not is_whole or not -1 <= header.first_timestamp <= _TIMESTAMP_MAX:
         return None
     try:
-        return _columns(header, data, size)
+        columns = _columns(header, data, size, errors)
     except (IndexError, ValueError):
         return None
+    if columns is not None and header.attributes & APPEND_TIME_BIT:
+        columns.timestamps = [header.max_timestamp] * header.count
+    return columns
 
 
 IS_COMPILED: Final = not hasattr(scan, "__code__")
 
 
-def _columns(header: BatchHeader, data: bytes, size: int) -> RecordColumns | None:
+def _columns(header: BatchHeader, data: bytes, size: int, errors: str) -> RecordColumns | None:
     keys: list[bytes | None] = []
     values: list[bytes | None] = []
     times: list[Any] = []
@@ -58,7 +63,7 @@ def _columns(header: BatchHeader, data: bytes, size: int) -> RecordColumns | Non
         if count or headers:
             while len(headers) < place:
                 headers.append([])
-            own, at = _headers(data, at, count)
+            own, at = _headers(data, at, count, errors)
             headers.append(own)
         if at != end or found_place != place or attributes or count < 0:
             return None
@@ -73,14 +78,14 @@ def _columns(header: BatchHeader, data: bytes, size: int) -> RecordColumns | Non
     return RecordColumns(offsets, times, keys, values, headers or None)
 
 
-def _headers(data: bytes, at: int, count: int) -> tuple[Headers, int]:
+def _headers(data: bytes, at: int, count: int, errors: str) -> tuple[Headers, int]:
     found: Headers = []
     for _ in range(count):
         name, at = _bytes(data, at)
         content, at = _bytes(data, at)
         if name is None:
             raise ValueError("a header without a name")
-        found.append((name.decode(), content))
+        found.append((name.decode("utf-8", errors), content))
     return found, at
 
 

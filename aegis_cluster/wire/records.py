@@ -1,6 +1,6 @@
 """Records inside a batch, packed and read by aiokafka's compiled codec.
 
-The idea: only clients decode records, and a compiled codec is four times as fast as one in Python.
+The idea: shards never decode records, and a compiled codec is four times as fast as one in Python.
 `aiokafka.record` has one, which is the same since 0.12. Only this module uses it, and tests compare
 it with a codec in plain Python.
 
@@ -17,13 +17,16 @@ from __future__ import annotations
 
 import gc
 import importlib
+from collections import deque
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
+from itertools import chain, islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
 
 from aegis_cluster.errors import CorruptRecord
+from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, batch_header
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -37,6 +40,26 @@ PADDING_BYTES: Final = 64
 
 NO_TIMESTAMP: Final = -1
 """Kafka's value for a record without a timestamp. We never write it."""
+
+_SURVEYED_MAX: Final = 256
+"""Records that a survey holds at a time. So few stay in the processor's cache."""
+_TIME: Final = attrgetter("timestamp")
+_KEY: Final = attrgetter("key")
+_VALUE: Final = attrgetter("value")
+_HEADERS: Final = attrgetter("headers")
+
+
+class Survey(NamedTuple):
+    """What the records of a batch have in them.
+
+    is_usual: their offsets are 0, 1, 2, …, and what is missing has the length -1.
+    """
+
+    earliest_ms: int
+    latest_ms: int
+    lacks_keys: bool
+    has_headers: bool
+    is_usual: bool = True
 
 
 class Record(NamedTuple):
@@ -186,6 +209,36 @@ class CompiledCodec:
                 return RecordColumns.of(list(self._batch(batch)), timestamp="timestamp")
         except self._failures as cause:
             raise CorruptRecord("a record does not decode", cause=str(cause)) from cause
+
+    def survey(self, header: BatchHeader, batch: memoryview) -> Survey | None:
+        """Read a batch as `read` does, and pack it again. Returns None unless that gives the same
+        bytes, because this decoder takes some records that other clients cannot read."""
+        writer, earliest = self.writer(), header.first_timestamp
+        lacks_keys = has_headers = False
+        try:
+            with _collector_paused():
+                unread = chain(self._batch(batch))  # the batch itself gives its iterator only once
+                for first in range(0, header.count + 1, _SURVEYED_MAX):
+                    records = list(islice(unread, _SURVEYED_MAX))
+                    times, keys = list(map(_TIME, records)), list(map(_KEY, records))
+                    headers, values = list(map(_HEADERS, records)), map(_VALUE, records)
+                    offsets = range(first, first + len(records))
+                    earliest = min(earliest, min(times, default=earliest))
+                    lacks_keys = lacks_keys or None in keys
+                    has_headers = has_headers or any(headers)
+                    if earliest < 0:
+                        return None
+                    deque(map(writer.append, offsets, times, keys, values, headers), maxlen=0)
+        except self._failures:
+            return None
+        except TypeError:  # a record without a time has None
+            return None
+        built = writer.build()
+        packed = batch_header(built)
+        is_same = len(built) == len(batch) and built.endswith(batch[BATCH_HEADER_BYTES:])
+        if not is_same or packed.first_timestamp != header.first_timestamp:
+            return None
+        return Survey(earliest, packed.max_timestamp, lacks_keys, has_headers)
 
 
 @contextmanager

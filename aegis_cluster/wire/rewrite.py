@@ -1,4 +1,4 @@
-"""Removal of records from stored batches, for compaction.
+"""Packs batches again: stored ones without some records, and unusual ones of Kafka's clients.
 
 The idea: a batch keeps its header (offsets, producer, sequences, attributes) whatever records it
 loses. Readers skip the gaps by offset, and the state of producers can still be built from the log.
@@ -14,7 +14,7 @@ import struct
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import CorruptRecord, invariant
-from aegis_cluster.wire.batch import compressed, decode_batch
+from aegis_cluster.wire.batch import compressed, decode_batch, with_header
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.layout import (
     BATCH_HEADER_BYTES,
@@ -27,6 +27,9 @@ from aegis_cluster.wire.records import NO_TIMESTAMP, Record, record_codec
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from aegis_cluster.wire.layout import BatchHeader
+    from aegis_cluster.wire.records import Headers, RecordColumns
 
 _UNCOVERED: Final = struct.Struct(">qiibI")
 _COVERED: Final = struct.Struct(">hiqqqhii")
@@ -62,6 +65,24 @@ def with_records(batch: bytes, kept: Sequence[Record]) -> bytes | None:
     head = _UNCOVERED.pack(header.base_offset, length, header.leader_epoch, MAGIC, crc32c(covered))
     rewritten = head + covered
     return rewritten if _holds(rewritten, kept) else None
+
+
+def packed_again(header: BatchHeader, records: RecordColumns, headers: Sequence[Headers]) -> bytes:
+    """Return a client's batch with the offsets 0, 1, 2, … and with these headers of its records.
+
+    Raises `MessageTooLarge`.
+    """
+    writer, shift = record_codec().writer(), min(0, *records.timestamps)  # it takes no time below 0
+    rows = zip(records.timestamps, records.keys, records.values, headers, strict=True)
+    for offset, (time_ms, key, value, own) in enumerate(rows):
+        writer.append(offset, time_ms - shift, key, value, own)
+    codec, body = compressed(header.codec, memoryview(writer.build())[BATCH_HEADER_BYTES:])
+    packed = header._replace(
+        batch_length=BATCH_HEADER_BYTES - BATCH_LENGTH_END + len(body),
+        attributes=(header.attributes & ~CODEC_MASK) | codec,
+        first_timestamp=records.timestamps[0],
+    )
+    return with_header(bytes(BATCH_HEADER_BYTES) + body, packed)
 
 
 def _holds(batch: bytes, kept: Sequence[Record]) -> bool:

@@ -155,10 +155,6 @@ def test_a_topic_that_is_doubted_while_a_request_waits_is_not_denied(by_client):
         assert world.run(main()) == [NotLeader if by_client else Route, TopicNotFound]
 
 
-@pytest.mark.xfail(
-    reason="after a first batch that is refused for good, the next ones are put off for ever",
-    raises=TimeoutError,
-)
 def test_an_idempotent_producer_goes_on_after_its_first_record_was_too_large():
     async def main():
         await create_orders(world, max_message_size=1_000)

@@ -135,6 +135,13 @@ def test_no_batch_overtakes_a_first_one_that_was_refused(client):
     assert [client.produce(batch(client.identity, one)) for one in (0, 1)] == [(0, 0), (0, 1)]
 
 
+def test_a_client_that_does_not_repeat_a_damaged_first_batch_goes_on(client):
+    client.init(name=None)
+    client.produce(batch(client.identity, 0)[:-1] + b"\xff")
+    codes = [client.produce(batch(client.identity, one))[0] for one in (1, 2, 1, 2)]
+    assert codes == [ErrorCode.NOT_LEADER_OR_FOLLOWER] * 2 + [0, 0]
+
+
 def test_a_first_batch_is_awaited_only_until_one_is_stored():
     firsts = FirstBatches()
     first, second = (batch_header(batch((7, 0), sequence)) for sequence in (0, 1))

@@ -12,7 +12,7 @@ import textwrap
 from aegis_cluster.broker.transactions import decisions as transaction_decisions
 from aegis_cluster.broker.transactions.table import Transaction
 from aegis_cluster.http.schemas import decisions, store
-from aegis_cluster.kafka import fetch, offsets, produce
+from aegis_cluster.kafka import batch_checks, fetch, offsets, produce
 from aegis_cluster.kafka.groups import classic, consumer, host
 from aegis_cluster.kafka.groups import offsets as group_offsets
 from aegis_cluster.kafka.transactions import first_batches, producers, steps
@@ -79,7 +79,12 @@ def a_refused_write_is_acknowledged(patch):
 
 
 def a_write_loses_its_producer(patch):
-    edit(patch, produce._prepare, "header.producer_id < 0 and", "not header.is_transactional and")
+    edit(
+        patch,
+        batch_checks._with_checked_header,
+        "header.producer_id < 0 and",
+        "not header.is_transactional and",
+    )
 
 
 def a_write_overtakes_those_that_wait(patch):
@@ -90,11 +95,11 @@ def a_write_overtakes_those_that_wait(patch):
 
 def a_batch_overtakes_the_first_of_its_producer(patch):
     sending = first_batches.FirstBatches.sending
-    edit(patch, sending, "self._missing.get(key) == batch.producer_epoch", "False")
+    edit(patch, sending, "return True", "return False")
 
 
 def a_compacted_topic_takes_records_without_keys(patch):
-    edit(patch, produce._prepare, "if None in keys:", "if not any(keys):")
+    edit(patch, batch_checks._check_rules, "records.lacks_keys", "header.count == 1")
 
 
 # Groups

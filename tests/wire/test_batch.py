@@ -29,6 +29,7 @@ from aegis_cluster.wire.batch import (
 from aegis_cluster.wire.payload import RESERVED_HEADERS
 from aegis_cluster.wire.record_scan import scan
 from aegis_cluster.wire.records import PADDING_BYTES, CompiledCodec, record_codec
+from tests.kafka.batches import around, record
 from tests.wire.records_pure import PureCodec
 from tests.wire.samples import (
     COMPRESSIONS,
@@ -78,7 +79,7 @@ def test_a_valid_batch_is_accepted_in_any_type_of_buffer() -> None:
         (with_field(BATCH, 16, ">b", 1), "is of version 1"),
         (with_field(BATCH, 57, ">i", 0), "records; 1 to"),
         (with_field(BATCH, 57, ">i", -1), "records; 1 to"),
-        (with_field(BATCH, 57, ">i", limits.BATCH_RECORDS_MAX + 1), "records; 1 to"),
+        (with_field(BATCH, 57, ">i", limits.KAFKA_BATCH_RECORDS_MAX + 1), "records; 1 to"),
         (with_field(BATCH, 23, ">i", len(ROWS)), "has gaps"),
         (with_field(BATCH, 23, ">i", -1), "has gaps"),
         (with_field(BATCH, 21, ">h", 0x05), "attributes"),  # a codec that does not exist
@@ -262,16 +263,12 @@ def test_a_compacted_batch_with_gaps_can_be_read(codec: CompiledCodec) -> None:
         (b"", 1),
         (b"\x0c\x00\x00\x00\x01\x01\x00", 2),  # one record, but a count of two
         (b"\x0c\x00\x00\x00\x01\x01\x00" * 2, 1),  # bytes left over
-        (b"\x0c\x00\x00\x00\x01\x01\x00" * 2, 2),  # the same offset twice
-        (b"\x0c\x00\x00\x02\x01\x01\x00", 1),  # offset beyond the batch's last
-        (b"\x0c\x00\x00\x01\x01\x01\x00", 1),  # offset -1
         (b"\x0e\x00\x00\x00\x01\x01\x00", 1),  # length is not the record's
         (b"\x0c\x00\x00\x00\x7e\x01\x00", 1),  # a key beyond the end
         (b"\x0c\x00\x00\x00\x01\x7e\x00", 1),  # a value beyond the end
         (b"\x0c\x00\x00\x00\x01\x01\x01", 1),  # -1 headers
         (b"\x0c\x00\x00\x00\x01\x01\x7e", 1),  # 63 headers, none there
         (b"\x10\x00\x00\x00\x01\x01\x02\x01\x01", 1),  # a header without a name
-        (b"\x12\x00\x00\x00\x01\x01\x02\x02\xff\x01", 1),  # a name that is not UTF-8
         (b"\x0c\x00\x00\x00\x01\x01\x80", 1),  # an unterminated varint
         (b"\x0c\x00\x00\x00\x01\x01\x02\x00\x81", 1),
         (b"\xff" * 11, 1),  # a varint of more than 10 bytes
@@ -286,6 +283,15 @@ def test_records_with_inconsistent_fields_are_corrupt(
         decode_batch(with_body(body, count=count), codec=codec)
 
 
+@codecs
+@pytest.mark.parametrize("deltas", [(0, 0), (1, 0), (0, 7), (-1, 1)])
+def test_wrong_offsets_are_corrupt_unless_the_batch_has_no_gaps(codec, deltas) -> None:
+    whole = around(b"".join(map(record, deltas)), 2)
+    assert [one.offset for one in decode_batch(whole, codec=codec)] == [0, 1]
+    with pytest.raises(CorruptRecord):
+        decode_batch(with_field(whole, 23, ">i", 2), codec=codec)
+
+
 @pytest.mark.parametrize(
     "batch",
     [
@@ -293,7 +299,7 @@ def test_records_with_inconsistent_fields_are_corrupt(
         BATCH[:-1] + b"?",
         with_field(BATCH, 16, ">b", 1),
         with_field(BATCH, 57, ">i", -1),
-        with_field(BATCH, 57, ">i", limits.BATCH_RECORDS_MAX + 1),
+        with_field(BATCH, 57, ">i", limits.KAFKA_BATCH_RECORDS_MAX + 1),
         with_field(BATCH, 23, ">i", -1),
         with_field(BATCH, 0, ">q", -1),
         with_field(BATCH, 0, ">q", 2**63 - 2),

@@ -33,7 +33,7 @@ def test_decompressed_data_has_the_requested_padding(codec: int, data: bytes) ->
 def test_a_decompression_bomb_is_refused_at_the_limit(
     codec: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(compression, "DECOMPRESSED_BYTES_MAX", 100_000)
+    monkeypatch.setattr(compression, "STORED_BYTES_MAX", 100_000)
     assert len(plain(codec, compress(codec, bytes(100_000)))) == 100_000
     with pytest.raises(CorruptRecord):
         plain(codec, compress(codec, bytes(100_001)))
@@ -49,7 +49,7 @@ def test_a_snappy_block_that_claims_gigabytes_is_refused() -> None:
 def test_damaged_data_is_decompressed_or_refused_as_corrupt(
     codec: int, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(compression, "DECOMPRESSED_BYTES_MAX", 100_000)
+    monkeypatch.setattr(compression, "STORED_BYTES_MAX", 100_000)
     rng = random.Random(seed)
     for _ in range(60):
         data = bytearray(compress(codec, TEXT[: rng.randrange(1, 2_000)]))

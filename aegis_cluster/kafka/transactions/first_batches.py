@@ -18,22 +18,52 @@ if TYPE_CHECKING:
 MISSING_MAX: Final = 10_000
 
 
+class _Missing:
+    """A first batch. follower: the sequence of the first batch that came after it; 0: none."""
+
+    def __init__(self, epoch: int) -> None:
+        self.epoch = epoch
+        self.was_damaged = False
+        self.follower = 0
+
+
 class FirstBatches:
     """The first batches of producers that came on one connection, and are not stored yet."""
 
     def __init__(self) -> None:
-        self._missing: dict[tuple[GroupId, int], int] = {}
-        """Their epochs, by log and producer id; the oldest first."""
+        self._missing: dict[tuple[GroupId, int], _Missing] = {}
+        """By log and producer id; the oldest first."""
 
     def sending(self, log: GroupId, batch: BatchHeader) -> bool:
         """Note a batch, and return whether it follows a first batch that may be missing."""
         key = (log, batch.producer_id)
-        if batch.base_sequence != 0:
-            return self._missing.get(key) == batch.producer_epoch
-        self._missing[key] = batch.producer_epoch
-        if len(self._missing) > MISSING_MAX:
-            del self._missing[next(iter(self._missing))]
-        return False
+        if batch.base_sequence == 0:
+            self._missing[key] = _Missing(batch.producer_epoch)
+            if len(self._missing) > MISSING_MAX:
+                del self._missing[next(iter(self._missing))]
+            return False
+        first = self._missing.get(key)
+        if first is None or first.epoch != batch.producer_epoch:
+            return False
+        if first.was_damaged and first.follower == batch.base_sequence:
+            del self._missing[key]  # the client repeats this one, so it has given up the first
+            return False
+        first.follower = first.follower or batch.base_sequence
+        return True
+
+    def refused(self, log: GroupId, batch: BatchHeader, *, is_damaged: bool = False) -> None:
+        """Note that a batch is refused for good, so that nothing waits for it any longer.
+
+        is_damaged: it has failed its checksum. Only some clients then send it again.
+        """
+        key = (log, batch.producer_id)
+        if batch.base_sequence == 0 and is_damaged:
+            self.sending(log, batch)
+            self._missing[key].was_damaged = True
+        elif batch.base_sequence == 0:
+            first = self._missing.get(key)
+            if first is not None and first.epoch == batch.producer_epoch:
+                del self._missing[key]
 
     def stored(self, log: GroupId, batch: BatchHeader) -> None:
         """Note that a batch is stored, so that the partition knows its producer."""

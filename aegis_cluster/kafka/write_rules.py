@@ -1,0 +1,85 @@
+"""Keeps the rules for writes to each topic as new as the cluster's metadata.
+
+The idea: one request always waits at the own node for the next change of the metadata. After a
+change, the next write to a topic waits for its settings. All other writes ask nobody.
+
+The rule it protects: a changed setting reaches running producers as soon as their node knows it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster import versions
+from aegis_cluster.errors import AegisError
+from aegis_cluster.kafka.leaders import METADATA_S, Leaders
+from aegis_cluster.kafka.topic_settings import write_rules
+from aegis_cluster.wire.messages.records import AskMetadata
+from aegis_cluster.wire.topic_rules import is_topic_name
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aegis_cluster.kafka.gateway import Gateway
+    from aegis_cluster.kafka.topic_settings import WriteRules
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+WATCH_S: Final = 30.0
+AGAIN_S: Final = 0.5
+"""The pause after the own node has not answered."""
+UNFINALIZED_S: Final = 1.0
+"""A node notes a new release some time after the metadata has it, so it is asked this often."""
+
+
+class TopicRules:
+    """The rules of the topics that were written to since the metadata has last changed."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+        self._metadata = gateway.cluster.metadata
+        self._index = -1
+        self._rules: dict[str, WriteRules] = {}
+        self._watching: asyncio.Task[None] | None = None
+
+    def are_current(self, places: Sequence[tuple[str, int]]) -> bool:
+        """Whether `renew` has nothing to do for the topics of these partitions."""
+        if self._index != self._metadata.index:
+            return False
+        for topic, _ in places:  # noqa: SIM110 - a generator takes three times as long
+            if topic not in self._rules:
+                return False
+        return True
+
+    async def renew(self, places: Sequence[tuple[str, int]]) -> None:
+        """Ask for the settings of these topics. If no node answers, the last known ones count."""
+        names = sorted(filter(is_topic_name, {topic for topic, _ in places}))
+        if not names or self.are_current(places):
+            return
+        self._watching = self._watching or self._gateway.start(self._watch())
+        with contextlib.suppress(AegisError):
+            topics = await self._gateway.state(Leaders).topics(names)
+            if self._index != self._metadata.index:
+                self._index, self._rules = self._metadata.index, {}
+            self._rules |= {info.name: write_rules(info.settings) for info in topics}
+
+    def of(self, topic: TopicInfo) -> WriteRules:
+        return self._rules.get(topic.name) or write_rules(topic.settings)
+
+    async def _watch(self) -> None:
+        cluster, metadata = self._gateway.cluster, self._metadata
+
+        async def ask(index: int, wait_s: float) -> None:
+            endpoint, deadline = self._gateway.brokers.endpoint, cluster.now() + wait_s
+            metadata.merge(await cluster.ask(endpoint, AskMetadata(index, []), deadline), [])
+
+        while True:
+            try:
+                is_finalized = metadata.release >= versions.NEWEST
+                await ask(metadata.index + 1, WATCH_S if is_finalized else UNFINALIZED_S)
+            except AegisError:
+                try:
+                    await ask(0, METADATA_S)
+                except AegisError:
+                    await asyncio.sleep(AGAIN_S)
