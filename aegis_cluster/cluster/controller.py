@@ -6,6 +6,7 @@ contains commands that are not yet committed, so requests need not wait for earl
 
 from __future__ import annotations
 
+import hashlib
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
@@ -104,7 +105,17 @@ def create_topic(
         _check_registered(table, name, factor)
     _check_folders(table, name, 0, count, release)
     infos = place(table, 0, count, factor, down)
-    return CreateTopic(TopicInfo(name, settings, infos, token))
+    random_id = b""
+    if token and versions.may_write(versions.RANDOM_TOPIC_IDS, release):
+        random_id = _random_id(token, infos[0].group)
+    return CreateTopic(TopicInfo(name, settings, infos, token, random_id))
+
+
+def _random_id(token: str, group: int) -> bytes:
+    """Return 16 bytes that are as random as the client's token. Kafka's tools show them in base64,
+    where the first bit could make a leading `-`."""
+    digest = hashlib.blake2b(f"{group} {token}".encode(), digest_size=16).digest()
+    return bytes([digest[0] & 0x7F]) + digest[1:]
 
 
 def alter_topic(

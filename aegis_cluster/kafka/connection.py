@@ -88,6 +88,11 @@ class Connection:
         return not self._calls
 
     @property
+    def lacking(self) -> int:
+        """The bytes that the request which is arriving still needs; 0 if its size is unknown."""
+        return max(0, self._wanted - self.unread) if self._wanted > _SIZE.size else 0
+
+    @property
     def is_ahead(self) -> bool:
         """Whether no more bytes are needed now: a whole request waits already, or the answer to
         one decides whether there may be more."""

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
 from aegis_cluster import limits
-from aegis_cluster.errors import AegisError, OffsetOutOfRange
+from aegis_cluster.errors import AegisError, OffsetOutOfRange, TopicNotFound
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.kafka.emptied import aborted_among, marker_for, offset_after, with_records_from
 from aegis_cluster.kafka.errors import ErrorCode, fetch_code_of
@@ -22,12 +22,16 @@ from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.kafka.messages.records import (
     AbortedTransaction,
     FetchableTopicResponse,
+    FetchedById,
     FetchRequest,
     FetchResponse,
+    FetchTopic,
     PartitionData,
 )
 from aegis_cluster.kafka.offsets_topic import take_from_fetch
+from aegis_cluster.kafka.room import Room
 from aegis_cluster.kafka.shards import Leg, legs_of, results_of
+from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.messages.records import Fetch, FetchItem, FetchResult
@@ -77,6 +81,7 @@ class Reads:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._leaders = gateway.state(Leaders)
+        self._room = gateway.state(Room)
         self._watches: WeakKeyDictionary[Peer, dict[Any, asyncio.Task[Any]]] = WeakKeyDictionary()
         """Fetches that wait in shards for a client that reads from several, by what they ask."""
 
@@ -116,8 +121,13 @@ class Reads:
             more = await self.ask(peer, rest, Fetch(0, list(items.values()), fetch.isolation))
             outcomes.update(zip(items, more, strict=True))
 
-    async def read(self, peer: Peer, request: FetchRequest) -> list[PartitionData]:
-        """Return the data of each partition, once there is enough of it or the wait is over."""
+    async def read(
+        self, peer: Peer, request: FetchRequest, ids: Mapping[str, bytes]
+    ) -> list[PartitionData]:
+        """Return the data of each partition, once there is enough of it or the wait is over.
+
+        ids: those that the topics must have, if the client has named them so.
+        """
         now = self._gateway.cluster.now
         deadline = now() + min(request.max_wait_ms, limits.FETCH_WAIT_MS_MAX) / 1_000
         asked = [(topic.topic, one) for topic in request.topics for one in topic.partitions]
@@ -125,7 +135,13 @@ class Reads:
         places = [(name, one.partition) for name, one in asked]
         if len(set(places)) < len(places):  # a small request could take any amount of memory
             raise HangUp("A fetch names a partition twice.")
+        if not self._room.for_records():
+            await self._room.wait_for_records(deadline - now())
+        request.max_bytes = min(request.max_bytes, self._room.for_records())
         routes = await self._leaders.routes(places)
+        for slot, route in enumerate(routes if ids else ()):
+            if not isinstance(route, AegisError) and topic_id(route.topic) != ids[places[slot][0]]:
+                routes[slot] = TopicNotFound("Another topic has this name.")
         for slot, one in enumerate(partitions):
             if not 0 <= one.fetch_offset <= NUMBER_MAX:
                 routes[slot] = OffsetOutOfRange(f"There is no offset {one.fetch_offset}.")
@@ -138,7 +154,7 @@ class Reads:
             outcomes = [found[slot] for slot in range(len(asked))]
             size = _size_if_incomplete(outcomes, request)
             if not may_wait or size is None or now() >= deadline - 0.001:
-                return _answers(request, partitions, outcomes)
+                return _within(self._room.for_records(), request, partitions, outcomes)
             if size or not legs:
                 await asyncio.sleep(min(MORE_S, deadline - now()))
             elif len(legs) > 1:
@@ -236,6 +252,25 @@ def _size_if_incomplete(outcomes: Sequence[Read | AegisError], request: FetchReq
     return size
 
 
+def _within(
+    room: int,
+    request: FetchRequest,
+    partitions: Sequence[FetchPartition],
+    outcomes: Sequence[Read | AegisError],
+) -> list[PartitionData]:
+    """Return the answers that the gateway's memory has room for."""
+    read = sum(len(batch) for one in outcomes if isinstance(one, Read) for batch in one.batches)
+    if read <= room:
+        return _answers(request, partitions, outcomes)
+    answers = _answers(
+        replace(request, max_bytes=min(request.max_bytes, room)), partitions, outcomes
+    )
+    for answer in answers:  # a view would keep all that was read in memory
+        batches = cast("Sequence[memoryview]", answer.records or ())
+        answer.records = b"".join(batches) if room else b""
+    return answers
+
+
 def _answers(
     request: FetchRequest,
     partitions: Sequence[FetchPartition],
@@ -274,13 +309,43 @@ def _answers(
 async def fetch(gateway: Gateway, caller: Caller, request: FetchRequest) -> FetchResponse:
     if request.session_epoch > 0:
         return FetchResponse(error_code=ErrorCode.FETCH_SESSION_ID_NOT_FOUND)
+    if request.topics_by_id:
+        return FetchResponse(responses_by_id=await _by_id(gateway, caller, request))
+    return FetchResponse(responses=await _by_name(gateway, caller, request, {}))
+
+
+async def _by_name(
+    gateway: Gateway, caller: Caller, request: FetchRequest, ids: Mapping[str, bytes]
+) -> list[FetchableTopicResponse]:
     empty = take_from_fetch(request)
-    in_order = iter(await gateway.state(Reads).read(caller.connection, request))
+    in_order = iter(await gateway.state(Reads).read(caller.connection, request, ids))
     responses = [
         FetchableTopicResponse(topic.topic, [next(in_order) for _ in topic.partitions])
         for topic in request.topics
     ]
-    return FetchResponse(responses=responses + empty)
+    return responses + empty
+
+
+async def _by_id(gateway: Gateway, caller: Caller, request: FetchRequest) -> list[FetchedById]:
+    """So a consumer never reads a topic that was created again at its offsets in the old one."""
+    asked, code = request.topics_by_id, ErrorCode.UNKNOWN_TOPIC_ID
+    try:
+        names = await gateway.state(TopicNames).of(one.topic_id for one in asked)
+    except AegisError as error:
+        names, code = {}, fetch_code_of(error)
+    known = [one for one in asked if one.topic_id in names]
+    unknown = [
+        FetchedById(
+            one.topic_id, [PartitionData(row.partition, code, -1) for row in one.partitions]
+        )
+        for one in asked
+        if one.topic_id not in names
+    ]
+    ids = {names[one.topic_id]: one.topic_id for one in known}
+    request.topics = [FetchTopic(names[one.topic_id], one.partitions) for one in known]
+    request.min_bytes = 0 if unknown else request.min_bytes
+    responses = await _by_name(gateway, caller, request, ids)
+    return [FetchedById(ids[one.topic], one.partitions) for one in responses] + unknown
 
 
 HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {FetchRequest: fetch}

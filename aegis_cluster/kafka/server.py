@@ -1,8 +1,9 @@
 """Moves bytes between sockets and `Connection`s, and has their requests carried out.
 
 The rule it protects: memory is limited whatever clients do. A client that sends faster than its
-requests are answered, or does not read the responses, is not read from. If all connections together
-still hold too much, the one that holds most is closed.
+requests are answered, or does not read the responses, is not read from, and `room` makes clients
+wait for each other. If all connections together still hold too much, the one that holds most is
+closed.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from aegis_cluster.kafka.gateway import HangUp, Peer
 from aegis_cluster.kafka.messages.records import ProduceRequest
 from aegis_cluster.kafka.outlet import Outlet
 from aegis_cluster.kafka.produce import Writer
+from aegis_cluster.kafka.room import Room
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -38,6 +40,8 @@ IDLE_S: Final = 600.0
 READ_BYTES: Final = 1_100 * limits.KIB
 """The most that one read takes. A request that arrives in several has to be joined, and clients
 send up to a megabyte by default."""
+SHORT_READ_BYTES: Final = 16 * limits.KIB
+"""The same while memory is short, for connections that do not have their turn."""
 _QUIET_S: Final = 1.0
 """The least time between two lines in the log about closed connections."""
 
@@ -52,8 +56,8 @@ class Server:
         self.gateway = gateway
         self.handlers = handlers
         self.clients: set[Client] = set()
-        self.held = 0
-        """Bytes of unfinished requests and unsent responses, as the clients last reported them."""
+        self.room = gateway.state(Room)
+        self.read_bytes = READ_BYTES
         self._user = None if users else ""
         self._numbers = itertools.count()
         self._quiet_until = 0.0
@@ -63,11 +67,17 @@ class Server:
     def accept(self, listener: str = FIRST_LISTENER) -> Client:
         return Client(self, Peer(user=self._user, number=next(self._numbers), listener=listener))
 
-    def make_room(self) -> None:
-        """Close the connections that hold most, until all of them are within the limit."""
-        for client in self.clients:
-            client.count_held()
-        while self.held > limits.READ_AHEAD_BYTES_TOTAL_MAX:
+    def check_room(self) -> None:
+        """Read less while memory is short, and close the connections that hold most beyond it."""
+        read_bytes = SHORT_READ_BYTES if self.room.is_short else READ_BYTES
+        if read_bytes != self.read_bytes:
+            self.read_bytes = read_bytes
+            for client in self.clients:
+                client.read_at_most(read_bytes)
+        if self.room.held > limits.READ_AHEAD_BYTES_TOTAL_MAX:
+            for client in self.clients:
+                client.count_held()
+        while self.room.held > limits.READ_AHEAD_BYTES_TOTAL_MAX:
             largest = max(self.clients, key=lambda client: client.held)
             largest.drop("It holds the most memory, and all connections together hold too much.")
 
@@ -97,7 +107,11 @@ class Client(asyncio.Protocol):
 
     def __init__(self, server: Server, peer: Peer) -> None:
         self.held = 0
+        self._unsent = 0
+        self._unsent_before = 0
+        """The same at the last look for silence, unless a request has ended since."""
         self._server = server
+        self._room = server.room
         self._peer = peer
         self._connection = Connection(server.handlers, peer)
         self._writer = Writer(server.gateway, peer)
@@ -111,7 +125,7 @@ class Client(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        vars(transport)["max_size"] = READ_BYTES  # asyncio has no call for this
+        self.read_at_most(self._server.read_bytes)
         self._outlet = Outlet(self._transport)
         host: str = (transport.get_extra_info("peername") or ("",))[0]
         self._peer.host = host.removeprefix("::ffff:")  # how a socket for IPv6 shows IPv4
@@ -134,7 +148,7 @@ class Client(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._may_write = True
-        self._loop.call_soon(self._go_on)
+        self._loop.call_soon(self.go_on)
 
     def drop(self, why: str = "") -> None:
         """Close the connection at once, and begin no more of its requests."""
@@ -144,20 +158,25 @@ class Client(asyncio.Protocol):
         self._forget()
         self._transport.abort()
 
+    def read_at_most(self, size: int) -> None:
+        vars(self._transport)["max_size"] = size  # asyncio has no call for this
+
     def count_held(self) -> None:
-        held = (
-            self._connection.unread + self._outlet.waiting + self._transport.get_write_buffer_size()
-        )
-        self._server.held += held - self.held
-        self.held = held
+        unsent = self._outlet.waiting + self._transport.get_write_buffer_size()
+        self._hold(self._connection.unread + unsent, unsent)
+
+    def _hold(self, held: int, unsent: int) -> None:
+        if held != self.held or unsent != self._unsent:
+            self._room.count(held - self.held, unsent - self._unsent)
+            self.held, self._unsent = held, unsent
 
     def _forget(self) -> None:
         self._timer.cancel()
         self._server.clients.discard(self)
-        self._server.held -= self.held
-        self.held = 0
+        self._room.forget(self)
+        self._hold(0, 0)
 
-    def _go_on(self) -> None:
+    def go_on(self) -> None:
         self._outlet.flush()
         self._advance()
 
@@ -171,7 +190,7 @@ class Client(asyncio.Protocol):
             while not self._is_dropped:
                 if connection.has_output:
                     self._outlet.send(connection.take_output())
-                    self._active_at = self._loop.time()
+                    self._active_at, self._unsent_before = self._loop.time(), 0
                 if self._may_write and (call := connection.next_call()) is not None:
                     self._begin(call)
                 elif not connection.has_output:
@@ -185,15 +204,19 @@ class Client(asyncio.Protocol):
             self._is_advancing = False
         if self not in self._server.clients:
             return
-        if self._is_reading == (connection.is_ahead or not self._may_write):
-            self._is_reading = not self._is_reading
+        self.count_held()
+        may_read = self._may_write and not connection.is_ahead
+        lacking = connection.lacking if may_read else 0
+        may_read = self._room.may_read(self, lacking) and may_read
+        if self._server.read_bytes != READ_BYTES:
+            self.read_at_most(max(SHORT_READ_BYTES, min(lacking, READ_BYTES)))
+        if self._is_reading != may_read:
+            self._is_reading = may_read
             if self._is_reading:
                 self._transport.resume_reading()
             else:
                 self._transport.pause_reading()
-        self.count_held()
-        if self._server.held > limits.READ_AHEAD_BYTES_TOTAL_MAX:
-            self._server.make_room()
+        self._server.check_room()
 
     def _begin(self, call: Call) -> None:
         if isinstance(call.request, ProduceRequest):
@@ -219,8 +242,12 @@ class Client(asyncio.Protocol):
             self._advance()
 
     def _check_silence(self) -> None:
-        if self._active_at is None and self._connection.is_idle:
+        self.count_held()
+        before, self._unsent_before = self._unsent_before, self._unsent
+        if self._active_at is None and self._connection.is_idle and self._is_reading:
             self.drop()
+        elif 0 < before == self._unsent and not self._room.for_records():
+            self.drop(f"The client has read nothing for {GREETING_S:.0f} s, and others wait.")
         elif self._peer.user is None:
             self.drop(f"The client has not logged in within {GREETING_S:.0f} s.")
         elif self._connection.is_idle and self._loop.time() > (self._active_at or 0) + IDLE_S:

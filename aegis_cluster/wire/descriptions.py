@@ -93,12 +93,17 @@ class PartitionInfo(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TopicInfo:
-    """A topic. token: identifies the request that created it, so that a repeat is recognised."""
+    """A topic.
+
+    token: identifies the request that created it, so that a repeat is recognised. random_id: its id
+    for Kafka's clients; empty for the cluster's own topics and those from before release 0.3.
+    """
 
     name: str
     settings: TopicSettings
     partitions: tuple[PartitionInfo, ...]
     token: str = ""
+    random_id: bytes = b""
 
     @property
     def replication_factor(self) -> int:
@@ -141,7 +146,8 @@ def settings_with(settings: TopicSettings, changes: Mapping[str, Any]) -> TopicS
 
 def topic_to_fields(info: TopicInfo) -> list[Any]:
     settings = settings_to_fields(info.settings)
-    return [info.name, settings, partitions_to_fields(info.partitions), info.token]
+    values = [info.name, settings, partitions_to_fields(info.partitions), info.token]
+    return [*values, info.random_id.hex()] if info.random_id else values
 
 
 def partitions_to_fields(partitions: Sequence[PartitionInfo]) -> list[Any]:
@@ -160,7 +166,10 @@ def topic_from_fields(values: Sequence[Any]) -> TopicInfo:
     try:
         name, settings, placed, token = values[:4]
         partitions = partitions_from_fields(placed)
-        return TopicInfo(str(name), settings_from_fields(settings), partitions, str(token))
+        random_id = bytes.fromhex(values[4]) if len(values) > 4 else b""
+        return TopicInfo(
+            str(name), settings_from_fields(settings), partitions, str(token), random_id
+        )
     except (TypeError, ValueError) as error:
         raise PeerViolation(f"A topic's description is malformed: {error}.") from error
 

@@ -3,8 +3,8 @@
 ENCODINGS = {
     "ProduceRequest": 1186340352,
     "ProduceResponse": 795855009,
-    "FetchRequest": 3673433250,
-    "FetchResponse": 491214112,
+    "FetchRequest": 459245420,
+    "FetchResponse": 2440606993,
     "ListOffsetsRequest": 2000922946,
     "ListOffsetsResponse": 3353344003,
     "MetadataRequest": 1309664654,

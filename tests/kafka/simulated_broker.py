@@ -70,7 +70,12 @@ class SimulatedWire(Wire):
     def write(self, data: bytes) -> None:
         self._broker.call(self._writer.write, data)
 
+    def pause(self) -> None:
+        """Take no bytes from the network until the next `read`."""
+        self._broker.call(self._writer.transport.pause_reading)
+
     def read(self, count: int) -> bytes:
+        self._broker.call(self._writer.transport.resume_reading)
         try:
             return self._broker.call(self._reader.readexactly, count)
         except asyncio.IncompleteReadError as ended:

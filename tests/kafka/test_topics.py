@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.config import KafkaSettings, StreamingConfig
+from aegis_cluster.kafka.config_values import CONFIGS
 from aegis_cluster.kafka.configs import APPEND, BROKER, DELETE, FROM_FILE, SET, SUBTRACT, TOPIC
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import topics as messages
@@ -14,8 +15,12 @@ from aegis_cluster.kafka.messages.cluster import (
     MetadataRequest,
     MetadataRequestTopic,
 )
+from aegis_cluster.kafka.topic_settings import DEFAULTS, changes_for, configs_of
 from aegis_cluster.sync import StreamingEngine
+from aegis_cluster.testing import simulated
+from aegis_cluster.wire.descriptions import settings_with
 from tests.kafka.requests import batch, create, fetch, fetched, metadata, produce, produced
+from tests.kafka.simulated_broker import SimulatedBroker
 from tests.kafka.wire import Wire, ask_until
 
 
@@ -97,6 +102,8 @@ def test_a_topic_that_is_impossible_is_refused_with_its_code(wire, dry):
         (("bad", 1, 0), ErrorCode.INVALID_REPLICATION_FACTOR),
         (("bad", 1, 3), ErrorCode.INVALID_REPLICATION_FACTOR),
         (("bad", 1, 1, {"no.such": "1"}), ErrorCode.INVALID_CONFIG),
+        (("bad", 1, 1, {"no.such": None}), ErrorCode.INVALID_CONFIG),
+        (("bad", 1, 1, {"min.compaction.lag.ms": "9", "max.compaction.lag.ms": "8"}), 40),
         (("bad", 1, 1, {"retention.ms": "soon"}), ErrorCode.INVALID_CONFIG),
         (("bad", 1, 1, {"segment.ms": "soon"}), ErrorCode.INVALID_CONFIG),
         (("bad", 1, 1, {"preallocate": "1"}), ErrorCode.INVALID_CONFIG),
@@ -147,10 +154,12 @@ def test_configs_are_changed_one_by_one_or_all_together(wire):
     assert alter(wire, "changed", ("retention.ms", SET, "5"), validate_only=True) == 0
     assert values() == ("delete", "604800000")
     alter(wire, "changed", ("cleanup.policy", APPEND, "compact"), ("retention.ms", SET, "5000"))
-    assert values() == ("compact,delete", "5000")
+    assert values() == ("delete,compact", "5000")
     alter(wire, "changed", ("cleanup.policy", SUBTRACT, "delete"), ("retention.ms", DELETE, None))
     assert values() == ("compact", "604800000")
     assert alter(wire, "changed", ("retention.ms", APPEND, "1")) == ErrorCode.INVALID_CONFIG
+    assert alter(wire, "changed", ("retention.ms", SET, None)) == ErrorCode.INVALID_REQUEST
+    assert alter(wire, "changed", *[("retention.ms", SET, "1")] * 2) == ErrorCode.INVALID_REQUEST
     assert alter(wire, "absent", ("retention.ms", SET, "1")) == 3
     whole = messages.AlterConfigsResource(
         TOPIC, "changed", [messages.AlterableConfig("retention.ms", "7")]
@@ -181,6 +190,58 @@ def test_every_config_is_described_as_it_was_set(broker, wire):
     flush = messages.AlterableConfig("flush.ms", "7")
     wire.ask(messages.AlterConfigsRequest([messages.AlterConfigsResource(TOPIC, "tuned", [flush])]))
     assert own() == {"flush.ms": "7"}
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "shown"),
+    [
+        ("retention.ms", "0", "0"),
+        ("retention.ms", str(2**63 - 1), str(2**63 - 1)),
+        ("retention.bytes", "0", "0"),
+        ("retention.bytes", "-7", "-7"),
+        ("compression.type", "uncompressed", "uncompressed"),
+        ("cleanup.policy", "delete, compact", "delete,compact"),
+        ("cleanup.policy", "", ""),
+        ("max.message.bytes", "1048576", "1048576"),
+        ("max.message.bytes", "20000000", "20000000"),
+        ("remote.storage.enable", "False", "false"),
+        ("remote.copy.lag.ms", "+5", "5"),
+        ("leader.replication.throttled.replicas", *[",".join(f"{n}:1" for n in range(150))] * 2),
+    ],
+    ids=lambda text: text[:30],
+)
+def test_a_config_comes_back_as_kafka_shows_it(name, value, shown):
+    changed = settings_with(DEFAULTS, changes_for("t", DEFAULTS, {name: value}, stores=True))
+    assert configs_of(changed, 1)[name] == shown
+    assert settings_with(changed, changes_for("t", changed, {name: None}, stores=True)) == DEFAULTS
+
+
+def test_all_configs_together_can_be_stored_and_an_empty_policy_removes_nothing():
+    longest = {
+        name: ",".join(f"{n}:1" for n in range(1_000, 1_142))
+        if "throttled" in name
+        else one.default
+        for name, one in CONFIGS.items()
+    }
+    changes = changes_for("t", DEFAULTS, longest | {"cleanup.policy": ""}, stores=True)
+    settings = settings_with(DEFAULTS, changes)
+    assert not settings.compacts
+    assert not settings.deletes
+
+
+def test_deleting_a_config_of_a_later_kafka_changes_nothing(wire):
+    wire.ask(create("mirrored"))
+    assert alter(wire, "mirrored", ("of.kafka.9", DELETE, None), ("retention.ms", SET, "-1")) == 0
+    assert described(wire, "mirrored")["retention.ms"].value == "-1"
+    assert alter(wire, "mirrored", ("of.kafka.9", SET, "1")) == ErrorCode.INVALID_CONFIG
+
+
+def test_the_first_topics_of_two_clusters_have_different_ids():
+    def first_id(seed):
+        with simulated(seed, nodes=1) as world, SimulatedBroker(world).wire() as wire:
+            return wire.ask(create("first")).topics[0].topic_id
+
+    assert first_id(1) != first_id(2)
 
 
 def test_a_new_broker_takes_configs_and_the_longest_name_at_once(wire):

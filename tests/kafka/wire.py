@@ -15,7 +15,7 @@ from tests.waiting import wait_until
 def framed(request, version=None, correlation=0, client_id="wire") -> bytes:
     """Return a request as it is sent; version: None for the newest."""
     api, name = request.api, client_id.encode()
-    version = api.versions[-1] if version is None else version
+    version = request.newest_version if version is None else version
     header = struct.pack(">hhih", api.key, version, correlation, len(name)) + name
     tags = codec.NO_TAGS if api.is_flexible(version) else b""
     body = header + tags + b"".join(codec.encode(request, version).pieces())
@@ -24,7 +24,7 @@ def framed(request, version=None, correlation=0, client_id="wire") -> bytes:
 
 def response_in(body: bytes, request, version=None):
     """Return the response in what follows the size."""
-    version = request.api.versions[-1] if version is None else version
+    version = request.newest_version if version is None else version
     tags = request.api.is_flexible(version) and not isinstance(request, ApiVersionsRequest)
     return codec.decode(request.response(), version, body, 4, tags=tags)
 

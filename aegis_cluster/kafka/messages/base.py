@@ -90,6 +90,11 @@ class Request(Part, Generic[R]):
     def __init_subclass__(cls) -> None:
         cls.response().api = cls.api
 
+    @property
+    def newest_version(self) -> int:
+        """The newest version in which a client can send this request."""
+        return self.api.versions[-1]
+
     @classmethod
     def response(cls) -> type[R]:
         """The type of the response."""

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Annotated
 
 from aegis_cluster.kafka.messages.base import (
+    NO_ID,
     Api,
     Int8,
     Int16,
@@ -13,6 +14,7 @@ from aegis_cluster.kafka.messages.base import (
     Records,
     Request,
     Response,
+    Uuid,
 )
 
 
@@ -83,11 +85,17 @@ class FetchableTopicResponse(Part):
     partitions: Sequence[PartitionData] = ()
 
 
+class FetchedById(Part):
+    topic_id: Uuid = NO_ID
+    partitions: Sequence[PartitionData] = ()
+
+
 class FetchResponse(Response):
     throttle_time_ms: Int32 = 0
     error_code: Annotated[Int16, "7+"] = 0
     session_id: Annotated[Int32, "7+"] = 0
-    responses: Sequence[FetchableTopicResponse] = ()
+    responses: Annotated[Sequence[FetchableTopicResponse], "0-12"] = ()
+    responses_by_id: Annotated[Sequence[FetchedById], "13+"] = ()
 
 
 class FetchPartition(Part):
@@ -104,13 +112,19 @@ class FetchTopic(Part):
     partitions: Sequence[FetchPartition] = ()
 
 
+class FetchById(Part):
+    topic_id: Uuid = NO_ID
+    partitions: Sequence[FetchPartition] = ()
+
+
 class ForgottenTopic(Part):
-    topic: str = ""
+    topic: Annotated[str, "0-12"] = ""
+    topic_id: Annotated[Uuid, "13+"] = NO_ID
     partitions: Sequence[Int32] = ()
 
 
 class FetchRequest(Request[FetchResponse]):
-    api = Api(1, "4-12", flexible="12+")
+    api = Api(1, "4-13", flexible="12+")
     replica_id: Int32 = -1
     max_wait_ms: Int32 = 0
     min_bytes: Int32 = 0
@@ -118,9 +132,14 @@ class FetchRequest(Request[FetchResponse]):
     isolation_level: Int8 = 0
     session_id: Annotated[Int32, "7+"] = 0
     session_epoch: Annotated[Int32, "7+"] = -1
-    topics: Sequence[FetchTopic] = ()
+    topics: Annotated[Sequence[FetchTopic], "0-12"] = ()
+    topics_by_id: Annotated[Sequence[FetchById], "13+"] = ()
     forgotten_topics_data: Annotated[Sequence[ForgottenTopic], "7+"] = ()
     rack_id: Annotated[str, "11+"] = ""
+
+    @property
+    def newest_version(self) -> int:
+        return self.api.versions[-1] if self.topics_by_id else 12
 
 
 class ListOffsetsPartitionResponse(Part):

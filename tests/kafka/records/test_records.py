@@ -50,7 +50,7 @@ def test_every_version_writes_and_reads(wire, topic):
     for offset, value in enumerate(values):
         one = produced(wire.ask(produce(topic, batch(value)), int(value)))
         assert (one.error_code, one.base_offset) == (0, offset)
-    for version in FetchRequest.api.versions:
+    for version in FetchRequest.api.versions[:-1]:  # the last one names topics by id
         first, second = fetched(wire.ask(fetch(topic, 0, 0), version))
         assert (values_in(first.records), first.high_watermark) == (values, 7)
         assert (second.error_code, bytes(second.records)) == (0, b"")

@@ -107,7 +107,9 @@ class Line:
         """version: None for the usual one."""
         api, number = request.api, next(self._numbers)
         version = (
-            self._versions.get(type(request), api.versions[-1]) if version is None else version
+            self._versions.get(type(request), request.newest_version)
+            if version is None
+            else version
         )
         head = struct.pack(">hhih", api.key, version, number, 0)
         tags = codec.NO_TAGS if api.is_flexible(version) else b""

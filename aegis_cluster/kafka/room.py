@@ -1,0 +1,111 @@
+"""Shares the memory of a gateway among its connections.
+
+The idea: the more unsent responses there are, the less the next fetch gets; at last it waits.
+While memory is short, unfinished requests are read in turn, as many as can be finished.
+
+The rule it protects: a client that keeps to the protocol waits, and does not lose its connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final, Protocol
+
+from aegis_cluster import limits
+
+if TYPE_CHECKING:
+    from aegis_cluster.kafka.gateway import Gateway
+
+TURN_S: Final = 1.0
+TURN_BYTES_MIN: Final = 64 * limits.KIB
+"""A request that gets fewer bytes in this time no longer holds up others."""
+_SHARES: Final = 4
+
+
+class Reader(Protocol):
+    """A connection."""
+
+    def go_on(self) -> None: ...
+
+
+class Room:
+    """held: the bytes of unfinished requests and unsent responses. unsent: of the latter."""
+
+    def __init__(self, _gateway: Gateway) -> None:
+        self.held = 0
+        self.unsent = 0
+        self._total = limits.READ_AHEAD_BYTES_TOTAL_MAX
+        self._has_room = asyncio.Event()
+        self._reading: dict[Reader, int] = {}
+        self._waiting: dict[Reader, int] = {}
+        """The bytes that the requests of these connections lack."""
+        self._timer: asyncio.TimerHandle | None = None
+
+    def count(self, held: int, unsent: int) -> None:
+        """Add what a connection holds more than before."""
+        self.held += held
+        self.unsent += unsent
+        if unsent < 0 and self.for_records():
+            self._has_room.set()
+        if held < 0 and self._waiting:
+            self._give_turns()
+
+    # ---- responses
+
+    def for_records(self) -> int:
+        """Return the most bytes for the response to a fetch; 0: not even one batch."""
+        return max(0, self._total // 2 - self.unsent) // _SHARES
+
+    async def wait_for_records(self, seconds: float) -> None:
+        """Wait until a response may have records, or for this time."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not self.for_records():
+                    self._has_room.clear()
+                    await self._has_room.wait()
+
+    # ---- requests
+
+    @property
+    def is_short(self) -> bool:
+        return self.held > self._total * 5 // 8
+
+    def may_read(self, reader: Reader, lacking: int) -> bool:
+        """Whether a connection may read a request that lacks so many bytes. If not, its
+        `go_on` is called when it may."""
+        if not self._reading and not self._waiting and not self.is_short:
+            return True
+        if not lacking or lacking > self._reading.get(reader, lacking):  # its request is finished
+            self.forget(reader)
+        if reader in self._reading:
+            self._reading[reader] = lacking
+        elif lacking:
+            self._waiting[reader] = lacking
+            self._give_turns()
+        return reader not in self._waiting
+
+    def forget(self, reader: Reader) -> None:
+        self._waiting.pop(reader, None)
+        if self._reading.pop(reader, None):
+            self._give_turns()
+
+    def _give_turns(self) -> None:
+        loop = asyncio.get_running_loop()
+        free = self._total * 7 // 8 - self.held - sum(self._reading.values())
+        while self._waiting:
+            reader, lacking = next(iter(self._waiting.items()))
+            if self._reading and lacking > free:
+                break
+            self._reading[reader] = self._waiting.pop(reader)
+            free -= lacking
+            loop.call_soon(reader.go_on)
+        if self._reading and self._timer is None:
+            self._timer = loop.call_later(TURN_S, self._end_turns, dict(self._reading))
+
+    def _end_turns(self, before: dict[Reader, int]) -> None:
+        self._timer = None
+        for reader, lacking in list(self._reading.items()):
+            if reader in before and 0 <= before[reader] - lacking < TURN_BYTES_MIN:
+                del self._reading[reader]
+        self._give_turns()
