@@ -22,6 +22,7 @@ from aegis_cluster.versions import PROGRAM as __version__
 
 if TYPE_CHECKING:
     from aegis_cluster.client.message import BatchReceipt as BatchReceipt
+    from aegis_cluster.client.message import KafkaHeaders as KafkaHeaders
     from aegis_cluster.client.message import Message as Message
     from aegis_cluster.client.message import Offset as Offset
     from aegis_cluster.client.message import PartitionOffsets as PartitionOffsets
@@ -90,7 +91,8 @@ if TYPE_CHECKING:
 _names, _find = later(
     __name__,
     {
-        "client.message": "BatchReceipt Message Offset PartitionOffsets Receipt ReceivedMessage",
+        "client.message": "BatchReceipt KafkaHeaders Message Offset PartitionOffsets Receipt"
+        " ReceivedMessage",
         "client.publish.pending": "Pending",
         "client.publish.producer": "Producer ProducerConfig",
         "client.publish.transaction": "Transaction TransactionOutcome",

@@ -27,10 +27,16 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.options import Kind
 from aegis_cluster.errors import Misuse
-from aegis_cluster.wire.payload import decode_key, decode_payload, encode_key, encode_payload
+from aegis_cluster.wire.payload import (
+    decode_key,
+    decode_payload,
+    encode_key,
+    encode_payload,
+    true_headers,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.wire.batch import Row
@@ -85,6 +91,32 @@ def _warns_without_payload(message: type[M]) -> type[M]:
 
     message.__init__ = __init__  # type: ignore[method-assign, assignment]
     return message
+
+
+class KafkaHeaders(Mapping[str, Any]):
+    """The headers of a record from Kafka, for a copy that is the same byte for byte.
+
+    Names may repeat, values may be None, and a key of `bytes` gets no header of ours. As a mapping
+    it has the last value of each name.
+    """
+
+    def __init__(self, pairs: Iterable[tuple[str, bytes | None]]) -> None:
+        self.pairs = [(name, content) for name, content in pairs]
+        for name, content in self.pairs:
+            if not (
+                isinstance(name, str) and is_unicode(name) and isinstance(content, bytes | None)
+            ):
+                raise Misuse(f"Header {name!r} is {content!r:.60}; give a str with bytes or None.")
+        self._last = dict(self.pairs)
+
+    def __getitem__(self, name: str) -> bytes | None:
+        return self._last[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._last)
+
+    def __len__(self) -> int:
+        return len(self._last)
 
 
 @_warns_without_payload
@@ -371,10 +403,14 @@ def to_row(
     encoded = None
     if key is not None:
         encoded, key_rows = encode_key(key)
-        if key_rows:
+        if key_rows and type(headers) is not KafkaHeaders:
             rows += key_rows
     if headers:
-        rows += _headers(headers)
+        rows += (
+            true_headers(value, headers.pairs)
+            if type(headers) is KafkaHeaders
+            else _headers(headers)
+        )
     return now_ms if timestamp is None else to_ms(timestamp), encoded, value, rows
 
 
@@ -460,7 +496,12 @@ def now_ms() -> int:
 
 
 def from_ms(time_ms: int) -> datetime:
-    return EPOCH + timedelta(milliseconds=time_ms)
+    """Convert milliseconds since 1970. Kafka's clients can write times outside the years 1 to 9999,
+    which become the nearest time that Python has."""
+    try:
+        return EPOCH + timedelta(milliseconds=time_ms)
+    except OverflowError:
+        return datetime.max.replace(tzinfo=UTC) if time_ms > 0 else datetime.min.replace(tzinfo=UTC)
 
 
 Offset.EARLIEST = Offset(_Kind.EARLIEST)

@@ -21,6 +21,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import ProducerFenced, StreamingEngine, TopicNotFound, sync
+from aegis_cluster.testing import simulated
+from aegis_cluster.wire.batch import batch_header, decode_batch, encode_batch
+from tests.kafka.requests import create, fetch, fetched, produce
+from tests.kafka.simulated_broker import SimulatedBroker
 from tests.pages.blocks import ROOT, run
 from tests.waiting import wait_until
 
@@ -77,13 +81,6 @@ def test_the_rows_of_a_frame_keep_their_digits() -> None:
         },
         {"at": None, "real": None, "7": None, "list": []},
     ]
-
-
-def test_a_copy_from_kafka_changes_no_value() -> None:
-    payload_of = example("from_kafka").payload_of
-    assert payload_of(b'{"price": 2.50}') == {"price": 2.5}
-    for value in (b"text", b"\xff", b"null", b"[NaN]", b"0.12345678901234567890", b"", None):
-        assert payload_of(value) == value
 
 
 # ---- into_sql.py
@@ -239,9 +236,9 @@ def test_each_message_is_copied_once_although_two_programs_copy(tmp_path: Path) 
             await asyncio.gather(*tasks, return_exceptions=True)
             found = await engine.history("orders", 10_000)
 
-        assert sorted(message.payload for message in found) == list(range(3000))
+        assert sorted(int(message.payload) for message in found) == list(range(3000))
         for key in {message.key for message in found}:
-            of_key = [message.payload for message in found if message.key == key]
+            of_key = [int(message.payload) for message in found if message.key == key]
             assert of_key == sorted(of_key)
         assert found[0].headers == {"of": "ann"}
 
@@ -255,3 +252,35 @@ def test_the_tests_with_an_engine_pass(tmp_path: Path) -> None:
     tests = str(ROOT / "examples" / "test_with_engine.py")
     options = ["-q", "-c", os.devnull, "--rootdir", str(tmp_path), "-p", "no:cacheprovider"]
     assert "2 passed" in run([sys.executable, "-m", "pytest", *options, tests], tmp_path)
+
+
+def test_a_copy_has_the_configs_and_the_bytes_of_its_source(capsys) -> None:
+    from_kafka = example("from_kafka")
+    configs = {"cleanup.policy": "compact", "retention.ms": "-1", "max.message.bytes": "3000000"}
+    rows = [
+        (5, b"\xff", b'{"a": 0.1234567890123456789012}', [("h", b"1"), ("h", None), ("h", b"3")]),
+        (7, b"deleted", None, []),
+        (9, b"text", b"ours", [("aegis", b"s")]),
+    ]
+
+    async def copy_for_a_while() -> None:
+        options = await from_kafka.options_of(world.kafka, "plans")
+        consumer = from_kafka.AIOKafkaConsumer("plans", bootstrap_servers=world.kafka)
+        async with consumer, StreamingEngine.connect(world.bootstrap) as engine:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(5):
+                    await from_kafka.copy(consumer, "copy", engine, **options)
+
+    with simulated(nodes=1) as world:
+        broker = SimulatedBroker(world)
+        with broker.wire() as wire:
+            wire.ask(create("plans", 3, configs=configs | {"segment.ms": "5000"}))
+            wire.ask(produce("plans", encode_batch(rows), 2))
+            world.run(copy_for_a_while())
+            (data,) = fetched(wire.ask(fetch("copy", 0, first=2)))
+        settings = broker.engine.describe_topic("copy").settings
+    first = data.records[: batch_header(data.records).size]
+    assert [record[1:] for record in decode_batch(first)] == rows
+    assert (settings.cleanup, settings.retention_ms) == ("compact", None)
+    assert settings.max_message_bytes == 3_000_000
+    assert "segment.ms=5000 is not copied" in capsys.readouterr().err
