@@ -14,7 +14,7 @@ import asyncio
 import sys
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, cast
 
 from aiokafka import AIOKafkaConsumer, ConsumerRecord  # comes with aegis-cluster
 from aiokafka.admin import AIOKafkaAdminClient
@@ -50,7 +50,7 @@ async def options_of(servers: str, topic: str) -> dict[str, Any]:
         (reply,) = await admin.describe_configs([ConfigResource(ConfigResourceType.TOPIC, topic)])
     finally:
         await admin.close()
-    ((code, why, _, _, rows),) = reply.resources
+    ((code, why, _, _, rows),) = cast("Any", reply).resources
     if code:
         raise SystemExit(f"Kafka does not tell the configs of {topic} (error {code}): {why}")
     configs = {name: value for name, value, *_ in rows}
