@@ -137,13 +137,15 @@ class MemberReconciler:
         self._seen_index = LogIndex(0)
         self._moving: set[GroupId] = set()
         """Partitions whose members are being changed."""
-        self._started_ms = env.now_ms
+        self._unregistered_ms = 0
+        """Counts only time in which the shard took turns, because a start may take long."""
         self._said: dict[GroupId, str] = {}
 
     def tick(self) -> None:
         """Propose the next change of each partition, and report problems that can't be repaired."""
         env = self._env
         partitions = env.partitions
+        self._unregistered_ms = 0 if self._is_registered else self._unregistered_ms + EVERY_MS
         if env.now_ms < self._look_at_ms and env.table.index == self._seen_index:
             looked_at = [partitions[group] for group in sorted(self._moving & partitions.keys())]
         else:
@@ -213,16 +215,18 @@ class MemberReconciler:
             found.setdefault(METADATA_GROUP, ("__cluster", unregistered))
         return found | self._lost_with_our_disk()
 
+    @property
+    def _is_registered(self) -> bool:
+        me = self._env.context.me
+        known = self._env.table.nodes.get(me.node)
+        return known is not None and known.member == me
+
     def _why_unregistered(self) -> str | None:
-        env = self._env
-        info = env.context.node_info
-        known = env.table.nodes.get(info.node)
-        if known is not None and known.incarnation == info.incarnation:
-            self._started_ms = env.now_ms
-        if env.now_ms - self._started_ms < UNREGISTERED_MS:
+        if self._is_registered or self._unregistered_ms < UNREGISTERED_MS:
             return None
+        node = self._env.context.me.node
         return (
-            f"Node {info.node} waits to join the cluster: no leader of __cluster/0 has registered"
+            f"Node {node} waits to join the cluster: no leader of __cluster/0 has registered"
             " it. A majority of the nodes that hold the cluster's metadata must run, with the data"
             " directories that they had."
         )
