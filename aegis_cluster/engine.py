@@ -296,11 +296,12 @@ class StreamingEngine(EarlierCalls):
         """New links to the cluster, for the event loop that calls this."""
         from aegis_cluster.client.connection.cluster import ClusterClient
 
+        known = self.cluster.metadata.cluster_id if self.session.is_open else ""
         return ClusterClient(
             self._bootstrap,
             keys=self._keys,
             insecure=self.settings.security.insecure,
-            cluster_id=self._cluster_id or "",
+            cluster_id=self._cluster_id or known,
         )
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:

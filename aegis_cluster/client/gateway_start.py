@@ -73,6 +73,7 @@ def cluster_of(given: GatewayArguments) -> ClusterClient:
         routes=OneNodeRoutes(given.nodes[0], given.data) if given.data else None,
         keys=_link_keys(given) if given.key else None,
         insecure=given.insecure,
+        cluster_id=given.cluster_id,
     )
 
 

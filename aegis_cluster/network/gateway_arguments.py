@@ -31,6 +31,8 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """The node that it belongs to."""
     nodes: tuple[str, ...]
     """Control endpoints of the cluster's nodes, its own first."""
+    cluster_id: str = ""
+    """The cluster of that node. Another one may answer at the other endpoints."""
     parent: int = 0
     """The id of the process that starts it, with which it ends."""
     listener: int = 0

@@ -135,6 +135,26 @@ def test_a_link_greets_a_new_process_after_a_refusal() -> None:
     run_on_sockets(test())
 
 
+def test_a_link_stays_with_its_cluster_whatever_answers_at_its_address_later() -> None:
+    async def test() -> None:
+        async with fake_node() as node, link_to(node.endpoint) as link:
+            await link.ready(far())
+            link.expect("fake")
+            await node.close()
+            copy = FakeNode(base_port=node.base_port)
+            copy.answers[Api.HELLO] = lambda _: Hello(1, "peer", "fake-1", 1, "", "", 0).to_fields()
+            try:
+                await until(lambda: link.refusal is not None)
+                assert Hello.from_fields(copy.requests[0].fields).cluster_id == "fake"
+                assert isinstance(link.refusal, WrongCluster)
+                assert isinstance(link.refusal, Unavailable), "callers go on to other nodes"
+                assert not link.is_ready
+            finally:
+                await copy.close()
+
+    run_on_sockets(test())
+
+
 def test_a_link_reconnects_and_reports_requests_under_way_as_unknown() -> None:
     async def test() -> None:
         async with fake_node() as node, link_to(node.endpoint) as link:

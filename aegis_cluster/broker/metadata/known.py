@@ -12,6 +12,7 @@ at most one heartbeat behind, and clients name the index that they need.
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.metadata.fold import MetadataFold
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.reconcile.snapshot_transfer import SnapshotCopies
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.cluster.metadata_table import MetadataTable
+    from aegis_cluster.ids import NodeId
+    from aegis_cluster.wire.descriptions import NodeInfo
     from aegis_cluster.wire.protocol import Reply
 
 CALL_MS: Final = 1_000
@@ -48,6 +51,8 @@ class Metadata:
         self._fold: MetadataFold | None = None
         self.reader: MetadataReader | None = None
         self.is_fresh = False
+        self._inherited: dict[NodeId, NodeInfo] = {}
+        """The nodes as they were registered when the metadata became fresh."""
         self._asking = False
         self._needed: RecordOffset | None = None
         """The controller's high watermark at some time after this process started."""
@@ -63,6 +68,21 @@ class Metadata:
             assert fold is not None, "a shard reads the metadata or holds a replica of it"
             return fold.table
         return reader.table
+
+    def nodes(self) -> list[NodeInfo]:
+        """Return the nodes with the addresses for clients.
+
+        An address that was registered before this start may be one of the original, of which this
+        cluster is a copy. So the node's own file counts until that node has registered again.
+        """
+        peers, nodes = self._env.context.peers, []
+        for node, info in sorted(self.table().nodes.items()):
+            if node <= len(peers) and (not self.is_fresh or self._inherited.get(node) == info):
+                host, base_port = peers[node - 1]
+                nodes.append(replace(info, host=host, base_port=base_port))
+            else:
+                nodes.append(info)
+        return nodes
 
     def tick(self) -> None:
         """Read the metadata elsewhere while the local replica is missing, damaged or behind."""
@@ -101,7 +121,7 @@ class Metadata:
 
     def _caught_up(self) -> None:
         if not self.is_fresh:
-            self.is_fresh = True
+            self.is_fresh, self._inherited = True, dict(self.table().nodes)
             self._on_change()
 
     def _answered(self, reply: Reply | AegisError) -> None:

@@ -129,7 +129,7 @@ class MetadataRequests:
                 self._env.context.cluster_id,
                 table.index,
                 key.node if key else 0,
-                [node_to_fields(info) for _, info in sorted(table.nodes.items())],
+                [node_to_fields(info) for info in self._metadata.nodes()],
                 list(map(self._led, found)),
                 self._finalizing.release,
             )

@@ -251,6 +251,8 @@ class ClusterClient:
             reply = await self._ask_any(asked, deadline)
             try:
                 is_known = self.metadata.merge(reply, topics)
+                for link in self._links.values():  # some were opened before the id was known
+                    link.expect(self.metadata.cluster_id)
             except PeerViolation as error:
                 raise Unavailable(f"A node's reply makes no sense. {error}") from error
 

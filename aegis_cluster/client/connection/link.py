@@ -25,6 +25,7 @@ from aegis_cluster.errors import (
     Unauthorized,
     Unavailable,
     UnsupportedVersion,
+    WrongCluster,
 )
 from aegis_cluster.network.dialer import Dialer
 from aegis_cluster.network.plain_link import is_plain
@@ -65,6 +66,11 @@ _HELLO: Final = 0
 
 class NotAccepted(Unauthorized, Unavailable):
     """The keys of the two ends do not match, so nothing was sent. The link continues to try."""
+
+
+class Stranger(WrongCluster, Unavailable):
+    """Another cluster answers at the address, so nothing was sent. The other nodes can serve, as
+    if this one were down."""
 
 
 class Link:
@@ -117,6 +123,21 @@ class Link:
         self._dial()
 
     # ---- for callers
+
+    def expect(self, cluster_id: str) -> None:
+        """Talk only to this cluster from now on, whatever answers at the address later."""
+        if self._me.cluster_id != cluster_id:
+            self._me = self._me._replace(cluster_id=cluster_id)
+            if self.is_ready and (refusal := self._stranger()) is not None:
+                self.fail(refusal)
+
+    def _stranger(self) -> Stranger | None:
+        if self.hello is None or self._me.cluster_id in ("", self.hello.cluster_id):
+            return None
+        return Stranger(
+            f"The node at {self.endpoint} belongs to cluster {self.hello.cluster_id}, not to"
+            f" {self._me.cluster_id}."
+        )
 
     def patience_s(self, longest: float) -> float:
         """Seconds to wait for the connection before other nodes are asked.
@@ -380,8 +401,11 @@ class Link:
     def _greeted(self, reply: Reply) -> None:
         self._broken_at = None
         self.refusal = error_from_reply(reply.code, reply.fields) if reply.code else None
+        if isinstance(self.refusal, WrongCluster):
+            self.refusal = Stranger(self.refusal.message)
         if self.refusal is None:
             self.hello = Hello.from_fields(reply.fields)
+            self.refusal = self._stranger()
             try:
                 agree(self.hello)
             except UnsupportedVersion as refusal:

@@ -102,7 +102,9 @@ class Metadata:
 
     def merge(self, answer: wire.Metadata, asked: Sequence[str] | None) -> bool:
         """Merge a reply. Returns False, and ignores the reply, if it is older than the present
-        metadata."""
+        metadata, or from another cluster."""
+        if self.cluster_id not in ("", answer.cluster_id):
+            return False
         self.cluster_id = answer.cluster_id
         if answer.index < self.index:
             return False
