@@ -103,6 +103,7 @@ class ShardLoop:
             supervisor=supervisor,
             note_release=note_release,
         )
+        sockets.count_in(store.descriptors)
         self._workers_fd = workers.fd
         sockets.register(self._workers_fd)
         self._supervisor_fd = -1 if supervisor is None else supervisor.fileno()
@@ -155,6 +156,7 @@ class ShardLoop:
         self._sockets.look_around(now_ms)
         for said in self._sockets.cut_off():
             self.shard.violations.say("%s", said)
+        self._store.leave_descriptors()
         self._checkpoint(now_ms)
 
     def _drain(self, listener: Listener) -> None:

@@ -28,7 +28,7 @@ from aegis_cluster.limits import (
 from aegis_cluster.network.tcp_info import Connection
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
 _SHORT_FRAME: Final = 255
 _SHORT_HEADER_BYTES: Final = 2
@@ -47,6 +47,11 @@ SILENT_S: Final = 1.0
 _REVIVAL_S: Final = 2.0
 """After a network failure, delayed bytes may arrive shortly before the connection closes. Such a
 connection still counts as silent."""
+_SURPLUS_S: Final = 10.0
+"""The longest stay of a connection that is turned away. If its handshake were cut, its client would
+blame the keys."""
+_TOLD_S: Final = 0.2
+"""The time in which the reason reaches it."""
 _DROP_S: Final = 10.0
 """The time for which messages of a closed connection are dropped. ZeroMQ gives every connection a
 new identity, so a client that connects again is not affected."""
@@ -93,6 +98,10 @@ class ReadAhead:
         self._closed: list[tuple[int, bool]] = []
         self._silent: set[int] = set()
         """Descriptors of connections that were silent before they were removed."""
+        self.serves: Callable[[], bool] = lambda: True
+        """Whether a new connection may stay."""
+        self.surplus: dict[int, float] = {}
+        """The descriptors of those that may not, with the time at which they are closed."""
         self._now_s = now_s
         self._look_due_s = now_s
         events = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
@@ -112,6 +121,25 @@ class ReadAhead:
     def has_closed(self) -> bool:
         """Whether connections have closed since the last call of `closed`."""
         return bool(self._closed)
+
+    @property
+    def count(self) -> int:
+        """The number of open connections."""
+        return len(self._connections)
+
+    def turns_away(self, frames: Sequence[zmq.Frame]) -> bool:
+        """Whether a message is from a surplus connection, which is then closed soon."""
+        descriptor = self._descriptor_of(frames) if self.surplus else None
+        if descriptor is None or descriptor not in self.surplus:
+            return False
+        self.surplus[descriptor] = min(self.surplus[descriptor], self._now_s + _TOLD_S)
+        return True
+
+    def shed(self, now_s: float) -> None:
+        """Close the surplus connections that are due at this time."""
+        self._follow()
+        for descriptor in [one for one, until in self.surplus.items() if now_s >= until]:
+            self._connections[descriptor].handle.shut()
 
     def is_open(self, descriptor: int) -> bool:
         """Whether the connection is open, as far as is known."""
@@ -133,9 +161,12 @@ class ReadAhead:
             handle = Connection(descriptor)
         except OSError:
             return  # closed already
+        if not self.serves():
+            self.surplus[descriptor] = self._now_s + _SURPLUS_S
         self._connections[descriptor] = _Connection(handle, self._now_s, self._now_s)
 
     def _forget(self, descriptor: int) -> None:
+        self.surplus.pop(descriptor, None)
         connection = self._connections.pop(descriptor, None)
         if connection is not None and (
             connection.is_silent or connection.looked_s - connection.revived_s < _REVIVAL_S
@@ -147,9 +178,8 @@ class ReadAhead:
     def heard(self, frames: Sequence[zmq.Frame]) -> int | None:
         """Count a message that the listener has taken. frames: the first one has the sender.
         Returns the descriptor of its connection; None if ZeroMQ does not know it."""
-        try:
-            descriptor = int(frames[0].get(zmq.SRCFD))
-        except zmq.ZMQError:
+        descriptor = self._descriptor_of(frames)
+        if descriptor is None:
             return None
         if descriptor not in self._connections:
             self._follow()
@@ -157,6 +187,13 @@ class ReadAhead:
         if connection is not None:
             self._count(connection, frames)
         return descriptor
+
+    def _descriptor_of(self, frames: Sequence[zmq.Frame]) -> int | None:
+        """The descriptor of a message's connection; None if ZeroMQ does not know it."""
+        try:
+            return int(frames[0].get(zmq.SRCFD))
+        except zmq.ZMQError:
+            return None
 
     def _count(self, connection: _Connection, frames: Sequence[zmq.Frame]) -> None:
         connection.frame = frames[0]
@@ -183,7 +220,7 @@ class ReadAhead:
         self._now_s = now_s
         if now_s < self._look_due_s:
             return []
-        self._follow()
+        self.shed(now_s)
         if not keep_closed:
             self._closed.clear()
         self._cut = {origin: until for origin, until in self._cut.items() if now_s < until}

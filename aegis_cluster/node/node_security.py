@@ -20,6 +20,8 @@ from aegis_cluster.security.keys import (
     new_pair,
     replace_pair,
 )
+from aegis_cluster.storage.files.disk import RealDisk
+from aegis_cluster.storage.files.reserve import NO_ROOM, with_room
 
 if TYPE_CHECKING:
     from aegis_cluster.config import NodeConfig
@@ -46,7 +48,13 @@ def new_operator(config: NodeConfig) -> PublicKey | None:
     if node_keys(config) is None:
         return None
     pair = new_pair("operator")
-    replace_pair(pair, config.data / OPERATOR_NAME)
+    file = config.data / OPERATOR_NAME
+    try:
+        with_room(RealDisk(), str(config.data), lambda: replace_pair(pair, file))
+    except OSError as error:
+        if error.errno not in NO_ROOM or not file.exists():
+            raise
+        pair = load_pair(file)  # that of the last start
     return pair.public
 
 

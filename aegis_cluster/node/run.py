@@ -28,7 +28,7 @@ from aegis_cluster.node.run_file import remove_run_file, write_run_file
 from aegis_cluster.node.supervisor import Supervisor
 from aegis_cluster.node.view_host import ViewHost
 from aegis_cluster.storage.files.disk import RealDisk
-from aegis_cluster.storage.node_dir import make_room, prepare_node_dir
+from aegis_cluster.storage.node_dir import prepare_node_dir
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -54,7 +54,6 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
     log = NodeLog(config.data, also=sys.stderr.buffer if config.log_to_stderr else None)
     say = partial(log.write, "supervisor")
     try:
-        make_room(disk, directory)
         say(f"{config.name} starts: pid {os.getpid()}, boot {boot_id}")
         write_run_file(config.data, mark_of(os.getpid(), str(config_file)), boot_id=boot_id)
         operator = new_operator(config)

@@ -1,8 +1,8 @@
 """The shard process: `python -m aegis_cluster.node.shard_main`, started by a node's supervisor.
 
 The exit code tells the supervisor what to do: 0 means that the shard was asked to stop; 3 that its
-settings or ports are wrong, so another start would fail too; 4 that the disk failed. Any other code
-is a crash.
+settings or ports are wrong, so another start would fail too; 4 that the disk failed; 5 and 6 that
+it lacks space or descriptors. Any other code is a crash.
 """
 
 from __future__ import annotations
@@ -41,9 +41,16 @@ from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.node.compaction_child import ChildCompactor
 from aegis_cluster.node.identity import load_identity, note_release
 from aegis_cluster.node.node_security import listening_host, node_keys
-from aegis_cluster.node.supervision import EXIT_CONFIG, EXIT_STORAGE
+from aegis_cluster.node.supervision import (
+    EXIT_CONFIG,
+    EXIT_NO_DESCRIPTORS,
+    EXIT_NO_ROOM,
+    EXIT_STORAGE,
+)
 from aegis_cluster.security.keys import PublicKey
 from aegis_cluster.storage.files.disk import RealDisk
+from aegis_cluster.storage.files.reserve import NO_ROOM
+from aegis_cluster.storage.files.shard_disk import NO_DESCRIPTOR
 from aegis_cluster.storage.store import ShardStore
 from aegis_cluster.storage.types import StoreLimits
 
@@ -107,7 +114,7 @@ def open_shard(
         rng=random.Random(),
         supervisor=supervisor,
         compact=compactor,
-        note_release=partial(note_release, disk, str(config.data)),
+        note_release=partial(note_release, store.disk, str(config.data)),
     )
     after_workers.callback(loop.shard.events.close)
     return loop, workers
@@ -189,12 +196,19 @@ def main(arguments: list[str] | None = None) -> int:
         )
     except (ConfigError, StorageFailed) as error:
         log.error("%s", error)  # noqa: TRY400 - people get the sentence
-        return EXIT_CONFIG if isinstance(error, ConfigError) else EXIT_STORAGE
+        return EXIT_CONFIG if isinstance(error, ConfigError) else _storage_code(error)
     except AegisError as error:
         # An unexpected error needs its traceback in the node's log.
         log.error("%s", error, exc_info=not isinstance(error, Refused))  # noqa: TRY400
         return 1
     return 0
+
+
+def _storage_code(error: StorageFailed) -> int:
+    number = error.details.get("errno")
+    if number in NO_DESCRIPTOR:
+        return EXIT_NO_DESCRIPTORS
+    return EXIT_NO_ROOM if number in NO_ROOM else EXIT_STORAGE
 
 
 if __name__ == "__main__":

@@ -31,6 +31,9 @@ EXIT_CONFIG: Final = 3
 EXIT_STORAGE: Final = 4
 """The disk refused a write or a sync. The next start recovers the files."""
 
+EXIT_NO_ROOM: Final = 5
+EXIT_NO_DESCRIPTORS: Final = 6
+
 
 class Phase(Enum):
     """The phases of a node's life. A node never returns to an earlier phase."""
@@ -220,6 +223,8 @@ def exit_reason(code: int) -> str:
     known = {
         EXIT_CONFIG: "ended because its settings are wrong or a port is taken; see the lines above",
         EXIT_STORAGE: "ended because its disk failed",
+        EXIT_NO_ROOM: "ended because its disk has no room even for its own files",
+        EXIT_NO_DESCRIPTORS: "ended because it may open no more files",
     }
     other = f"ended with code {code}" if code >= 0 else f"was ended by signal {-code}"
     return known.get(code, other)

@@ -7,30 +7,18 @@ the work for one shard.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import StorageFailed
-from aegis_cluster.storage.files.manifest import SHARDS_DIR
-from aegis_cluster.storage.files.reserve import Reserve
+from aegis_cluster.storage.files.reserve import with_room
 from aegis_cluster.storage.layout import finish_change, make_node_dirs, settle_layout, write_layout
 from aegis_cluster.storage.store import ShardStore
-from aegis_cluster.storage.types import StoreLimits
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
     from aegis_cluster.storage.journal.checkpoint import GroupState
-
-
-def make_room(disk: Disk, node_dir: str) -> None:
-    """Release the shards' reserves if the disk is too full to start the node.
-
-    The supervisor calls this before it writes anything.
-    """
-    shards = f"{node_dir}/{SHARDS_DIR}"
-    for name in disk.list_dir(shards) if disk.exists(shards) else ():
-        if name.isdecimal():
-            reserve = Reserve(disk, f"{shards}/{name}", StoreLimits().reserve_bytes)
-            reserve.open(disk.free_bytes(node_dir))
+    from aegis_cluster.storage.types import StoreLimits
 
 
 def prepare_node_dir(
@@ -46,7 +34,7 @@ def prepare_node_dir(
     of shards cannot be determined.
     """
     try:
-        _prepare(disk, node_dir, shards, limits)
+        with_room(disk, node_dir, partial(_prepare, disk, node_dir, shards, limits))
     except OSError as error:
         raise StorageFailed(
             f"{node_dir} cannot be laid out for {shards} shards: {error}", errno=error.errno

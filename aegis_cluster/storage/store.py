@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import deque
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from errno import EMFILE, ENAMETOOLONG
+from errno import ENAMETOOLONG
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.errors import Misuse, StorageFailed, invariant
@@ -34,7 +34,8 @@ from aegis_cluster.storage.files.manifest import (
     write_manifests,
 )
 from aegis_cluster.storage.files.marker import Marker, write_marker
-from aegis_cluster.storage.files.reserve import NO_ROOM, Reserve
+from aegis_cluster.storage.files.reserve import NO_ROOM
+from aegis_cluster.storage.files.shard_disk import NO_DESCRIPTOR, ShardDisk
 from aegis_cluster.storage.files.snapshot import (
     ASIDE,
     INCOMING,
@@ -77,6 +78,7 @@ from aegis_cluster.storage.recovery.shard import (
     quarantine,
     recover_shard,
     remove_marker,
+    shorten_journals,
 )
 from aegis_cluster.storage.types import NO_HARD_STATE, HardState, LogPoint, Snapshot, StoreLimits
 
@@ -127,12 +129,20 @@ class ShardStore:
         clock_ms: Callable[[], int],
         limits: StoreLimits | None = None,
     ) -> None:
-        self._disk = disk
         self._node_dir = node_dir
         self._shard = shard
         self._shards = 0
         self._clock_ms = clock_ms
         self.limits = limits or StoreLimits()
+        self._bare_disk = disk
+        self._disk = ShardDisk(
+            disk,
+            shard_dir(node_dir, shard),
+            self.limits.reserve_bytes,
+            logs=lambda: len(self._groups),
+            on_failed_sync=lambda error: self._fail("sync a file to close it", error),
+        )
+        self.descriptors = self._disk.count
         self._handles = HandleCache(self.limits.open_segments)
         self._cache = TailCache(self.limits.tail_cache_bytes)
         self._groups: dict[GroupId, _Group] = {}
@@ -163,7 +173,9 @@ class ShardStore:
         self._journal_files: Journal | None = None
         self.free_bytes = 0
         """The free space at the last check, minus the bytes written since then."""
-        self._reserve = Reserve(disk, shard_dir(node_dir, shard), self.limits.reserve_bytes)
+        self._reserve = self._disk.reserve
+        self._full_looks = 0
+        """The number of checks in a row that have found the disk full."""
         self._free_bytes_ms = 0
         """The time of the last check of the free space."""
 
@@ -182,7 +194,8 @@ class ShardStore:
                 have=shards,
             )
         self._shards = shards
-        self._reserve.open(self._measure_space())
+        self.descriptors.measure()
+        self._reserve.open()
         files = ShardFiles(
             self._disk,
             self._node_dir,
@@ -191,6 +204,7 @@ class ShardStore:
             limits=self.limits,
             handles=self._handles,
         )
+        self._gather_reserve(files)
         found = recover_shard(files, self._cache)
         self._sequence = files.checkpoint.sequence
         self._synced_round = files.rounds.round_max
@@ -206,6 +220,14 @@ class ShardStore:
         self._free_bytes_ms = self._clock_ms() - self.limits.checkpoint_interval_ms
         self._look_at_space(self._clock_ms())
         return found
+
+    def _gather_reserve(self, files: ShardFiles) -> None:
+        """Find space for a start whose reserve is nearly used up."""
+        reserve = self._reserve
+        if files.journal_ends and reserve.is_nearly_empty:
+            reserve.grow(self._measure_space())
+            if reserve.is_nearly_empty:
+                reserve.grow(shorten_journals(files, self.limits))
 
     def recovered(self, group: GroupId) -> RecoveredGroup:
         """Return the group as `recover` would return it now."""
@@ -230,6 +252,11 @@ class ShardStore:
         self._failure = self._failure or StorageFailed("the store is closed")
 
     @property
+    def disk(self) -> Disk:
+        """The disk for other small files of the process, which then need no room either."""
+        return self._disk
+
+    @property
     def failed(self) -> bool:
         """Whether the disk has failed or the store was closed. Further calls raise an error."""
         return self._failure is not None
@@ -242,7 +269,12 @@ class ShardStore:
         Users' appends are then refused (`DiskFull`), so that deletes, offset commits and membership
         changes still work.
         """
-        return not self._reserve.held or self.free_bytes < self.limits.reserve_bytes
+        return not self._reserve.is_whole or self.free_bytes < self.limits.reserve_bytes
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether half of the reserve is used up. The rest is only for making room."""
+        return 2 * self._reserve.left < self.limits.reserve_bytes
 
     @property
     def open_rounds(self) -> tuple[Round, ...]:
@@ -290,7 +322,8 @@ class ShardStore:
             raise self._fail(doing, error) from error
 
     def _fail(self, doing: str, error: OSError) -> StorageFailed:
-        hint = ". Raise the limit of the process (`ulimit -n`)" if error.errno == EMFILE else ""
+        is_short = error.errno in NO_DESCRIPTOR
+        hint = ". Raise the limit of the process (`ulimit -n`)" if is_short else ""
         failure = StorageFailed(
             f"shard {self._shard} stops using its files: {doing}: {error}{hint}",
             shard=self._shard,
@@ -299,7 +332,7 @@ class ShardStore:
         if self._failure is None:
             self._failure = failure
             if error.errno in NO_ROOM:
-                self._reserve.give_up()
+                self._reserve.release_slack()
             self._leave_marker(failure.message)
         return failure
 
@@ -327,10 +360,6 @@ class ShardStore:
         self._check()
         if group in self._groups or group % max(self._shards, 1) != self._shard:
             raise Misuse(f"group {group} cannot be created in shard {self._shard}", group=group)
-
-    def has_room_for_groups(self, count: int) -> bool:
-        """Whether the process may open `count` more logs."""
-        return self._disk.room_for_files(count)
 
     def prepare_groups(self, entries: Sequence[ManifestEntry]) -> dict[GroupId, str]:
         """Create and sync the directories and manifests of new groups. Call `start_group` for each
@@ -375,11 +404,11 @@ class ShardStore:
         return PartitionLog(place, self._cache)
 
     def remove_group(self, group: GroupId) -> None:
-        """Remove a group. This is durable on return; the next checkpoint deletes its files."""
+        """Remove a group, which needs no free space. This is durable on return; the next checkpoint
+        deletes its files."""
         found = self._get(group)
-        entry = found.entry._replace(removing=True)
+        entry = found.entry
         with self._guard(f"remove group {group}"):
-            write_manifest(self._disk, self._node_dir, entry)
             found.log.forget()  # first, so that readers know why the files are missing
             move_to_removed(self._disk, self._node_dir, entry)
         for table in (self._groups, self._touched, self._held, self._changed):
@@ -475,10 +504,16 @@ class ShardStore:
     def has_room_for(self, size: int) -> bool:
         """Whether a snapshot of `size` bytes may be written.
 
-        Twice its size must be free, because logs grow in the meantime and a full disk stops the
-        shard.
+        Twice its size must be free, because logs grow in the meantime. Half of the reserve counts
+        as free, because a log is cut only after a snapshot.
         """
-        return 2 * size <= self.free_bytes
+        free = max(0, self.free_bytes) if self._reserve.is_whole else 0
+        return 2 * size <= free + self._reserve.left // 2
+
+    def takes_last_frames(self, size: int) -> bool:
+        """Whether the full disk takes users' frames that a log cannot go on without. A leader that
+        has had time to hear of the full disk sends no others."""
+        return self._full_looks > 2 and self.has_room_for(size)
 
     def write_snapshot(self, ticket: SnapshotTicket, slices: Sequence[bytes]) -> bool:
         """Write and sync the snapshot to a temporary file. Returns False if the disk is full or the
@@ -525,7 +560,7 @@ class ShardStore:
         """Run one compaction without putting its files in place. Blocks. Raises `CorruptRecord`."""
         with self._guard(f"compaction of group {job.group}"):
             try:
-                return compact(self._disk, job)
+                return compact(self._bare_disk, job)  # it takes nothing from the reserve
             except FileNotFoundError:  # the group was removed, or its log replaced
                 return CompactionResult((), job.clean_to, 0)
 
@@ -908,6 +943,8 @@ class ShardStore:
             self._sync_captured(ticket)
 
     def _sync_captured(self, ticket: Checkpoint) -> None:
+        for entry in ticket.removed:  # first, because the rest may need their space
+            finish_removal(self._disk, self._node_dir, entry)
         for file in {id(file): file for file in ticket.files}.values():
             file.fdatasync()
         self._sync_dirs(ticket.directories)
@@ -915,8 +952,6 @@ class ShardStore:
         ticket.slot.fdatasync()
         for segment in ticket.doomed:
             segment.remove()
-        for entry in ticket.removed:
-            finish_removal(self._disk, self._node_dir, entry)
         ticket.synced = True
 
     def end_checkpoint(self, ticket: Checkpoint) -> None:
@@ -945,7 +980,14 @@ class ShardStore:
                 self.free_bytes = self._measure_space()
                 if self._reserve.update(self.free_bytes):
                     self.free_bytes = self._measure_space()
+                self.descriptors.look()
+                self._disk.trim()
+            self._full_looks = self._full_looks + 1 if self.disk_full else 0
             self._free_bytes_ms = now_ms
+
+    def leave_descriptors(self) -> None:
+        """Close files that connections need the descriptors of."""
+        self._disk.trim()
 
 
 def _parts(frames: Sequence[bytes], bytes_max: int) -> list[tuple[int, int]]:

@@ -41,12 +41,6 @@ class Finding(NamedTuple):
 _COMPACTED: Final = r"(prices|tally\.readings\.changelog|aegis\.cdc)"
 
 KNOWN: Final = {
-    "a node dies in a loop on a disk without a free byte": (
-        r"alive: node \d dies in a loop, in no_free_byte: StorageFailed: .*No space left on device"
-    ),
-    "a node dies in a loop when its descriptors run out": (
-        r"alive: node \d dies in a loop, in few_descriptors: StorageFailed: .*Too many open files"
-    ),
     "a compacted topic grows with every write": (
         rf"(disk|files): node \d: (bytes of )?(segments|indexes) of {_COMPACTED} grow"
         rf"|memory: node \d: log of {_COMPACTED}, "

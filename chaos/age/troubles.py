@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import AegisError, InvalidTopic
-from aegis_cluster.storage.files.disk import LEAST
+from aegis_cluster.storage.files.descriptors import FILES_MIN, SPARE
 from aegis_cluster.storage.types import StoreLimits
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ def few_descriptors(life: Life) -> None:
     node.limits = replace(limits, open_segments=StoreLimits().open_segments)
     node.kill("it gets a limit of open files")
     life.wait(2)
-    node.disk.open_files_max = len(node.disk.open_files[0]) + WIDE + LEAST + CACHED
+    node.disk.open_files_max = len(node.disk.open_files[0]) + WIDE + SPARE + FILES_MIN + CACHED
     keys = [str(number) for number in range(8 * WIDE)]
     values = [bytes(limits.segment_bytes // 8)] * len(keys)
 

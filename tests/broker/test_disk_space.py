@@ -116,7 +116,7 @@ def test_a_full_cluster_can_still_delete_a_topic_and_then_continues() -> None:
     )
     for host in cluster.alive:
         assert host.store is not None
-        assert host.store.free_bytes > 10 * KIB, "the reserve was released"
+        assert not host.store.is_exhausted, "the reserve is kept until it is needed"
     for host in list(cluster.alive):  # a start needs space as well
         cluster.kill(host)
         host.start()
@@ -126,6 +126,7 @@ def test_a_full_cluster_can_still_delete_a_topic_and_then_continues() -> None:
         return not any(host.store is None or host.store.disk_full for host in cluster.alive)
 
     cluster.until(has_room, "the topic's files are gone", 2_000)
+    cluster.until(lambda: not cluster.elect(group).partition(group).others_are_full, "it has heard")
     client = Client(cluster, cluster.elect(group))
     assert client.stored(group, batch(b"more")) == 1
     assert client.read(group) == [b"kept", b"more"]

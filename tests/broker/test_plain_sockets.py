@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import resource
 import socket
 import threading
 from typing import TYPE_CHECKING
@@ -211,22 +210,6 @@ def test_others_hear_from_a_shard_whose_loop_is_busy(shard: Shard) -> None:
     raw = shard.raw()
     while b"PING" not in raw.recv(100):
         pass
-
-
-def test_clients_leave_descriptors_for_the_shard(shard: Shard) -> None:
-    """Their connections wait in the kernel until others end."""
-    assert 0 < shard.sockets._lines_max < resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    shard.sockets._lines_max = 2
-    first, _, third = shard.raw(), shard.raw(), shard.raw(is_greeted=False)
-    for _ in range(5):
-        shard.turn()
-    third.setblocking(False)
-    with pytest.raises(BlockingIOError):
-        third.recv(1)
-    first.close()
-    shard.until("a place", lambda: len(shard.gone) == 1 and len(shard.sockets._lines) == 2)
-    third.setblocking(True)
-    assert third.recv(1) == b"\xff"
 
 
 def test_a_link_to_a_peer_comes_back_after_every_failure(shard: Shard) -> None:

@@ -180,7 +180,7 @@ def test_received_bytes_are_counted_exactly(tmp_path: Path, *, keys: bool) -> No
         for message in messages:
             client.send_multipart(message)
         wait_until(arrived, "all messages")
-        (connection,) = shard._watched[Listener.DATA]._read_ahead._connections.values()
+        (connection,) = shard._watched[Listener.DATA].read_ahead._connections.values()
         received = connection.handle.traffic().received
         assert 0 <= received - connection.taken < 4 * KIB, "the greeting, and some heartbeats"
     finally:

@@ -10,10 +10,10 @@ import pytest
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.ids import GroupId, LogIndex, RecordOffset, Term
 from aegis_cluster.limits import MIB
+from aegis_cluster.storage.files.shard_disk import ShardFile
 from aegis_cluster.storage.log.sparse_index import IndexEntry, SparseIndex
 from aegis_cluster.storage.log.tail_cache import FRAME_OVERHEAD_BYTES, Tail, TailCache, read_meta
 from aegis_cluster.storage.types import LOG_BEGIN, NO_TIME, LogPoint, StoreLimits
-from aegis_cluster.testing.simulator.disk import SimulatedFile
 from aegis_cluster.wire.frame import FrameKind
 from tests.storage.support import (
     SMALL,
@@ -396,10 +396,10 @@ def test_only_the_end_of_a_log_is_kept_in_the_page_cache(
 ) -> None:
     told: dict[int, list[tuple[int, int]]] = {}
 
-    def forget(file: SimulatedFile, start: int, end: int) -> None:
+    def forget(file: ShardFile, start: int, end: int) -> None:
         told.setdefault(id(file), []).append((start, end))
 
-    monkeypatch.setattr(SimulatedFile, "forget", forget)
+    monkeypatch.setattr(ShardFile, "forget", forget)
     limits = StoreLimits(segment_bytes=12 * MIB, page_cache_bytes=kept)
     _, store, log = a_log(limits)
     for _ in range(40):
@@ -431,8 +431,8 @@ def test_only_the_end_of_a_log_is_kept_in_the_page_cache(
 def test_the_disk_starts_early_with_several_large_writes_and_each_is_still_synced(
     syncs_at_once: bool, sizes: list[int], started: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files: list[SimulatedFile] = []
-    monkeypatch.setattr(SimulatedFile, "start_sync", lambda file: files.append(file))
+    files: list[ShardFile] = []
+    monkeypatch.setattr(ShardFile, "start_sync", lambda file: files.append(file))
     store, _ = open_store(new_disk())
     logs = [create_group(store, GroupId(number), "t", number, VOTERS) for number in range(3)]
     store.syncs_at_once = syncs_at_once

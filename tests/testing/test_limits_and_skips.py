@@ -8,7 +8,6 @@ import errno
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.storage.files.disk import LEAST
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.disk import SimulatedDisk
 from aegis_cluster.testing.simulator.scheduler import SECOND, Scheduler
@@ -57,13 +56,13 @@ def test_a_file_has_a_descriptor_until_it_is_closed_or_dropped():
     assert not disk.open_files[None]
 
 
-def test_each_process_has_its_own_limit_and_leaves_some_files_to_others():
+def test_each_process_has_its_own_limit():
     disk = SimulatedDisk()
-    disk.open_files_max = LEAST + 1
+    disk.open_files_max = 5
     file = disk.open("/a", create=True)
-    assert not disk.room_for_files(1)
+    assert disk.descriptors(1) == (1, 5)
     disk.user = 1
-    assert disk.room_for_files(1)
+    assert disk.descriptors(1) == (0, 5)
     file.close()
 
 

@@ -46,8 +46,8 @@ class Connections:
         """Disconnected clients, with the time until which more of their messages may be read."""
         self._silent: set[bytes] = set()
         """The disconnected clients that had sent nothing for a while before."""
-        self._read_ahead = ReadAhead(socket, encrypted=encrypted, now_s=time.monotonic())
-        self.monitor = self._read_ahead.monitor
+        self.read_ahead = ReadAhead(socket, encrypted=encrypted, now_s=time.monotonic())
+        self.monitor = self.read_ahead.monitor
         if watch_ends:
             readiness.register(self.monitor)
 
@@ -56,15 +56,15 @@ class Connections:
 
         Returns false if the message has to be dropped, because its connection was cut.
         """
-        descriptor = self._read_ahead.heard(frames)
+        descriptor = self.read_ahead.heard(frames)
         if self._watch_ends and descriptor is not None:
             self._came_over(descriptor, frames[0].bytes)
-        return not self._read_ahead.is_cut(frames)
+        return not self.read_ahead.is_cut(frames)
 
     @property
     def has_news(self) -> bool:
         """Whether `gone` may have something to report even if the monitor has no new event."""
-        return bool(self._news) or self._read_ahead.has_closed
+        return bool(self._news) or self.read_ahead.has_closed
 
     def gone(self) -> list[bytes]:
         """Return the clients that have disconnected since the last call.
@@ -94,7 +94,7 @@ class Connections:
         before = self._origins.get(descriptor)
         if (
             origin in self._past
-            or not self._read_ahead.is_open(descriptor)
+            or not self.read_ahead.is_open(descriptor)
             or (before is not None and self._is_there(before))
         ):
             self._leaves(origin)
@@ -104,7 +104,7 @@ class Connections:
         self._origins[descriptor] = origin
 
     def _look(self) -> None:
-        for descriptor, was_silent in self._read_ahead.closed():
+        for descriptor, was_silent in self.read_ahead.closed():
             origin = self._origins.pop(descriptor, None)
             if origin is not None:
                 if was_silent:
@@ -131,9 +131,9 @@ class Connections:
 
     def cut(self) -> list[str]:
         """Cut connections that send faster than they are read, and return a sentence about each."""
-        return self._read_ahead.look(time.monotonic(), keep_closed=self._watch_ends)
+        return self.read_ahead.look(time.monotonic(), keep_closed=self._watch_ends)
 
     def close(self) -> None:
         if self._watch_ends:
             self._readiness.unregister(self.monitor)
-        self._read_ahead.close()
+        self.read_ahead.close()

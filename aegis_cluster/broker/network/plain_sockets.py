@@ -39,8 +39,8 @@ if TYPE_CHECKING:
 
 HANDSHAKES_MAX: Final = 1_000
 """Connections whose handshake is under way."""
-SPARE_DESCRIPTORS: Final = 256
-"""Those that connections leave for the shard's files and its own links."""
+SURPLUS_S: Final = 2.0
+"""The time in which a client that is turned away has to greet, if it wants to hear why."""
 ACCEPTED_PER_TURN: Final = 64
 BACKLOG: Final = 1_024
 BEAT_S: Final = HEARTBEAT_MS / 1_000
@@ -121,8 +121,6 @@ class PlainSockets(Sockets):
         """The descriptors of listeners that accept nothing now."""
         self._lines: dict[int, _Line] = {}
         """All connections, by descriptor."""
-        descriptors = system.open_files_limit()
-        self._lines_max = descriptors - min(SPARE_DESCRIPTORS, descriptors // 2)
         self.unsent_answers = self._clients = _Group()
         self.unsent_to_peers = self.links = _Group()
         self._turns: dict[Listener, deque[_Line]] = {listener: deque() for listener in endpoints}
@@ -133,6 +131,8 @@ class PlainSockets(Sockets):
         self._numbers = itertools.count(1)
         self._strangers: dict[_Line, None] = {}
         """The connections whose handshake is under way, the oldest first."""
+        self._surplus: dict[_Line, float] = {}
+        """The connections that are turned away, with the time at which they are closed."""
         self._named: dict[tuple[Listener, bytes], _Line] = {}
         """The connections that have given themselves a name."""
         self._held = 0
@@ -205,7 +205,7 @@ class PlainSockets(Sockets):
     def _accept(self, listener: Listener) -> None:
         handle, now = self._listeners[listener], time.monotonic()
         for _ in range(ACCEPTED_PER_TURN):
-            if len(self._lines) >= self._lines_max:
+            if not self._crowd.accepts(is_peer=listener is Listener.PEERS):
                 self._rest(listener)
                 return
             try:
@@ -229,7 +229,11 @@ class PlainSockets(Sockets):
                 continue
             key = (listener, b"%d" % next(self._numbers))
             who = f"{address[0]}:{address[1]}"
+            served = len(self._clients.lines) - len(self._surplus)
             line = self.watch(link, self._clients, key, self._turns[listener], who)
+            self._crowd.note(len(self._clients.lines))
+            if listener is not Listener.PEERS and not self._crowd.serves(served):
+                self._surplus[line] = now + SURPLUS_S
             self._strangers[line] = None
             if len(self._strangers) > HANDSHAKES_MAX:
                 self._drop(next(iter(self._strangers)))
@@ -276,6 +280,8 @@ class PlainSockets(Sockets):
         """Close a client's connection, or one that is not known yet."""
         self.forget(line)
         line.link.close()
+        self._surplus.pop(line, None)
+        self._crowd.note(len(self._clients.lines))
         listener, origin = line.key
         if line in self._strangers:
             del self._strangers[line]
@@ -382,6 +388,10 @@ class PlainSockets(Sockets):
             return messages
         if link.has_news and (link.is_up or not messages):  # messages come before the end
             self._follow(line, time.monotonic())
+        if messages and line in self._surplus:
+            self._send(line, self._crowd.refusal())
+            self._surplus[line] = 0.0
+            return []
         if line.held != link.held and not link.closed:
             self._hold(line, link.held)
         return [] if link.closed else messages
@@ -438,6 +448,8 @@ class PlainSockets(Sockets):
         if now < self._beat_at:
             return
         self._beat_at = now + BEAT_S
+        for line in [line for line, until in self._surplus.items() if now >= until]:
+            self._drop(line)
         while self._resting:
             self._poller.modify(self._resting.pop(), READ)
         for line in list(self._lines.values()):

@@ -18,6 +18,7 @@ from abc import ABC, abstractmethod
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from aegis_cluster.broker.network.crowd import Crowd
 from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.errors import ConfigError, invariant
 from aegis_cluster.limits import BATCH_BYTES_MAX, MIB
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.network.dialer import Connecting
     from aegis_cluster.security.handshakes import Handshakes
     from aegis_cluster.security.keys import NodeKeys, Reading
+    from aegis_cluster.storage.files.descriptors import Descriptors
     from aegis_cluster.wire.protocol import Part
 
 PART_BYTES_MAX: Final = {
@@ -71,11 +73,16 @@ class Sockets(ABC):
         insecure: allow connections with other machines without keys."""
         self._keys = keys
         self._insecure = insecure
+        self._crowd = Crowd()
         self._peers: dict[PeerKey, Dialer[Any]] = {}
         self._trouble: dict[PeerKey, str | None] = {}
         """The last logged reasons why peers can't be reached."""
         self._peers_due = False
         """Whether `link_events` checks all peers next time, not only those with events."""
+
+    def count_in(self, descriptors: Descriptors) -> None:
+        """Count connections with the shard's other descriptors from now on, and limit them."""
+        self._crowd.descriptors = descriptors
 
     def _check_address(self, listener: Listener, endpoint: str) -> None:
         """Raise `ConfigError` if other machines could reach this address without keys."""

@@ -8,6 +8,8 @@ The rules it protects:
 from __future__ import annotations
 
 import logging
+import math
+import threading
 import time
 from typing import TYPE_CHECKING, Any, Final
 
@@ -35,10 +37,13 @@ if TYPE_CHECKING:
 
     from aegis_cluster.security.handshakes import Handshakes
     from aegis_cluster.security.keys import NodeKeys, Reading
+    from aegis_cluster.storage.files.descriptors import Descriptors
     from aegis_cluster.wire.protocol import Part
 
 KEYS_READ_S: Final = 1.0
 """The interval at which the lists of accepted keys are read."""
+RELIEF_S: Final = 0.005
+"""The time that libzmq gets to close connections whose descriptors a file waits for."""
 DROPPED_AT_ONCE: Final = 1_000
 """The limit for one turn of messages dropped from cut connections."""
 
@@ -85,6 +90,7 @@ class ZeroMQSockets(Sockets):
         self._readiness = Readiness()
         self._ready: set[Source] = set()
         self._endpoints = endpoints
+        self._thread = threading.get_ident()
         self._zap: ZapHandler | None = None
         self._keys_due = time.monotonic() + KEYS_READ_S
         if keys is not None:
@@ -116,7 +122,27 @@ class ZeroMQSockets(Sockets):
                 encrypted=self._keys is not None,
                 watch_ends=listener is Listener.CONTROL,
             )
+            if listener is not Listener.PEERS:
+                self._watched[listener].read_ahead.serves = self._serves
         return socket
+
+    # ---- descriptors: libzmq accepts every connection, so those above the limit are closed again
+
+    def count_in(self, descriptors: Descriptors) -> None:
+        super().count_in(descriptors)
+        if self._watched:
+            descriptors.relieve = self._relieve
+
+    def _serves(self) -> bool:
+        guards = [watched.read_ahead for watched in self._watched.values()]
+        return self._crowd.serves(sum(guard.count - len(guard.surplus) for guard in guards))
+
+    def _relieve(self) -> bool:
+        if threading.get_ident() == self._thread:
+            for watched in self._watched.values():
+                watched.read_ahead.shed(math.inf)
+        time.sleep(RELIEF_S)
+        return True
 
     def listen_also(self, listener: Listener, endpoint: str) -> None:
         """Accept connections at another address within this machine, too."""
@@ -238,8 +264,11 @@ class ZeroMQSockets(Sockets):
             frames = self._receive(socket) if socket in self._ready and not socket.closed else []
             if not frames:
                 return None
-            if watched is None or watched.heard(frames):
+            if watched is not None and not watched.heard(frames):
+                continue
+            if watched is None or not watched.read_ahead.turns_away(frames):
                 return frames[0].bytes, _parts(frames[1:])
+            self.reply(listener, frames[0].bytes, self._crowd.refusal())
         return None
 
     def _receive(self, socket: zmq.Socket[bytes]) -> list[zmq.Frame]:
@@ -268,6 +297,7 @@ class ZeroMQSockets(Sockets):
     def cut_off(self) -> Iterator[str]:
         for watched in self._watched.values():
             yield from watched.cut()
+        self._crowd.note(sum(watched.read_ahead.count for watched in self._watched.values()))
 
     def peer_messages(self, limit: int) -> Iterator[tuple[PeerKey, list[Part]]]:
         for key, peer in list(self._peers.items()):

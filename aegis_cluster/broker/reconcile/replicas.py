@@ -146,7 +146,7 @@ class ReplicaReconciler:
 
     def _prepare(self) -> None:
         """Prepare the directories of the next replicas in a helper thread."""
-        if self._preparing or not self._to_open:
+        if self._preparing or not self._to_open or self._env.store.is_exhausted:
             return
         self._preparing = True
         store = self._env.store
@@ -174,6 +174,7 @@ class ReplicaReconciler:
     def tick(self) -> None:
         """Register this node again until the metadata describes it correctly."""
         env = self._env
+        self._prepare()  # new replicas may have waited for room on the disk
         if env.context.shard != 0 or env.now_ms < self._register_at_ms:
             return
         info = env.context.node_info

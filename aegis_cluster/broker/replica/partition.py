@@ -34,9 +34,11 @@ from aegis_cluster.errors import (
     OutcomeUnknown,
     PeerViolation,
     Refused,
+    Throttled,
     invariant,
 )
 from aegis_cluster.ids import (
+    METADATA_GROUP,
     GroupId,
     LogIndex,
     Member,
@@ -202,6 +204,8 @@ class Partition:
         self.name = name
         self.is_internal = is_internal_topic(name.topic)
         """Whether this is one of the cluster's own logs. They accept writes on a full disk."""
+        self.others_are_full = False
+        """Whether the followers with room on their disks make no majority; see `disks`."""
         self.replica = replica
         self.log = log
         self.state = state
@@ -382,7 +386,7 @@ class Partition:
                 return
         elif isinstance(message, InstallSnapshot) and self._rounds.offered(self, sender, message):
             return
-        if isinstance(message, TimeoutNow) and self._store.disk_full and not self.is_internal:
+        if isinstance(message, TimeoutNow) and self.lacks_room:
             return
         if isinstance(message, PreVoteRequest) and self.leads:
             members = self.replica.membership_at(self.applied)
@@ -408,11 +412,23 @@ class Partition:
         self.step()
         self._copied = None
 
-    def _lacks_room_for(self, request: AppendRequest) -> bool:
-        """Whether a request has users' writes that the full disk can't take."""
-        if not self._store.disk_full or self.is_internal:
+    @property
+    def lacks_room(self) -> bool:
+        """Whether the disk is too full for this log's data. Offsets and acknowledgements may use
+        half of the reserve, and the cluster's metadata all of it."""
+        if not self._store.disk_full:
             return False
-        return any(entry.kind in _NEED_ROOM for entry in request.entries)
+        return not self.is_internal or (self._store.is_exhausted and self.group != METADATA_GROUP)
+
+    def _lacks_room_for(self, request: AppendRequest) -> bool:
+        """Whether a request has writes that the full disk can't take."""
+        if not self.lacks_room:
+            return False
+        size = sum(entry.size for entry in request.entries if entry.kind in _NEED_ROOM)
+        if not size:
+            return False
+        is_needed = not self.is_internal and request.entries[0].index > request.commit_index
+        return not (is_needed and self._store.takes_last_frames(size))
 
     def tick(self) -> None:
         """Run one tick of the shard's clock."""
@@ -455,10 +471,16 @@ class Partition:
     def _check_room(self) -> None:
         if not self.serving:
             raise self.unable()
-        if self._store.disk_full and not self.is_internal:
-            raise DiskFull(
+        if self.lacks_room:
+            kind = Throttled if self.is_internal else DiskFull  # which coordinators' clients retry
+            raise kind(
                 f"The disk of the node that leads {self.name} is full; nothing was written. It"
                 " goes on by itself when there is room."
+            )
+        if self.others_are_full:
+            raise DiskFull(
+                f"Too many replicas of {self.name} have a full disk; nothing was written. It goes"
+                " on by itself when there is room."
             )
 
     def _propose(self, kind: FrameKind, size: int) -> Entry:

@@ -5,7 +5,9 @@ the disk becomes full or has space again. So a leader sends nothing to a followe
 full, and leadership moves to nodes with enough space and fast disks (`leadership`).
 
 While a disk is full, users' batches are refused (`DiskFull`, which a client may retry), and
-followers do not accept them either. Metadata, membership changes and log starts continue.
+followers do not accept them either. Metadata, membership changes and log starts continue. If a
+log has no majority without the full disks, its leader refuses batches too, and sends what it has
+accepted before. Otherwise no log start behind those could be committed to make room.
 
 The rule it protects: this is only advice. Wrong or old information costs time, but never an
 acknowledged record.
@@ -152,19 +154,31 @@ class Disks:
         if is_full or self._holds_back:
             for partition in self._env.partitions.values():
                 if partition.leads and not partition.is_internal:
-                    for member, progress in partition.replica.progress.items():
-                        held = self.is_full(member, partition)
-                        if progress.held != held:
-                            partition.replica.hold(member, held=held)
-                            partition.due()
+                    self._hold(partition)
+                else:
+                    partition.others_are_full = False
         self._holds_back = is_full
+
+    def _hold(self, partition: Partition) -> None:
+        replica = partition.replica
+        full = [member for member in replica.progress if self.is_full(member, partition)]
+        lost = [member for member, progress in replica.progress.items() if progress.link_lost]
+        voters = replica.membership.voters
+        with_room = [member for member in voters if member not in full and member not in lost]
+        are_needed = 2 * len(with_room) <= len(voters) and any(one in full for one in voters)
+        partition.others_are_full = are_needed
+        for member, progress in replica.progress.items():
+            held = member in full and not are_needed
+            if progress.held != held:
+                replica.hold(member, held=held)
+                partition.due()
 
     def report(self) -> list[dict[str, Any]]:
         """Return the problems for a status answer: our full disk, and followers with full disks."""
         lacking: dict[NodeId, list[str]] = {}
         for partition in self._env.partitions.values():
             for member, progress in partition.replica.progress.items():
-                if progress.held:
+                if progress.held or (partition.others_are_full and self.is_full(member, partition)):
                     lacking.setdefault(member.node, []).append(str(partition.name))
         found = [("disk", self._why_full())] if self._env.store.disk_full else []
         found += [

@@ -56,11 +56,24 @@ class Leadership:
         for partition in self._patrol.due(everyone=is_full or is_slow, also=self._steady_since_ms):
             if not partition.serving:
                 self._steady_since_ms.pop(partition.group, None)
-            elif is_full and not partition.is_internal:
-                partition.step_aside()
+            elif partition.lacks_room:
+                self._leave_full_disk(partition)
             elif left and (heir := self._heir(partition, is_slow=is_slow)) is not None:
                 left -= 1
                 partition.step_aside(heir)
+
+    def _leave_full_disk(self, partition: Partition) -> None:
+        """Hand over to a voter with room. Without one, this leader must go on to make room."""
+        replica = partition.replica
+        able = {
+            member: progress.matched
+            for member, progress in replica.progress.items()
+            if member in replica.membership.voters
+            and progress.takes_entries
+            and not self._disks.is_full(member, partition)
+        }
+        if able:
+            partition.step_aside(max(able, key=able.__getitem__))
 
     def _is_slow(self) -> bool:
         """Whether our disk has been slow for a while."""

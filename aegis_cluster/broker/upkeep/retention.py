@@ -9,6 +9,8 @@ Partitions with few writes also have to delete their old records. So a segment o
 the time limit. If even the newest frame is too old, the log starts at its end, and the LOG_START
 frame begins the next segment. The cluster's own logs are cut to their snapshots in the same way.
 
+A follower whose disk is full lags, so it does not get that frame. It asks its leader for the start.
+
 The rules it protects: the start of a log never moves back under any leader. Only data is deleted
 that is committed and durable here, and covered by the snapshot on disk.
 """
@@ -22,11 +24,13 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.broker.upkeep import compaction, scavenging
-from aegis_cluster.errors import Corruption, Refused
+from aegis_cluster.errors import AegisError, Corruption, PeerViolation, Refused
 from aegis_cluster.ids import NO_INDEX, RecordOffset
 from aegis_cluster.storage.log.segment import HEADER_BYTES
 from aegis_cluster.wire import kafka_configs
 from aegis_cluster.wire.frame import decode_header
+from aegis_cluster.wire.messages.base import Results, read, read_result
+from aegis_cluster.wire.messages.records import Fetch, FetchItem, FetchResult
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -34,8 +38,10 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import GroupId, LogIndex
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.wire.descriptions import TopicSettings
+    from aegis_cluster.wire.protocol import Reply
 
 EVERY_MS: Final = 1_000
+CALL_MS: Final = 1_000
 ROLLS_PER_RETENTION: Final = 4
 """A segment spans at most the retention time divided by this."""
 SHORT_SEGMENTS_MAX: Final = 500
@@ -57,7 +63,7 @@ class Retention:
     def tick(self) -> None:
         seen_index, self._seen_index = self._seen_index, self._env.table.index
         has_changed = seen_index != self._seen_index
-        for partition in self._patrol.due(everyone=has_changed):
+        for partition in self._patrol.due(everyone=has_changed or self._env.store.disk_full):
             if not (has_changed or partition.leads or len(partition.log.segments) > 1):
                 continue  # a follower with nothing to delete
             if partition.replica.damaged or partition.log.resetting:
@@ -85,7 +91,9 @@ class Retention:
             if partition.serving and settings.deletes:
                 self._decide(partition, settings)
         if len(partition.log.segments) > 1:
-            self._carry_out(partition)
+            self._carry_out(partition, partition.log_start_offset)
+            if partition.lacks_room and not partition.leads:
+                self._ask_leader(partition)
 
     # ---- on the leader
 
@@ -154,9 +162,23 @@ class Retention:
 
     # ---- on every replica
 
-    def _carry_out(self, partition: Partition) -> None:
-        """Delete the segments below the decided start."""
-        start = partition.log_start_offset
+    def _ask_leader(self, partition: Partition) -> None:
+        env, leader = self._env, partition.replica.linked_leader
+
+        def answered(reply: Reply | AegisError) -> None:
+            if isinstance(reply, AegisError) or not partition.stands or partition.log.resetting:
+                return
+            with suppress(Refused, PeerViolation, Corruption):  # the next check asks again
+                for result in read(Results, reply.fields).results:
+                    start = read_result(FetchResult, result).log_start
+                    self._carry_out(partition, RecordOffset(min(start, partition.high_watermark)))
+
+        if leader is not None:
+            request = Fetch(0, [FetchItem(partition.group, partition.high_watermark, 0)])
+            env.call(env.shard_of(leader.node, partition.group), request, answered, wait_ms=CALL_MS)
+
+    def _carry_out(self, partition: Partition, start: RecordOffset) -> None:
+        """Delete the segments below a start that is committed."""
         below = [s for s in partition.log.segments if s.header.before.offset <= start]
         if len(below) > 1:
             partition.drop_before(below[-1].base_index)

@@ -124,8 +124,9 @@ class Disk(Protocol):
     def free_bytes(self, path: str) -> int:
         """Return the free space in bytes for ordinary processes."""
 
-    def room_for_files(self, count: int) -> bool:
-        """Whether this process may open `count` more files and still have some left for others."""
+    def descriptors(self, more: int) -> tuple[int | None, int]:
+        """Return the number of this process's descriptors, or None if it cannot count them, and
+        their limit. That is raised first, if possible, when `more` would come close to it."""
 
     def lock(self, path: str) -> Lock:
         """Lock `path` for this process. Raises `NotReady` if another process has it."""
@@ -297,8 +298,8 @@ class RealDisk:
     def free_bytes(self, path: str) -> int:
         return shutil.disk_usage(path).free
 
-    def room_for_files(self, count: int) -> bool:
-        return room_for(count)
+    def descriptors(self, more: int) -> tuple[int | None, int]:
+        return count_descriptors(more)
 
     def lock(self, path: str) -> RealLock:
         descriptor = _descriptor(path, os.O_RDWR | os.O_CREAT)
@@ -313,8 +314,9 @@ def _descriptor(path: str, flags: int) -> int:
     try:
         return os.open(path, flags, _FILE_MODE)
     except OSError as error:
-        if error.errno != errno.EMFILE or not room_for(1):
+        if error.errno != errno.EMFILE:
             raise
+    count_descriptors(1)
     return os.open(path, flags, _FILE_MODE)
 
 
@@ -327,6 +329,12 @@ def make_dir_durable(disk: Disk, path: str) -> None:
 
 def remove_tree(disk: Disk, path: str) -> None:
     """Remove a directory and its content."""
+    empty_dir(disk, path)
+    disk.remove_dir(path)
+
+
+def empty_dir(disk: Disk, path: str) -> None:
+    """Remove the content of a directory."""
     for name in disk.list_dir(path):
         child = f"{path}/{name}"
         try:
@@ -335,7 +343,6 @@ def remove_tree(disk: Disk, path: str) -> None:
             disk.remove(child)
         else:
             remove_tree(disk, child)
-    disk.remove_dir(path)
 
 
 # A partition keeps its newest file open, so a thousand partitions need more open files than the
@@ -344,14 +351,12 @@ def remove_tree(disk: Disk, path: str) -> None:
 
 SPARE: Final = 256
 """The number of files, mostly connections, that others must still be able to open."""
-LEAST: Final = 64
-"""The number of files that partitions leave to others if the limit cannot be raised."""
 
 
-def room_for(count: int) -> bool:
-    """Whether `count` more files can be opened, after raising the limit if needed."""
-    limit = system.open_files_limit()
-    used = system.open_files() or limit
-    if used + count + SPARE > limit:
-        limit = system.raise_open_files_limit(max(used + count + SPARE, 2 * limit))
-    return used + count + LEAST <= limit
+def count_descriptors(more: int) -> tuple[int | None, int]:
+    """See `Disk.descriptors`."""
+    used, limit = system.open_files(), system.open_files_limit()
+    wanted = (used or limit) + more + SPARE
+    if wanted > limit:
+        limit = system.raise_open_files_limit(max(wanted, 2 * limit))
+    return used, limit

@@ -3,8 +3,9 @@
 The idea: `manifest/<group>` lists the groups that this node has started and the places of their
 logs. So a listed log that is missing counts as damage and never as a new group.
 
-The rule it protects: only groups that are marked for removal are deleted. The manifest first stores
-the mark durably. A directory without a manifest is moved to `quarantine/`.
+The rule it protects: only groups that are marked for removal are deleted. The mark is the log's
+directory in `removed/`, because moving it there needs no space. A directory in `partitions/`
+without a manifest is moved to `quarantine/`.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ class ManifestEntry(NamedTuple):
     voters: tuple[Member, ...]
     """The first voters. Later changes are frames in the log."""
     removing: bool = False
+    """The mark of a removal, as releases up to 0.2 write it."""
 
     @property
     def directory_name(self) -> str:

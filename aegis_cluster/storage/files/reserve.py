@@ -1,72 +1,134 @@
 """A file that reserves disk space, so that a shard can still work when the disk is full.
 
 The idea: free space alone is not a reserve, because other programs use it too. So each shard keeps
-a file of zeros. When the disk is nearly full, the file is truncated, and its space is used for
-deletes, membership changes, the cluster's metadata and the start of the process. The disk counts as
-full until the file exists again, which needs twice its size in free space. A quota does not show in
-the free space. There, a failed write shows that the disk is full, and a successful reserve shows
-that it has space again.
+a file of zeros. A write that finds no room shortens this file by what it needs, and is repeated at
+once. Space that becomes free goes back into the file, and the disk counts as full until that is
+whole. This also works with a quota, which does not show in the free space.
+
+The rule it protects: the reserve is not given away before it is needed, because the program that
+has filled the disk would take it.
 """
 
 from __future__ import annotations
 
 import errno
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from aegis_cluster.limits import RESERVE_BYTES
+from aegis_cluster.storage.files.manifest import SHARDS_DIR
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from aegis_cluster.storage.files.disk import Disk
+
+T = TypeVar("T")
 
 RESERVE_NAME: Final = "reserve"
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 LOOKS_LEFT_OUT: Final = 30
-"""The number of checks to skip after a failed attempt, which briefly takes space."""
+"""The number of checks to skip after a quota has refused the space, since an attempt briefly takes
+what is left."""
+STEPS: Final = 4_096
+"""The smallest step is the size divided by this: one block, of 16 MB."""
+SLACK: Final = 64
+"""The size divided by this is left free for the node's log, which cannot take from the reserve."""
 
 
 class Reserve:
-    """The reserve of one shard."""
+    """The reserve of one shard. Any thread may take from it."""
 
     def __init__(self, disk: Disk, directory: str, size: int) -> None:
         self._disk = disk
         self._path = f"{directory}/{RESERVE_NAME}"
         self._size = size
-        self.held = False
-        """Whether the file exists with its full size."""
+        self.left = 0
+        """The present size of the file."""
+        self.is_whole = size == 0
         self._left_out = 0
 
-    def open(self, free_bytes: int) -> None:
-        """Use the file from an earlier run, or truncate it if even the start needs its space."""
+    def open(self) -> None:
+        """Use the file from an earlier run."""
         if self._disk.exists(self._path):
-            self.held = self._disk.open(self._path).size() >= self._size
-            self.update(free_bytes, may_take=False)
+            self._note(self._disk.open(self._path).size())
 
-    def update(self, free_bytes: int, *, may_take: bool = True) -> bool:
-        """Take or release the space, depending on what is free. Returns whether it changed."""
-        if self.held and free_bytes < self._size // 2:
-            self._disk.open(self._path).truncate(0)
-            self.held = False
-            return True
-        if may_take and not self.held and free_bytes >= 2 * self._size:
-            self._left_out -= 1
-            return self._left_out < 0 and self._take()
-        return False
+    def _note(self, left: int) -> None:
+        self.left, self.is_whole = left, left >= self._size
 
-    def give_up(self) -> None:
-        """Release the space after a write has failed, because the next start needs some."""
-        if self.held:
-            with suppress(OSError):
-                self._disk.open(self._path).truncate(0)
-            self.held = False
+    @property
+    def is_nearly_empty(self) -> bool:
+        """Whether a start may need more than is left."""
+        return 8 * self.left < self._size
 
-    def _take(self) -> bool:
-        file = self._disk.open(self._path, create=True)
+    def with_room(self, operation: Callable[[], T], size: int = 0) -> T:
+        """Run an operation that may need about `size` bytes, and may be repeated."""
         try:
-            file.allocate(self._size)
+            return operation()
+        except OSError as error:
+            return self.again(error, operation, size)
+
+    def again(self, error: OSError, operation: Callable[[], T], size: int) -> T:
+        """Repeat an operation that has failed for lack of space, with more of the reserve each
+        time. Raises any other error, and this one when nothing is left."""
+        step = max(size, self._size // STEPS, 1)
+        while error.errno in NO_ROOM and self.release(step):
+            try:
+                return operation()
+            except OSError as next_error:
+                error, step = next_error, 2 * step
+        raise error
+
+    def release(self, size: int) -> bool:
+        """Free up to `size` bytes. Returns False if there are none."""
+        if not self.left:
+            return False
+        file = self._disk.open(self._path)
+        self._note(max(0, file.size() - size))
+        file.truncate(self.left)
+        return True
+
+    def release_slack(self) -> None:
+        """Free a little for writes that cannot be repeated."""
+        with suppress(OSError):
+            self.release(self._size // SLACK)
+
+    def update(self, free_bytes: int) -> bool:
+        """Take back the space that is free. Returns whether the file has changed."""
+        spare = free_bytes - self._size // SLACK
+        if self.is_whole and spare < 0:
+            self.release_slack()
+            return True
+        self._left_out -= 1
+        if self.is_whole or spare <= 0 or self._left_out >= 0:
+            return False
+        self.grow(spare)
+        if not self.is_whole and free_bytes >= 2 * self._size:
+            self._left_out = LOOKS_LEFT_OUT
+        return True
+
+    def grow(self, more: int) -> None:
+        """Take back up to `more` bytes."""
+        size = min(self._size, self.left + more)
+        try:
+            file = self._disk.open(self._path, create=True)
+            try:
+                file.allocate(size)
+            finally:  # what a failed attempt has got is kept
+                self._note(file.size())
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
-            file.truncate(0)
-            self._left_out = LOOKS_LEFT_OUT
-            return False
-        self.held = True
-        return True
+
+
+def with_room(disk: Disk, node_dir: str, write: Callable[[], T]) -> T:
+    """Run a write that may be repeated, before any shard starts. On a full disk it takes what it
+    needs from the shards' reserves. Raises `OSError`."""
+    shards = f"{node_dir}/{SHARDS_DIR}"
+    for name in disk.list_dir(shards) if disk.exists(shards) else ():
+        if name.isdecimal():
+            reserve = Reserve(disk, f"{shards}/{name}", RESERVE_BYTES)
+            reserve.open()
+            write = partial(reserve.with_room, write)
+    return write()

@@ -109,6 +109,14 @@ class ReadTicket:
 
     def read(self) -> ReadResult:
         """Read at least one frame. Raises `CorruptLog` if the frames are damaged."""
+        try:
+            return self._read()
+        except FileNotFoundError:  # it was closed for lack of descriptors, and removed since
+            if not self.segment.removed:
+                raise
+            raise self.log.out_of_range(self.first, self.last) from None
+
+    def _read(self) -> ReadResult:
         position, chain = self._find_first()
         size = min(max(self.bytes_max, FRAME_HEADER_BYTES), self.end - position)
         data = self.file.pread(size, position)

@@ -18,6 +18,7 @@ from aegis_cluster.ids import GroupId, LogIndex
 from aegis_cluster.storage.files.manifest import (
     NODE_DIRS,
     PARTITIONS_DIR,
+    REMOVED_DIR,
     ManifestEntry,
     entry_from_directory,
     list_manifest,
@@ -31,6 +32,7 @@ from aegis_cluster.storage.journal.journal import (
     JOURNAL_NAMES,
     FoundRound,
     read_journal,
+    round_bytes,
     scan_journal,
 )
 from aegis_cluster.storage.journal.replay import GroupReplay, choose_rounds, replay
@@ -137,6 +139,8 @@ class ShardFiles:
         """Groups whose removal has begun."""
         self.strays: list[str] = []
         """Log directories without a manifest."""
+        self.journal_ends: dict[str, int] = {}
+        """The end of the rounds that still count in each journal, by its path."""
         self.shard = shard
         self._shards = shards
         self._limits, self._handles = limits, handles
@@ -178,6 +182,10 @@ class ShardFiles:
                 entries[guessed.group] = guessed
             else:
                 self.strays.append(name)
+        for name in self.disk.list_dir(f"{self.node_dir}/{REMOVED_DIR}"):
+            guessed = entry_from_directory(name)
+            if guessed is not None and self._is_mine(guessed.group):
+                entries[guessed.group] = entries.get(guessed.group, guessed)._replace(removing=True)
         self.removing = [entry for entry in entries.values() if entry.removing]
         kept = [entries[group] for group in sorted(entries) if not entries[group].removing]
         return kept, unreadable
@@ -201,7 +209,10 @@ class ShardFiles:
             if self.disk.exists(path):
                 file = self.disk.open(path)
                 file.fdatasync()
-                found += scan_journal(read_journal(file), file=path, generation_min=generation)
+                rounds = scan_journal(read_journal(file), file=path, generation_min=generation)
+                ends = (one.position + round_bytes(one.header.body_size, 0) for one in rounds)
+                self.journal_ends[path] = max(ends, default=0)
+                found += rounds
             elif generation > 0:
                 self.troubles.append(Trouble(path, 0, "the journal is missing"))
         return found

@@ -10,11 +10,11 @@ it, so nothing is changed before the journal is synced.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.ids import NO_INDEX, LogIndex, Term
 from aegis_cluster.limits import FILE_NAME_BYTES_MAX
-from aegis_cluster.storage.files.disk import remove_tree
+from aegis_cluster.storage.files.disk import empty_dir, make_dir_durable
 from aegis_cluster.storage.files.manifest import (
     PARTITIONS_DIR,
     QUARANTINE_DIR,
@@ -24,6 +24,7 @@ from aegis_cluster.storage.files.manifest import (
     partition_dir,
 )
 from aegis_cluster.storage.files.marker import marker_path
+from aegis_cluster.storage.files.reserve import NO_ROOM
 from aegis_cluster.storage.journal.checkpoint import GroupState, LastSegment
 from aegis_cluster.storage.journal.journal import JOURNAL_NAMES, Journal
 from aegis_cluster.storage.log.partition_log import PartitionLog
@@ -36,6 +37,9 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.log.tail_cache import TailCache
     from aegis_cluster.storage.recovery.judge import GroupFiles, ShardFiles
     from aegis_cluster.storage.types import StoreLimits
+
+SHORT_JOURNAL: Final = 8
+"""On a full disk, a journal may have its first size divided by this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,15 +155,44 @@ def open_journal(shard: ShardFiles, limits: StoreLimits) -> Journal:
         file = disk.open(f"{shard.directory}/{name}", create=True)
         size = file.size()
         if size < least:
-            file.allocate(least, written=least)
-            file.fdatasync()
+            size = _extended(file, least, disk.free_bytes(shard.directory) - limits.reserve_bytes)
         files.append(file)
-        sizes.append(max(size, least))
+        sizes.append(size)
     disk.sync_dir(shard.directory)
     journal = Journal(files, sizes, limits.journal_bytes)
     journal.last_round = shard.rounds.round_max
     journal.start_generation(shard.rounds.generation_max + 1)
     return journal
+
+
+def _extended(journal: File, size: int, room: int) -> int:
+    """Extend a journal, and return its size. A short one is enough while the disk is full."""
+    have = journal.size()
+    is_enough = have >= size // SHORT_JOURNAL
+    if is_enough and room < size:
+        return have
+    try:
+        journal.allocate(size, written=size)
+    except OSError as error:
+        if error.errno not in NO_ROOM or not is_enough:
+            raise
+        journal.truncate(have)
+    journal.fdatasync()
+    return journal.size()
+
+
+def shorten_journals(shard: ShardFiles, limits: StoreLimits) -> int:
+    """Free the unused ends of the journals, as the last resort of a start without a reserve. They
+    grow again when there is room. Returns the number of bytes."""
+    short = min(limits.new_journal_bytes, limits.journal_bytes) // SHORT_JOURNAL
+    freed = 0
+    for path, used in shard.journal_ends.items():
+        file, size = shard.disk.open(path), max(short, used)
+        if file.size() > size:
+            freed += file.size() - size
+            file.truncate(size)
+            file.fdatasync()
+    return freed
 
 
 def remove_marker(disk: Disk, directory: str) -> None:
@@ -179,11 +212,12 @@ def quarantine(disk: Disk, node_dir: str, name: str) -> None:
 
 
 def move_to_removed(disk: Disk, node_dir: str, entry: ManifestEntry) -> None:
-    """Move the log's directory out of `partitions/`, after its manifest was marked."""
-    source = partition_dir(node_dir, entry)
+    """Move the log's directory out of `partitions/`, which marks its group as removed."""
+    source, target = partition_dir(node_dir, entry), removed_dir(node_dir, entry)
     if disk.exists(source):
-        disk.rename(source, removed_dir(node_dir, entry))
+        disk.rename(source, target)
         disk.sync_dir(f"{node_dir}/{PARTITIONS_DIR}")
+    make_dir_durable(disk, target)  # a damaged log may have had none
 
 
 def removed_dir(node_dir: str, entry: ManifestEntry) -> str:
@@ -192,13 +226,16 @@ def removed_dir(node_dir: str, entry: ManifestEntry) -> str:
 
 
 def finish_removal(disk: Disk, node_dir: str, entry: ManifestEntry) -> None:
-    """Delete a removed group's files, and its manifest last."""
-    move_to_removed(disk, node_dir, entry)
+    """Delete a removed group's files, then its manifest, and last the directory that marks it."""
+    if disk.exists(partition_dir(node_dir, entry)):  # older releases mark the manifest first
+        move_to_removed(disk, node_dir, entry)
     target = removed_dir(node_dir, entry)
     if disk.exists(target):
-        remove_tree(disk, target)
-        disk.sync_dir(f"{node_dir}/{REMOVED_DIR}")
+        empty_dir(disk, target)
     path = manifest_path(node_dir, entry.group)
     if disk.exists(path):
         disk.remove(path)
         disk.sync_dir(path.rpartition("/")[0])
+    if disk.exists(target):
+        disk.remove_dir(target)
+        disk.sync_dir(f"{node_dir}/{REMOVED_DIR}")

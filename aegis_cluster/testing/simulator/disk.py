@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from weakref import WeakKeyDictionary
 
 from aegis_cluster.errors import NotReady
-from aegis_cluster.storage.files.disk import LEAST
+from aegis_cluster.storage.files.descriptors import UNLIMITED
 
 if TYPE_CHECKING:
     import random
@@ -295,6 +295,9 @@ class SimulatedDisk:
     def write_part(self, inode: _Inode, data: bytes, position: int) -> None:
         """Write the first half of the data, as a failed write may do."""
         half = data[: len(data) // 2]
+        if self.capacity is not None:
+            free = max(0, self.capacity - self.used())
+            half = half[: max(0, len(inode.content) + free - position)]
         if half and position <= len(inode.content):
             self.write(inode, half, position)
 
@@ -432,8 +435,12 @@ class SimulatedDisk:
         self.operate("free_bytes", path)
         return 1 << 40 if self.capacity is None else max(0, self.capacity - self.used())
 
+    def descriptors(self, more: int) -> tuple[int, int]:
+        return len(self.open_files[self.user]), self.open_files_max or UNLIMITED
+
     def room_for_files(self, count: int) -> bool:
-        return self._may_open(count + LEAST)
+        """For the stores of releases up to 0.2."""
+        return self._may_open(count)
 
     def _may_open(self, count: int) -> bool:
         limit = self.open_files_max

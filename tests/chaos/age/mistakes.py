@@ -21,6 +21,10 @@ from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import ACK
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.storage import store
+from aegis_cluster.storage.files.manifest import write_manifest
+from aegis_cluster.storage.files.reserve import Reserve
+from aegis_cluster.storage.files.shard_disk import ShardDisk
 from aegis_cluster.storage.log.segment import HandleCache
 from aegis_cluster.storage.store import ShardStore
 
@@ -98,6 +102,28 @@ def tombstones_never_expire(patch):
 
 def the_files_of_deleted_topics_stay(patch):
     _after(patch, ShardStore, "remove_group", lambda self, _: self._removed.pop())
+
+
+def making_room_needs_room(patch):
+    """The reserve is given away as soon as the disk is full, and a removal begins with a write."""
+    move_to_removed = store.move_to_removed
+
+    def give_away(self, free_bytes):
+        if 2 * free_bytes < self.left:
+            self.release(self.left)
+
+    def mark_first(disk, node_dir, entry):
+        write_manifest(disk, node_dir, entry._replace(removing=True))
+        move_to_removed(disk, node_dir, entry)
+
+    update = Reserve.update
+    patch.setattr(Reserve, "update", lambda *both: give_away(*both) or update(*both))
+    patch.setattr(store, "move_to_removed", mark_first)
+    patch.setattr(store, "shorten_journals", lambda *_: 0)
+
+
+def files_are_never_closed_for_others(patch):
+    patch.setattr(ShardDisk, "_close", lambda *_: 0)
 
 
 def removed_segments_stay_open(patch):

@@ -64,6 +64,16 @@ MISTAKES = [
         Plan(nodes=1, absences=(absences.PutOffAndKept,)),
         "vanished: the job that was put off within its retention does not come back",
     ),
+    (
+        planted.making_room_needs_room,
+        Plan(residents=(residents.Resident,), troubles={1: troubles.no_free_byte}),
+        "alive: node . dies in a loop, in no_free_byte: .*No space left on device",
+    ),
+    (
+        planted.files_are_never_closed_for_others,
+        Plan(residents=(residents.Resident,), troubles={1: troubles.few_descriptors}),
+        "alive: node . dies in a loop, in few_descriptors: .*Too many open files",
+    ),
     (planted.expired_segments_stay_on_the_disk, READER, "disk: node 1: bytes of segments of news"),
     (
         planted.tombstones_never_expire,

@@ -1,0 +1,161 @@
+"""Another program takes every byte that becomes free. Each way of making room still works."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from aegis_cluster.errors import DiskFull, Throttled
+from aegis_cluster.limits import KIB
+from aegis_cluster.wire.descriptions import TopicSettings
+from aegis_cluster.wire.partitioner import partition_for
+from aegis_cluster.wire.protocol import Api
+from tests.broker.harness import DIRECTORY, SMALL, Client, Cluster, batch, topic_fields
+
+LIMITS = replace(SMALL, reserve_bytes=32 * KIB, segment_bytes=8 * KIB)
+RECORDS = 60
+
+
+def filled(nodes):
+    cluster = Cluster(nodes, limits=LIMITS)
+    group = cluster.topic("old", replicas=nodes, settings=TopicSettings()).partitions[0].group
+    client = Client(cluster, cluster.elect(group))
+    for _ in range(RECORDS):
+        client.stored(group, batch(bytes(1_000)))
+    cluster.tick(20)
+    return cluster, group
+
+
+def starve(cluster, hosts, ticks=60):
+    for _ in range(ticks):
+        for host in hosts:
+            host.disk.capacity = host.disk.used()
+        cluster.tick()
+
+
+def held(host):
+    return sum(len(data) for path, data in host.disk.files().items() if "/old-" in path)
+
+
+def is_freed(cluster, hosts):
+    for _ in range(40):
+        starve(cluster, hosts, 10)
+        if all(held(host) < 20 * KIB for host in hosts):
+            return True
+    return False
+
+
+def delete_topic(cluster, _):
+    assert Client(cluster, cluster.elect()).ask(Api.DELETE_TOPIC, ["old"]).code == 0
+
+
+def alter(cluster, **settings):
+    assert Client(cluster, cluster.elect()).ask(Api.ALTER_TOPIC, ["old", None, settings]).code == 0
+
+
+def shorten_time(cluster, _):
+    alter(cluster, retention_ms=1_000)
+
+
+def shorten_size(cluster, _):
+    alter(cluster, retention_bytes=8 * KIB)
+
+
+def delete_records(cluster, group):
+    def is_done():
+        leader = cluster.leader(group)
+        return leader and Client(cluster, leader).ask(Api.DELETE_RECORDS, [group, 55]).code == 0
+
+    cluster.until(is_done, "the records are deleted")
+
+
+WAYS = pytest.mark.parametrize("way", [delete_topic, shorten_time, shorten_size, delete_records])
+
+
+@WAYS
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.simulation)])
+def test_room_is_made_after_a_start_on_full_disks(way, nodes):
+    cluster, group = filled(nodes)
+    starve(cluster, cluster.alive)
+    for host in cluster.alive:
+        cluster.kill(host)
+        host.start()
+    starve(cluster, cluster.alive)
+    way(cluster, group)
+    assert is_freed(cluster, cluster.alive)
+
+
+@WAYS
+@pytest.mark.simulation
+def test_room_is_made_on_a_full_follower_that_lags(way):
+    cluster, group = filled(3)
+    full = cluster.followers(group)[0]
+    starve(cluster, [full])
+    Client(cluster, cluster.elect(group)).stored(group, batch(b"not on the full disk"))
+    way(cluster, group)
+    assert is_freed(cluster, [full])
+
+
+@pytest.mark.simulation
+def test_room_is_made_behind_messages_that_full_followers_have_not_taken():
+    cluster, group = filled(3)
+    leader, followers = cluster.elect(group), cluster.followers(group)
+    cluster.isolate(leader.key.node)
+    client = Client(cluster, leader)
+    client.produce(group, batch(b"accepted in the last moment"))
+    for host in followers:
+        host.disk.capacity = host.disk.used()
+        host.store.checkpoint_due(cluster.now_ms + LIMITS.checkpoint_interval_ms)
+        assert host.store.disk_full
+    cluster.settle()
+    cluster.heal()
+    starve(cluster, followers, 100)
+    number = client.produce(group, batch(b"refused"))
+    cluster.until(lambda: client.reply(number) is not None, "an answer")
+    assert isinstance(client.outcome(number), DiskFull)
+    shorten_size(cluster, group)
+    assert is_freed(cluster, followers)
+
+
+@WAYS
+def test_a_node_starts_and_makes_room_without_a_reserve(way):
+    """Releases up to 0.2 leave a full disk like this."""
+    cluster, group = filled(1)
+    (host,) = cluster.alive
+    cluster.kill(host)
+    host.disk.cut(f"{DIRECTORY}/shards/0/reserve", 0)
+    host.disk.capacity = host.disk.used()
+    host.start()
+    starve(cluster, [host])
+    way(cluster, group)
+    assert is_freed(cluster, [host])
+    host.disk.capacity = None
+    cluster.until(lambda: not host.store.disk_full, "it has room again")
+    other = cluster.topic("new", replicas=1).partitions[0].group
+    assert Client(cluster, host).stored(other, batch(bytes(5 * KIB))) == 0
+
+
+def test_offsets_and_new_partitions_leave_half_of_the_reserve():
+    cluster, group = filled(1)
+    (host,) = cluster.alive
+    client = Client(cluster, host)
+    assert client.ask(Api.INTERNAL_TOPIC, ["__groups"]).code == 0
+    placed = host.alive.table.topics["__groups"].partitions
+    cluster.elect(placed[partition_for(b"g", len(placed))].group)
+    starve(cluster, [host])
+    commits = 0
+    while not host.store.is_exhausted:
+        commits += 1
+        rows = [["old", number, commits, group] for number in range(50)]
+        assert client.ask(Api.GROUP_COMMIT, ["g", "", "", 0, 0, rows]).code == 0
+        starve(cluster, [host], 1)
+    assert commits > 10
+    refusal = client.refusal(Api.GROUP_COMMIT, ["g", "", "", 0, 0, [["old", 0, 0, group]]])
+    assert isinstance(refusal, Throttled)
+    assert "is full" in str(refusal)
+    assert client.ask(Api.CREATE_TOPIC, topic_fields("wide", 100, 1)).code == 0
+    delete_topic(cluster, group)
+    assert is_freed(cluster, [host])
+    host.disk.capacity = None
+    cluster.elect(host.alive.table.topics["wide"].partitions[-1].group)
