@@ -88,3 +88,8 @@ class TopicPartition(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.topic}/{self.partition}"
+
+
+def origin_of(cluster_id: str) -> str:
+    """The id with which a cluster was created. That of a copy has an ending; see `node.copies`."""
+    return cluster_id.partition("-")[0]

@@ -212,6 +212,12 @@ LONG_CONFIGS: Final = Addition(
 RANDOM_TOPIC_IDS: Final = Addition(
     "topics in `__cluster`, its snapshots and replies", "a random id for Kafka's clients", 3
 )
+HOME: Final = Addition(
+    "a node's directory",
+    "the file `home`, by which a copy is recognised; an ending for the cluster id of a copy",
+    3,
+    True,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

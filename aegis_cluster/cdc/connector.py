@@ -33,6 +33,7 @@ from aegis_cluster.errors import (
     MessageTooLarge,
     OutcomeUnknown,
 )
+from aegis_cluster.ids import origin_of
 from aegis_cluster.wire.batch import BatchBuilder
 from aegis_cluster.wire.partitioner import partition_for
 
@@ -188,7 +189,7 @@ class Connector:
             epoch = max(epoch, lease.token)
         found = await feed.fence(epoch, uuid.uuid4().hex, self._engine.deadline(None))
         points = [PartitionPoint(point.position, point.mark) for point in found]
-        identity = f"{self._engine.cluster.metadata.cluster_id}/{self._info.name}"
+        identity = f"{origin_of(self._engine.cluster.metadata.cluster_id)}/{self._info.name}"
         try:
             await self._source.open(identity, points, self._rows_max)
             self._set_role("running")

@@ -112,8 +112,8 @@ def _what_runs() -> str:
 @click.option(
     "--base-port",
     type=int,
-    help="Node n uses ports from this + 100 n on: 7101 for node 1 by default.  [default: as in"
-    " ./nodes, or 7000]",
+    help="Node n uses ports from this + 100 n on: 7101 for node 1 by default. A stopped"
+    " cluster, such as a copy, moves to these ports.  [default: as in ./nodes, or 7000]",
 )
 @click.option("--secure", is_flag=True, help="Encrypt the connections of nodes and clients.")
 @http_options

@@ -281,9 +281,11 @@ async def _ask(
     )
 
 
-def step_down(endpoint: str, timeout: float, keys: LinkKeys | None = None) -> None:
+def step_down(
+    endpoint: str, timeout: float, keys: LinkKeys | None = None, cluster_id: str = ""
+) -> None:
     """Ask the shard at this control endpoint to transfer its leaderships."""
     from aegis_cluster.client.connection.status import step_down as ask
 
     # A supervisor only asks its own shards; the node's file was checked when it started.
-    asyncio.run(ask(endpoint, timeout, keys=keys, insecure=keys is None))
+    asyncio.run(ask(endpoint, timeout, keys=keys, insecure=keys is None, cluster_id=cluster_id))

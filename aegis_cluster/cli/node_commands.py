@@ -59,11 +59,14 @@ def health(config_file: Path, timeout_ms: int) -> None:
       aegis node health --config nodes/node-1.toml
     """
     from aegis_cluster.client.connection.status import shard_status
-    from aegis_cluster.node.here import cluster_id_in
+    from aegis_cluster.node.here import runs_here
+    from aegis_cluster.node.identity import cluster_id_in
     from aegis_cluster.node.node_security import operator_links
 
     config = load_node_config(config_file.absolute())
     links = operator_links(config)
+    if runs_here(config.data) is False:  # the original of a copy may answer at its ports
+        raise CommandFailed(f"{config.name} does not run.")
     for shard in range(config.shards):
         endpoint = config.control_endpoint(ShardId(shard))
         status = asyncio.run(

@@ -39,7 +39,7 @@ def format_files(files: Sequence[Path], join: str | None) -> list[tuple[NodeConf
     folder = nodes[0].file.parent
     if join is None:
         check_one_cluster(nodes)
-    elif not re.fullmatch(r"[0-9a-f]{32}", join):
+    elif not re.fullmatch(r"[0-9a-f]{32}(-[0-9a-f]{8})?", join):
         raise ConfigError(
             f"{join[:80]!r} is not a cluster's id, which has 32 hexadecimal digits; `aegis cluster"
             " status --json` shows it as `cluster_id`"

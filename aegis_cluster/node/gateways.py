@@ -77,12 +77,13 @@ def gateways_of(config: NodeConfig) -> list[Gateway]:
     return found
 
 
-def arguments_of(config: NodeConfig) -> GatewayArguments:
+def arguments_of(config: NodeConfig, cluster_id: str = "") -> GatewayArguments:
     """Return what all gateways of a node are told."""
     others = [control_endpoint(*peer) for peer in config.peers if peer != config.address]
     plain = GatewayArguments(
         node=config.node_id,
         nodes=(config.endpoint, *others),
+        cluster_id=cluster_id,
         insecure=config.insecure,
         first_join_ms=config.kafka_first_join_ms,
         create_topics=config.kafka_create_topics,

@@ -2,25 +2,28 @@
 
 The rule it protects: a command in a directory reaches the cluster of that directory or none.
 Clusters on one machine may use the same ports at different times, so an address does not identify a
-cluster. The identity in the nodes' data does.
+cluster. Nor does the id in the nodes' data alone, because a copy has it too until it is started. So
+a node of this directory must run, which holds the lock on its data.
 """
 
 from __future__ import annotations
 
 import socket
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.errors import AegisError, Unavailable
-from aegis_cluster.node.identity import IDENTITY_NAME, read_identity
+from aegis_cluster.basics import system
+from aegis_cluster.config import is_loopback
+from aegis_cluster.errors import Unavailable
+from aegis_cluster.node.copies import original_of
+from aegis_cluster.node.identity import IDENTITY_NAME, LOCK_NAME, cluster_id_in
 from aegis_cluster.node.node_files import bootstrap_of, load_nodes
 from aegis_cluster.node.run_file import running_mark
-from aegis_cluster.storage.inspect.read_only import ReadOnlyDisk
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster.config import NodeConfig
+    from aegis_cluster.node.node_files import LocalNode
 
 _CONNECT_S: Final = 0.2
 
@@ -40,17 +43,9 @@ def cluster_here(directory: Path) -> Here:
     """
     nodes = load_nodes(directory)
     ids = [cluster_id_in(node.config.data) for node in nodes]
-    if all(ids) and not any(_may_run(node.config) for node in nodes):
+    if _is_stopped(nodes):
         raise Unavailable("The cluster of this directory is stopped; `aegis cluster up` starts it.")
     return Here(bootstrap_of(nodes), next(filter(None, ids), ""))
-
-
-def cluster_id_in(data: Path) -> str:
-    """Return the id of the cluster that a node's data belongs to, or "" if we cannot read it."""
-    with suppress(AegisError, OSError):
-        identity = read_identity(ReadOnlyDisk(), str(data))
-        return "" if identity is None else identity.cluster_id
-    return ""
 
 
 def embedded_engines(directory: Path) -> list[Path]:
@@ -59,10 +54,31 @@ def embedded_engines(directory: Path) -> list[Path]:
     return sorted(place for place in places if cluster_id_in(place))
 
 
-def _may_run(config: NodeConfig) -> bool:
-    """Whether the node's process runs or its port, perhaps in a container, is open."""
-    if running_mark(config.data) is not None:
+def runs_here(data: Path) -> bool | None:
+    """Whether a process uses this directory, perhaps in a container. None if none ever has, or
+    if we may not look."""
+    if running_mark(data) is not None:
         return True
+    try:
+        with (data / LOCK_NAME).open("rb") as lock:
+            return not system.try_lock(lock.fileno(), shared=True)
+    except OSError:
+        return None
+
+
+def _is_stopped(nodes: list[LocalNode]) -> bool:
+    runs = [runs_here(node.config.data) for node in nodes]
+    if any(runs):
+        return False
+    unknown = [node.config for node, one in zip(nodes, runs, strict=True) if one is None]
+    if False not in runs:
+        return all(cluster_id_in(one.data) for one in unknown) and not any(map(_listens, unknown))
+    is_copy = any(original_of(config, file) for file, config in nodes)
+    return is_copy or not any(_listens(one) for one in unknown if not is_loopback(one.host))
+
+
+def _listens(config: NodeConfig) -> bool:
+    """Whether the port of a node whose data is elsewhere is open."""
     port = int(config.endpoint.rpartition(":")[2])
     try:
         with socket.create_connection((config.host, port), _CONNECT_S):

@@ -17,14 +17,16 @@ never creates two clusters.
 
 from __future__ import annotations
 
+import contextlib
 import os
+import time
 import uuid
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
 from aegis_cluster import versions
-from aegis_cluster.errors import ConfigError, CorruptLog, NotReady
+from aegis_cluster.errors import AegisError, ConfigError, CorruptLog, NotReady
 from aegis_cluster.ids import Member, NodeId
 from aegis_cluster.node.log import LOG_NAME, OLD_LOG_NAME
 from aegis_cluster.node.run_file import RUN_NAME, holder_of
@@ -35,19 +37,24 @@ from aegis_cluster.storage.files.checked_file import (
     write_checked,
 )
 from aegis_cluster.storage.files.disk import make_dir_durable
+from aegis_cluster.storage.inspect.read_only import ReadOnlyDisk
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from pathlib import Path
 
     from aegis_cluster.config import NodeConfig
     from aegis_cluster.storage.files.disk import Disk, Lock
 
 IDENTITY_NAME: Final = "identity"
+HOME_NAME: Final = "home"
 LOCK_NAME: Final = "lock"
 PLAN_NAME: Final = "format-plan"
-_NO_DATA: Final = {LOCK_NAME, LOG_NAME, OLD_LOG_NAME, RUN_NAME}
+_NO_DATA: Final = {HOME_NAME, LOCK_NAME, LOG_NAME, OLD_LOG_NAME, RUN_NAME}
 """Files that do not matter for voting. A directory with only these counts as empty."""
 
+_LOCK_TRIES: Final = 5
+_LOCK_AGAIN_S: Final = 0.01
 _RESTORE: Final = (
     "Restore the file, or move the directory away to start this node with an empty one"
 )
@@ -144,6 +151,14 @@ def read_identity(disk: Disk, directory: str) -> Identity | None:
     return Identity(found.cluster, found.node, found.incarnation, founders, found.release)
 
 
+def cluster_id_in(data: Path) -> str:
+    """Return the id of the cluster that a node's data belongs to, or "" if we cannot read it."""
+    with contextlib.suppress(AegisError, OSError):
+        identity = read_identity(ReadOnlyDisk(), str(data))
+        return "" if identity is None else identity.cluster_id
+    return ""
+
+
 def load_identity(disk: Disk, config: NodeConfig) -> Identity:
     """Return the identity of a formatted node. Raises `ConfigError`."""
     identity = read_identity(disk, str(config.data))
@@ -218,8 +233,13 @@ def make_directory(disk: Disk, directory: str) -> None:
 
 def lock_directory(disk: Disk, directory: str) -> Lock:
     """Lock the data directory. Raises `NotReady`, which names the process that has it."""
+    path = f"{directory}/{LOCK_NAME}"
     try:
-        return disk.lock(f"{directory}/{LOCK_NAME}")
+        for _ in range(_LOCK_TRIES):  # a command that looks has it for a moment
+            with contextlib.suppress(NotReady):
+                return disk.lock(path)
+            time.sleep(_LOCK_AGAIN_S)
+        return disk.lock(path)
     except NotReady as error:
         holder = holder_of(directory, LOCK_NAME) or "another engine or node"
         raise NotReady(

@@ -29,10 +29,12 @@ from aegis_cluster.config import NodeAddress, NodeConfig
 from aegis_cluster.errors import ConfigError, CorruptLog, InvariantBroken
 from aegis_cluster.ids import METADATA_GROUP, NodeId, ShardId
 from aegis_cluster.limits import RAFT_TICK_MS
+from aegis_cluster.node.copies import settle
 from aegis_cluster.node.embedded_gateways import ONLY_NODE
 from aegis_cluster.node.identity import (
     Founder,
     Identity,
+    load_identity,
     lock_directory,
     make_directory,
     read_identity,
@@ -150,7 +152,8 @@ class InProcessNode:
             raise _belongs_to_others(self._directory, identity.node)
         address = NodeAddress(identity.founders[0].host, identity.founders[0].base_port)
         config = NodeConfig(NODE_NAME, address.base_port, self._directory, (address,), address.host)
-        return replace(config, durability=self._durability), identity
+        settle(config, None, log.info)
+        return replace(config, durability=self._durability), load_identity(disk, config)
 
     # ---- the thread
 

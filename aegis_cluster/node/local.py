@@ -13,6 +13,7 @@ it after the time limit.
 from __future__ import annotations
 
 import contextlib
+import os
 import tempfile
 import time
 from dataclasses import dataclass
@@ -32,11 +33,13 @@ from aegis_cluster.errors import (
 from aegis_cluster.network.gateway_arguments import require_http_libraries
 from aegis_cluster.node import processes
 from aegis_cluster.node.catching_up import CatchingUp
+from aegis_cluster.node.copies import separate_nodes
 from aegis_cluster.node.free_ports import free_base_port, is_taken, taken_port
-from aegis_cluster.node.here import cluster_id_in
-from aegis_cluster.node.identity import PLAN_NAME, format_nodes
+from aegis_cluster.node.here import runs_here
+from aegis_cluster.node.identity import PLAN_NAME, cluster_id_in, format_nodes
 from aegis_cluster.node.kafka_probe import is_served, serves
 from aegis_cluster.node.log import last_lines, size_of_log
+from aegis_cluster.node.moving import moves_for
 from aegis_cluster.node.node_files import (
     NODES_DIRECTORY,
     Change,
@@ -44,6 +47,7 @@ from aegis_cluster.node.node_files import (
     Wanted,
     alone_in,
     changes_for,
+    check_agrees,
     ensure_nodes,
     load_nodes,
     new_gateways,
@@ -68,9 +72,7 @@ _POLL_SECONDS: Final = 0.05
 _LOG_LINES: Final = 8
 _OUTPUT_BYTES: Final = 4_096
 _KILL_MS: Final = 10_000
-_OTHER_PORTS: Final = (
-    "others: `aegis cluster up --base-port 8000`, or in the node files where there are some"
-)
+_OTHER_PORTS: Final = "others: `aegis cluster up --base-port 8000`"
 
 
 Probe: TypeAlias = "Callable[[str, float], dict[str, Any]]"
@@ -137,6 +139,8 @@ class LocalCluster:
         Nodes that lack keys or a gateway get them, and are restarted if they run: for a gateway one
         after the other, for keys all at once.
 
+        A stopped cluster moves to the wanted base port.
+
         Raises `WrongCluster` or `Unavailable` if others use the ports. If that was so before the
         start, nothing was written or started.
         """
@@ -152,13 +156,14 @@ class LocalCluster:
                 for config in new:
                     _require_gateway_ports(config.name, new_gateways(config, wanted, new).items())
                     self._require_ports(config)
+                if not new:
+                    self._move(load_nodes(self._directory), wanted)
                 nodes = ensure_nodes(self._directory, wanted)
             finally:
                 with contextlib.suppress(OSError):  # it is empty if no node file was written
                     folder.rmdir()
             dead = [node for node in nodes if running_mark(node.config.data) is None]
-            for node in dead:
-                self._require_ports(node.config, cluster_id_in(node.config.data))
+            self._prepare_start(nodes)
             changes = changes_for(nodes, wanted)
             for change in changes:
                 _require_gateway_ports(change.node.name, change.gateways.items())
@@ -179,6 +184,42 @@ class LocalCluster:
             nodes = load_nodes(self._directory)
             self._wait_for_gateways(nodes, deadline)
         return nodes
+
+    def _move(self, nodes: list[LocalNode], wanted: Wanted) -> None:
+        """Give a stopped cluster the wanted ports."""
+        if any(runs_here(node.config.data) for node in nodes):
+            return
+        moves = moves_for(nodes, wanted)
+        moved = [move.node for move in moves]
+        if moved:
+            check_agrees(moved, wanted)
+            for node in moved:
+                self._require_ports(node.config)
+            twin = next((node.config.endpoint for node in nodes if self._has_twin(node)), None)
+            write(moves)
+            self._tell(f"the nodes have the ports from {wanted.base_port} on now")
+            separate_nodes(moved, self._tell, original=twin and f"the cluster at {twin}")
+
+    def _has_twin(self, node: LocalNode) -> bool:
+        """Whether a node with the same cluster id answers at the address of this stopped one."""
+        if self._taken_port(node.config.address, 1) is None:
+            return False
+        try:
+            view = self._probe(node.config.endpoint, _PROBE_SECONDS)
+        except AegisError:
+            return False
+        return bool(view.get("cluster_id") == cluster_id_in(node.config.data))
+
+    def _prepare_start(self, nodes: list[LocalNode]) -> None:
+        """Check the ports of all nodes that do not run, and separate a copy from its original.
+
+        A node whose own ports are free must not start either, because it would reach the others.
+        """
+        stopped = [node for node in nodes if not runs_here(node.config.data)]
+        for node in stopped:
+            self._require_ports(node.config)
+        if len(stopped) == len(nodes):
+            separate_nodes(nodes, self._tell)
 
     def _write(self, changes: list[Change]) -> None:
         write(changes)
@@ -202,12 +243,11 @@ class LocalCluster:
             return wanted._replace(base_port=free_base_port(len(new), new[0].shards))
         return wanted
 
-    def _require_ports(self, config: NodeConfig, own: str = "") -> None:
-        """Raise an error if one of the node's ports is taken. own: id of the cluster that its data
-        belongs to."""
-        _require_gateway_ports(config.name, config.gateway_addresses)
+    def _require_ports(self, config: NodeConfig) -> None:
+        """Raise an error if a port of a node that does not run is taken."""
         port = self._taken_port(config.address._replace(host=config.listens_at), config.shards)
         if port is None:
+            _require_gateway_ports(config.name, config.gateway_addresses)
             return
         try:
             view = self._probe(config.endpoint, _PROBE_SECONDS)
@@ -217,9 +257,7 @@ class LocalCluster:
                 f" shows which. Stop that, or choose {_OTHER_PORTS}. Nothing was started.",
                 port=port,
             ) from None
-        if not own or view.get("cluster_id") != own:
-            raise _another_cluster(config)
-        # The node runs, but its process is not visible here. The lock on its data decides.
+        raise _another_cluster(config, is_twin=view.get("cluster_id") == cluster_id_in(config.data))
 
     def down(self) -> list[LocalNode]:
         """Stop every node. Returns those that were running.
@@ -268,6 +306,10 @@ class LocalCluster:
         nodes = load_nodes(self._directory)
         node = _named(nodes, name)
         with alone_in(self._directory / NODES_DIRECTORY):
+            if not any(runs_here(one.config.data) for one in nodes):
+                self._prepare_start(nodes)
+            elif not runs_here(node.config.data):
+                self._require_ports(node.config)
             self._restart(node, deadline, [])
         return node
 
@@ -291,7 +333,7 @@ class LocalCluster:
         with contextlib.ExitStack() as files:
             started = {}
             for node in dead:
-                output = files.enter_context(tempfile.TemporaryFile())
+                output = files.enter_context(_output_file())
                 started[node.name] = self._start(node, output)
             self._wait_until_serving(nodes, started, deadline)
 
@@ -420,10 +462,18 @@ def _require_gateway_ports(name: str, gateways: Iterable[tuple[str, HostPort]]) 
             )
 
 
-def _another_cluster(config: NodeConfig) -> WrongCluster:
+def _output_file() -> BinaryIO:
+    try:
+        return tempfile.TemporaryFile()
+    except OSError:  # the disk is full, and the node has to start all the same
+        return open(os.devnull, "w+b")
+
+
+def _another_cluster(config: NodeConfig, *, is_twin: bool = False) -> WrongCluster:
+    twin = " One of the two is a copy of the other." if is_twin else ""
     return WrongCluster(
         f"Another cluster answers at {config.endpoint}, so the ports of {config.name} are taken."
-        f" Stop that one, or choose {_OTHER_PORTS}.",
+        f"{twin} Stop that one, or choose {_OTHER_PORTS}.",
         endpoint=config.endpoint,
     )
 

@@ -200,7 +200,7 @@ def new_nodes(directory: Path, wanted: Wanted) -> list[NodeConfig]:
         )
     shards = 1 if wanted.shards is None else wanted.shards
     base_port = BASE_PORT_DEFAULT if wanted.base_port is None else wanted.base_port
-    _check_wanted(count, shards, base_port)
+    check_wanted(count, shards, base_port)
     peers = tuple(
         NodeAddress("127.0.0.1", base_port + PORTS_PER_NODE * number)
         for number in range(1, count + 1)
@@ -307,7 +307,8 @@ def _highest_with_data(directory: Path) -> int:
     return max((int(number) for number in found if number.isdecimal()), default=0)
 
 
-def _check_wanted(count: int, shards: int, base_port: int) -> None:
+def check_wanted(count: int, shards: int, base_port: int) -> None:
+    """Raise `ConfigError` unless so many nodes fit from this base port on."""
     if not 1 <= count <= limits.NODES_LOCAL_MAX:
         raise ConfigError(f"{count} nodes; allowed: 1 to {limits.NODES_LOCAL_MAX}")
     if port_span(shards) > PORTS_PER_NODE:
@@ -325,11 +326,12 @@ def ensure_nodes(directory: Path, wanted: Wanted) -> list[LocalNode]:
     if new_nodes(directory, wanted):
         write_nodes(directory, wanted)
     nodes = load_nodes(directory)
-    _check_agrees(nodes, wanted)
+    check_agrees(nodes, wanted)
     return nodes
 
 
-def _check_agrees(nodes: list[LocalNode], wanted: Wanted) -> None:
+def check_agrees(nodes: list[LocalNode], wanted: Wanted) -> None:
+    """Raise `ConfigError` if an option contradicts the nodes' files."""
     rows: list[tuple[str, int | None, int | None, Path]]
     rows = [("--nodes", wanted.nodes, len(nodes), nodes[0].file.parent)]
     for file, config in nodes:

@@ -12,35 +12,42 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 import uuid
 from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
 
 from aegis_cluster.basics import system
 from aegis_cluster.config import load_node_config
-from aegis_cluster.node.gateways import GatewayProcess, arguments_of, gateways_of
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.node.copies import settle
+from aegis_cluster.node.free_ports import is_taken
+from aegis_cluster.node.gateways import BIND_S, GatewayProcess, arguments_of, gateways_of
 from aegis_cluster.node.identity import load_identity, lock_directory
 from aegis_cluster.node.log import NodeLog
-from aegis_cluster.node.node_security import new_operator, operator_links
+from aegis_cluster.node.node_security import listening_host, new_operator, operator_links
 from aegis_cluster.node.processes import mark_of
 from aegis_cluster.node.python_command import python_command
-from aegis_cluster.node.run_file import remove_run_file, write_run_file
+from aegis_cluster.node.run_file import RUN_NAME, remove_run_file, write_run_file
 from aegis_cluster.node.supervisor import Supervisor
 from aegis_cluster.node.view_host import ViewHost
 from aegis_cluster.storage.files.disk import RealDisk
+from aegis_cluster.storage.files.reserve import NO_ROOM, with_room
 from aegis_cluster.storage.node_dir import prepare_node_dir
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from aegis_cluster.config import NodeConfig
     from aegis_cluster.ids import ShardId
     from aegis_cluster.security.keys import LinkKeys, PublicKey
 
 
-StepDown: TypeAlias = "Callable[[str, float, LinkKeys | None], None]"
-"""Asks the shard at a control endpoint to hand over its leaderships within some seconds. The caller
-provides this function, because this package does not use the client.
+StepDown: TypeAlias = "Callable[[str, float, LinkKeys | None, str], None]"
+"""Asks the shard at a control endpoint to hand over its leaderships within some seconds, if it
+belongs to the cluster with an id. The caller provides this function, because this package does not
+use the client.
 """
 
 
@@ -49,18 +56,27 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
     system.require_nodes()
     config = load_node_config(config_file)
     disk, directory, boot_id = RealDisk(), str(config.data), uuid.uuid4().hex
-    identity = load_identity(disk, config)
+    load_identity(disk, config)
     lock = lock_directory(disk, directory)
     log = NodeLog(config.data, also=sys.stderr.buffer if config.log_to_stderr else None)
     say = partial(log.write, "supervisor")
     try:
         say(f"{config.name} starts: pid {os.getpid()}, boot {boot_id}")
-        write_run_file(config.data, mark_of(os.getpid(), str(config_file)), boot_id=boot_id)
+        _require_ports(config)
+        mark = mark_of(os.getpid(), str(config_file))
+        try:
+            with_room(disk, directory, partial(write_run_file, config.data, mark, boot_id=boot_id))
+        except OSError as error:
+            if error.errno not in NO_ROOM:
+                raise
+            say(f"the disk is too full for {RUN_NAME}, so only SIGTERM stops this node")
+        settle(config, config_file, say)
+        identity = load_identity(disk, config)
         operator = new_operator(config)
         links = operator_links(config)
         prepare_node_dir(disk, directory, config.shards)
         view = ViewHost(config, identity.node, identity.cluster_id, boot_id=boot_id, log=say)
-        told = arguments_of(config)
+        told = arguments_of(config, identity.cluster_id)
         gateways = [
             GatewayProcess(one, told, tell=partial(log.write, one.name))
             for one in gateways_of(config)
@@ -69,7 +85,7 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
             shards=config.shards,
             command=lambda shard, start: shard_command(config_file, shard, start, operator),
             step_aside=lambda shard, wait_s: step_down(
-                config.control_endpoint(shard), wait_s, links
+                config.control_endpoint(shard), wait_s, links, identity.cluster_id
             ),
             log=log,
             view=view,
@@ -91,6 +107,20 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
     finally:
         log.close()
         lock.release()
+
+
+def _require_ports(config: NodeConfig) -> None:
+    """Raise `ConfigError` if another process listens at the node's address. It may be the original
+    of this directory, which nothing here may talk to."""
+    port, deadline = int(config.endpoint.rpartition(":")[2]), time.monotonic() + BIND_S
+    while is_taken(listening_host(config), port):
+        if time.monotonic() > deadline:  # the shards of a killed node have ended by now
+            raise ConfigError(
+                f"Port {port}, which {config.name} needs, is taken; `ss -ltnp` shows by which"
+                " program. Stop that, or choose other ports in the node files.",
+                port=port,
+            )
+        time.sleep(BIND_S / 100)
 
 
 def shard_command(

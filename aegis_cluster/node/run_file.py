@@ -4,7 +4,8 @@ The command that starts the process writes the file first, so that even a proces
 started can be stopped. Then the process writes it itself.
 
 The idea: the file is only a hint. The lock on the directory decides which process may run a node.
-The file says which process to signal, and `processes` checks that it is the right one.
+The file says which process to signal, and `processes` checks that it is the right one. A copy
+of a running node's directory has the file too, and must never lead to that node's process.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from typing import Final
 
 import msgspec
 
+from aegis_cluster.config import load_node_config
+from aegis_cluster.errors import AegisError
 from aegis_cluster.node.processes import ProcessMark, is_alive, user_of_file
 
 RUN_NAME: Final = "node.run"
@@ -64,8 +67,20 @@ def read_run_file(directory: Path) -> RunFile | None:
 
 def running_mark(directory: Path) -> ProcessMark | None:
     """Return the mark of the process that runs this directory's node, or None if none does."""
+    found = _running(directory)
+    return None if found is None else found.mark
+
+
+def _running(directory: Path) -> RunFile | None:
     found = read_run_file(directory)
-    return found.mark if found is not None and is_alive(found.mark) else None
+    if found is None or not is_alive(found.mark):
+        return None
+    with contextlib.suppress(AegisError, OSError):  # its file may have moved with the directory
+        theirs = load_node_config(Path(found.marker)).data
+        other = None if theirs.samefile(directory) else read_run_file(theirs)
+        if other is not None and other.pid == found.pid:
+            return None
+    return found
 
 
 def remove_run_file(directory: Path) -> None:
@@ -77,8 +92,8 @@ def remove_run_file(directory: Path) -> None:
 def holder_of(directory: str, lock: str) -> str | None:
     """Describe the process that uses this directory; None if none is found. lock: the name of the
     file that it keeps open."""
-    found = read_run_file(Path(directory))
-    if found is not None and is_alive(found.mark):
+    found = _running(Path(directory))
+    if found is not None:
         return f"process {found.mark.pid} (`aegis node run`, since {found.started})"
     user = user_of_file(f"{directory}/{lock}")
     if user is None:

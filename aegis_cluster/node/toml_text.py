@@ -5,13 +5,17 @@ from __future__ import annotations
 import json
 import re
 import tomllib
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+_TEXT: Final = r"""\"[^"]*"|'[^']*'"""
+_VALUE: Final = rf"""{_TEXT}|\w+|\[(?:{_TEXT}|[^]"'])*]"""
+"""A text, a number or a list, which may have several lines."""
 
-def with_settings(text: str, settings: Mapping[str, str | int]) -> str:
+
+def with_settings(text: str, settings: Mapping[str, object]) -> str:
     """Return the text with these settings, which are given by dotted keys such as "node.http".
 
     Raises `ValueError` unless the result means the same as the text and these settings, as with a
@@ -44,10 +48,10 @@ def _with_line(text: str, table: str, key: str, value: str) -> str:
         lines += ["", f"[{table}]", line]
     else:
         end = next((number for number in headers if number > start), len(lines))
-        for number in range(start, end):
-            if old := re.match(rf"(\s*{key}\s*=\s*)\w+", lines[number]):
-                lines[number] = old[1] + value + lines[number][old.end() :]
-                return "\n".join(lines) + "\n"
+        body = "\n".join(lines[start:end])
+        if old := re.search(rf"(?m)^\s*{key}\s*=\s*({_VALUE})", body):
+            lines[start:end] = [body[: old.start(1)] + value + body[old.end(1) :]]
+            return "\n".join(lines) + "\n"
         while lines[end - 1].strip()[:1] in ("", "#"):
             end -= 1
         lines.insert(end, line)

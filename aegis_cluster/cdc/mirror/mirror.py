@@ -30,6 +30,7 @@ from aegis_cluster.cdc.values import UNCHANGED
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.errors import AegisError, Misuse, SourceError
+from aegis_cluster.ids import origin_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -105,7 +106,7 @@ class Mirror(FeedFollower):
         cluster = self._engine.cluster
         await cluster.refresh([self._feed], self._engine.deadline(None))
         group = cluster.metadata.topic(self._feed).partitions[0].group
-        name = f"{cluster.metadata.cluster_id}/{group}".encode()
+        name = f"{origin_of(cluster.metadata.cluster_id)}/{group}".encode()
         number = int.from_bytes(hashlib.blake2b(name, digest_size=7).digest())
         self._next = await self._do(partial(self._opened, number))
         self._is_open = True
