@@ -280,15 +280,15 @@ class StreamingEngine(EarlierCalls):
             await cluster.connect(cluster.deadline(min(self.request_timeout, GLANCE_S)))
 
     async def _connect(self) -> None:
-        notice = asyncio.get_running_loop().call_later(
-            PATIENCE_S,
-            log.warning,
-            "No node answers yet at %s. The engine tries for %g seconds.",
-            ", ".join(self._bootstrap),
-            self.request_timeout,
-        )
+        cluster = self._client()
+
+        def tell() -> None:
+            why = cluster.refusal or f"No node answers yet at {', '.join(self._bootstrap)}."
+            log.warning("%s The engine tries for %g seconds.", why, self.request_timeout)
+
+        notice = asyncio.get_running_loop().call_later(PATIENCE_S, tell)
         try:
-            await self.session.open(self._client(), self._client)
+            await self.session.open(cluster, self._client)
         finally:
             notice.cancel()
 

@@ -163,7 +163,7 @@ def test_an_event_subscription_does_not_take_an_error_for_its_end(streams):
 # ---- reasons
 
 
-def test_a_node_that_runs_alone_says_which_ones_to_start():
+def test_a_node_that_runs_alone_says_which_ones_to_start(caplog):
     async def main(world):
         await (await connected(world)).create_topic("orders")
         await asyncio.sleep(3)
@@ -176,6 +176,21 @@ def test_a_node_that_runs_alone_says_which_ones_to_start():
             assert "Is it running?" not in str(told.value)
         status = await cluster_status(world.bootstrap, 5)
         assert reason in status["nodes"][0]["shards"][0]["no_majority"]
+        assert "No node" not in caplog.text
+        assert "between them. The engine tries for 5 seconds." in caplog.text
+
+    with simulated() as world:
+        world.run(main(world))
+
+
+def test_a_new_producer_without_a_controller_is_told_why():
+    async def main(world):
+        engine = await connected(world)
+        await engine.create_topic("orders")
+        stop(*world.nodes[1:])
+        calls = [engine.publish("orders", 1, timeout=seconds) for seconds in (8, 6)]
+        for error in await asyncio.gather(*calls, return_exceptions=True):
+            assert "the cluster has no majority: start node-2 or node-3" in str(error)
 
     with simulated() as world:
         world.run(main(world))

@@ -132,6 +132,9 @@ class ClusterClient:
         self.metadata = Metadata(routes or TcpRoutes(), cluster_id)
         self.failure: AegisError | None = None
         """The error of every request from now on; None: requests may succeed."""
+        self.refusal: AegisError | None = None
+        """Why the nodes that answer cannot serve a request that any of them could; None: they do,
+        or none answers."""
         self.client_id = uuid.uuid4().hex
         self._bootstrap = list(bootstrap)
         self._own_context = context is None
@@ -285,6 +288,7 @@ class ClusterClient:
         while self.now() < deadline:
             asks = [partial(self._try, one, request, deadline) for one in self._endpoints()]
             reply, failures = await first_answer(asks, SILENT_S)
+            self.refusal = next(filter(is_answer, failures), None) if reply is None else None
             if reply is not None:
                 return reply
             for one in failures:

@@ -277,10 +277,18 @@ class Producer:
 
     async def _take_id(self, deadline: float) -> None:
         """Get a producer id with one request, even if many callers need it at the same time."""
-        late = Unavailable("No node has given a producer id in time.")
-        async with held(self._taking_id, deadline, late):
-            if self._producer_id is None:
-                self._producer_id = await self._cluster.new_producer_id(deadline)
+        late = Unavailable("No producer id was given in time.")
+        try:
+            async with held(self._taking_id, deadline, late):
+                if self._producer_id is None:
+                    self._producer_id = await self._cluster.new_producer_id(deadline)
+        except Unavailable as error:
+            if error is late:  # the caller that asks has a later deadline, and knows the reason
+                why = (
+                    f" {self._cluster.refusal}" if self._cluster.refusal else self._cluster.absent()
+                )
+                raise Unavailable(f"{late}{why}") from None
+            raise
 
     def choose_partition(self, info: TopicInfo) -> int:
         """Choose the partition of a record without a key: the same one until its batch is closed,
