@@ -74,6 +74,8 @@ class Handled:
 
     def many_out(self, offsets: Sequence[int]) -> None:
         """Note that messages were delivered as a batch, and will be handled together."""
+        if len(self._batches) > 2 * len(self._open):  # transactions have handled the others
+            self._batches.intersection_update(self._open)
         if offsets[0] >= self._next:
             self._open[offsets[0]] = False
             self._next = offsets[-1] + 1
