@@ -28,7 +28,7 @@ from aegis_cluster.errors import (
     TopicExists,
     TopicNotFound,
 )
-from aegis_cluster.ids import INTERNAL_TOPICS
+from aegis_cluster.ids import INTERNAL_TOPICS, SCHEMAS_TOPIC
 from aegis_cluster.limits import (
     FILE_NAME_BYTES_MAX,
     INTERNAL_PARTITIONS,
@@ -45,6 +45,7 @@ from aegis_cluster.wire.descriptions import (
 from aegis_cluster.wire.topic_rules import (
     PLAIN,
     check_counts,
+    check_schemas_topic,
     check_settings,
     check_topic_name,
     check_underscores,
@@ -101,6 +102,7 @@ def create_topic(
     check_counts(name, count, factor)
     if name in table.topics:
         raise TopicExists(f"Topic {name!r} exists already.", topic=name)
+    check_schemas_topic(name, count, settings)
     if replicas is None:
         _check_registered(table, name, factor)
     _check_folders(table, name, 0, count, release)
@@ -149,6 +151,8 @@ def alter_topic(
     want = have if partitions is None else partitions
     factor = info.replication_factor if replicas is None else replicas
     check_counts(name, want, factor)
+    if want > have or settings.cleanup != info.settings.cleanup:
+        check_schemas_topic(name, want - have + 1, settings)  # release 0.2 allowed any shape
     if want < have:
         raise InvalidTopic(
             f"Topic {name!r} has {have} partitions and cannot have fewer, {want}: a partition's"
@@ -249,6 +253,11 @@ def widen_internal_topic(table: MetadataTable, name: str) -> AlterTopic | None:
 
 def delete_topic(table: MetadataTable, name: str) -> DeleteTopic:
     _users(table, name)
+    if name == SCHEMAS_TOPIC:
+        raise InvalidTopic(
+            f"{name} is the topic of the schema registry, and cannot be deleted: messages carry the"
+            " ids of its schemas. Delete subjects through the registry."
+        )
     return DeleteTopic(name)
 
 

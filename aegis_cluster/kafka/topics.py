@@ -15,11 +15,12 @@ from aegis_cluster import limits, versions
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import AegisError, NotEnoughReplicas, TopicExists, TopicNotFound
-from aegis_cluster.ids import GROUPS_TOPIC
+from aegis_cluster.ids import GROUPS_TOPIC, SCHEMAS_TOPIC
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.leaders import METADATA_S, Leaders
 from aegis_cluster.kafka.messages.topics import (
     CreatableTopic,
+    CreatableTopicConfig,
     CreatableTopicConfigs,
     CreatableTopicResult,
     CreatePartitionsRequest,
@@ -36,7 +37,7 @@ from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, own_names, read_onl
 from aegis_cluster.kafka.topic_ids import topic_id, topic_with_id
 from aegis_cluster.kafka.topic_settings import DEFAULTS, changes_for, configs_of, set_in
 from aegis_cluster.wire.descriptions import settings_to_fields, settings_with
-from aegis_cluster.wire.topic_rules import check_topic_name, check_underscores
+from aegis_cluster.wire.topic_rules import check_schemas_topic, check_topic_name, check_underscores
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -99,6 +100,9 @@ async def create_unasked(gateway: Gateway, name: str) -> None:
     try:
         if name == GROUPS_TOPIC:
             await internal_topic(gateway.cluster, deadline, name)
+        elif name == SCHEMAS_TOPIC:
+            compact = CreatableTopicConfig("cleanup.policy", "compact")
+            await _create(gateway, CreatableTopic(name, 1, _DEFAULT, configs=[compact]), deadline)
         else:
             await _create(gateway, CreatableTopic(name, _DEFAULT, _DEFAULT), deadline)
     except TopicExists:
@@ -137,6 +141,7 @@ async def _create(
         raise Refusal(ErrorCode.INVALID_CONFIG, "A config has no value; leave it out.")
     changes = changes_for(name, DEFAULTS, configs, stores=stores_configs(gateway))
     settings = settings_with(DEFAULTS, changes)
+    check_schemas_topic(name, partitions, settings)
     nodes = len(cluster.metadata.nodes)
     result = CreatableTopicResult(name, num_partitions=partitions)
     result.replication_factor = replicas or min(DEFAULT_REPLICAS, nodes)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.errors import InvalidTopic
-from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.ids import SCHEMAS_TOPIC, is_internal_topic
 from aegis_cluster.limits import (
     MESSAGE_BYTES_MAX,
     REPLICATION_FACTOR_MAX,
@@ -68,6 +68,15 @@ def check_counts(name: str, partitions: int, replicas: int) -> None:
     ):
         if not 1 <= count <= most:
             raise InvalidTopic(f"Topic {name!r} asks for {count} {what}; 1 to {most} are possible.")
+
+
+def check_schemas_topic(name: str, partitions: int, settings: TopicSettings) -> None:
+    """Raise `InvalidTopic` unless the registry's topic has the shape that registries need."""
+    if name == SCHEMAS_TOPIC and (partitions > 1 or settings.cleanup != "compact"):
+        raise InvalidTopic(
+            f"{name} is the topic of the schema registry: it has one partition, and the cleanup"
+            " 'compact'."
+        )
 
 
 def check_settings(name: str, settings: TopicSettings) -> None:

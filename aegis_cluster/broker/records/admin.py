@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.records.produce import FEED_KIND
 from aegis_cluster.errors import InvalidTopic, OffsetOutOfRange
-from aegis_cluster.ids import RecordOffset
+from aegis_cluster.ids import SCHEMAS_TOPIC, RecordOffset
 from aegis_cluster.wire.messages.records import KnownProducer
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ def delete_records(env: Environment, exchange: Exchange, request: DeleteRecords)
     partition = env.leader(request.log)
     settings = env.settings_of(request.log)
     is_plain = not (partition.is_internal or settings.holds_events or settings.kind == FEED_KIND)
-    if not (is_plain and settings.deletes):
+    if not (is_plain and settings.deletes) or partition.name.topic == SCHEMAS_TOPIC:
         raise InvalidTopic(
             f"The records of {partition.name} cannot be deleted: that is only for topics of"
             " messages whose cleanup includes deleting."

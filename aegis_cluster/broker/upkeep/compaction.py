@@ -23,7 +23,7 @@ from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.broker.upkeep.scavenging import Closed, hides_events, is_worth_a_pass
 from aegis_cluster.errors import CorruptRecord, OffsetOutOfRange
-from aegis_cluster.ids import NO_INDEX, LogIndex, RecordOffset
+from aegis_cluster.ids import NO_INDEX, SCHEMAS_TOPIC, LogIndex, RecordOffset
 from aegis_cluster.limits import COMPACTION_KEYS_MAX, INDEX_INTERVAL_BYTES
 from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, Rewritten
 from aegis_cluster.storage.compaction.segments import segments_of
@@ -143,7 +143,7 @@ class Compaction:
         if log_.resetting or log_.damage is not None or len(log_.segments) < 2:
             return None
         found = self._env.table.partition_of(partition.group)
-        if found is None:
+        if found is None or found[0].name == SCHEMAS_TOPIC:
             return None
         settings = found[0].settings
         return (

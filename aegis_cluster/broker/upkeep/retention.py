@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.broker.upkeep import compaction, scavenging
 from aegis_cluster.errors import AegisError, Corruption, PeerViolation, Refused
-from aegis_cluster.ids import NO_INDEX, RecordOffset
+from aegis_cluster.ids import NO_INDEX, SCHEMAS_TOPIC, RecordOffset
 from aegis_cluster.storage.log.segment import HEADER_BYTES
 from aegis_cluster.wire import kafka_configs
 from aegis_cluster.wire.frame import decode_header
@@ -77,7 +77,7 @@ class Retention:
     def prepare(self, partition: Partition) -> None:
         """Set the segment limits of a replica that was opened, before its first append."""
         found = self._env.table.partition_of(partition.group)
-        if found is not None and not partition.is_internal:
+        if found is not None and not partition.is_internal and found[0].name != SCHEMAS_TOPIC:
             _set_rolls(partition, found[0].settings)
 
     def _look_at(self, partition: Partition) -> None:
@@ -85,7 +85,7 @@ class Retention:
         if partition.is_internal:
             if partition.serving:
                 self._cut_to_snapshot(partition)
-        elif found is not None:
+        elif found is not None and found[0].name != SCHEMAS_TOPIC:
             settings = found[0].settings
             _set_rolls(partition, settings)
             if partition.serving and settings.deletes:
