@@ -48,7 +48,8 @@ _LONG_HEADER: Final = struct.Struct(">BQ")
 _LAST_HEADERS: Final = [bytes((0, size)) for size in range(_SHORT_BYTES_MAX + 1)]
 _MORE_HEADERS: Final = [bytes((_MORE, size)) for size in range(_SHORT_BYTES_MAX + 1)]
 
-COMMAND_BYTES_MAX: Final = 4 * KIB
+COMMAND_BYTES_MAX: Final = 64 * KIB
+"""A READY may carry any properties of an application."""
 LARGE_BYTES: Final = 64 * KIB
 """A part from this size on is gathered in pieces, and not copied with each piece."""
 _PIECES_MAX: Final = 1_024
@@ -253,8 +254,12 @@ class Zmtp:
                 self._greeting_left = b""
             if len(start) == len(GREETING):
                 self._is_greeted = True
-                kind = _property(b"Socket-Type", self._kind)
-                self._answer(command(b"READY", kind + _property(b"Identity", b"")))
+                if self._kind == DEALER:  # a server waits for the client's READY (RFC 37)
+                    self._say_ready()
+
+    def _say_ready(self) -> None:
+        kind = _property(b"Socket-Type", self._kind)
+        self._answer(command(b"READY", kind + _property(b"Identity", b"")))
 
     def _answer(self, frame: bytes) -> None:
         self.answers.append(frame)
@@ -302,14 +307,22 @@ class Zmtp:
             name = body[at + 1 : value - 4].lower()
             at = value + size
             if at > len(body):
-                self._fail("a READY that is too short")
+                self._refuse("a READY that is too short")
                 return
             if name == b"socket-type" and body[value:at] not in _PARTNERS[self._kind]:
-                self._fail(f"a socket of the type {body[value:at]!r}")
+                self._refuse(f"a socket of the type {body[value:at][:20]!r}")
                 return
             if name == b"identity":
                 self.name = body[value:at]
+        if self._kind == ROUTER:
+            self._say_ready()
         self.is_ready = self.has_news = True
+
+    def _refuse(self, what: str) -> None:
+        """End the handshake, and tell the other end why."""
+        reason = f"Refused: {what}".encode()
+        self._answer(command(b"ERROR", bytes((len(reason),)) + reason))
+        self._fail(what)
 
     def _follow(self, name: bytes, body: bytes) -> None:
         """Handle a command after the handshake. Later versions may send others, which are ignored,

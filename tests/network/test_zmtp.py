@@ -203,3 +203,19 @@ def test_no_bytes_cause_an_error(data: bytes) -> None:
     Zmtp(ROUTER, PART_BYTES_MAX).receive(data)
     met().receive(data)
     Zmtp(ROUTER, PART_BYTES_MAX).receive(GREETING + command(b"READY", data[:200]))
+
+
+def test_a_server_answers_the_ready_of_its_client_with_its_own_or_with_an_error() -> None:
+    for kind, answer in ((b"REQ", b"\x05READY"), (b"SUB", b"\x05ERROR")):
+        zmtp = Zmtp(ROUTER, PART_BYTES_MAX)
+        zmtp.receive(GREETING)
+        assert zmtp.answers == []
+        zmtp.receive(command(b"READY", b"\x0bSocket-Type\0\0\0\x03" + kind))
+        assert [one[2:8] for one in zmtp.answers] == [answer]
+
+
+def test_a_ready_may_have_large_properties() -> None:
+    body = READY[2:] + b"\x06X-Note" + struct.pack(">I", 20_000) + bytes(20_000)
+    zmtp = Zmtp(ROUTER, PART_BYTES_MAX)
+    zmtp.receive(GREETING + b"\x06" + struct.pack(">Q", len(body)) + body)
+    assert zmtp.is_ready
