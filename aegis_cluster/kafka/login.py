@@ -3,9 +3,10 @@
 The idea: the gateway asks a node for the user's credential at each login, so there is nothing to
 keep up to date. It asks again now and then for those who are logged in.
 
-The rules it protects: a connection has one attempt. A client cannot tell an unknown user from a
-wrong password. A login that could not be checked is not refused, because clients take a refusal as
-final; its connection is closed, and they try again.
+The rules it protects: a login lasts as long as the credential that it has proved. A connection has
+one attempt. A client cannot tell an unknown user from a wrong password. A login that could not be
+checked is not refused, because clients take a refusal as final; its connection is closed, and they
+try again.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Logins:
         self._secret = secrets.token_bytes()
         self.begun: WeakKeyDictionary[Peer, str | Challenge] = WeakKeyDictionary()
         """The mechanism that a client has chosen, or the challenge that it has to answer."""
-        self._admitted: WeakKeyDictionary[Peer, str] = WeakKeyDictionary()
+        self._admitted: WeakKeyDictionary[Peer, tuple[str, Credential]] = WeakKeyDictionary()
         gateway.start(self._keep_checking())
 
     async def step(self, peer: Peer, message: bytes) -> bytes:
@@ -59,14 +60,17 @@ class Logins:
         state = self.begun.pop(peer)
         if isinstance(state, Challenge):
             last = state.check(message)
-            self._admit(peer, state.name)
+            credential = await self._credential(state.name, state.credential.mechanism)
+            if credential != state.credential:  # it was changed during the dialogue
+                raise Unauthorized(WRONG, user=state.name)
+            self._admit(peer, state.name, credential)
             return last
         if state == PLAIN:
             name, password = read_plain(message)
             credential = await self._credential(name, PLAIN_CHECKED_BY)
             if not await asyncio.to_thread(passwords.is_password, credential, password):
-                raise Unauthorized(WRONG)
-            self._admit(peer, name)
+                raise Unauthorized(WRONG, user=name)
+            self._admit(peer, name, credential)
             return b""
         opening = read_opening(message)
         credential = await self._credential(opening.name, state)
@@ -82,12 +86,12 @@ class Logins:
         known = (one for user in users for one in user.credentials if one.mechanism == mechanism)
         return next(known, None) or passwords.decoy(mechanism, name, self._secret)
 
-    def _admit(self, peer: Peer, name: str) -> None:
-        peer.user = self._admitted[peer] = name
+    def _admit(self, peer: Peer, name: str, credential: Credential) -> None:
+        peer.user, self._admitted[peer] = name, (name, credential)
         peer.sends_bare_tokens = False
 
     async def _keep_checking(self) -> None:
-        """Refuse the connections of users that were removed."""
+        """Refuse the connections of users that were removed, or have another password."""
         while True:
             await asyncio.sleep(RECHECK_S)
             with contextlib.suppress(AegisError):  # the next round asks again
@@ -98,10 +102,10 @@ class Logins:
         if not admitted:
             return
         users = await self._cluster.users(None, self._cluster.deadline_in(ASK_S))
-        names = {user.name for user in users}
-        for peer, name in admitted.items():
-            if name not in names:
-                peer.refusal = f"User {name!r} was removed."
+        credentials = {user.name: user.credentials for user in users}
+        for peer, (name, credential) in admitted.items():
+            if credential not in credentials.get(name, ()):
+                peer.refusal = f"User {name!r} was removed, or has another password."
                 del self._admitted[peer]
 
 
@@ -138,7 +142,9 @@ async def authenticate(
     except Unauthorized as error:
         await asyncio.sleep(REFUSAL_S)
         peer.refusal = str(error)
-        return SaslAuthenticateResponse(ErrorCode.SASL_AUTHENTICATION_FAILED, peer.refusal)
+        if name := error.details.get("user"):
+            peer.refusal += f" The name was {name[:USER_NAME_CHARS_MAX]!r}."
+        return SaslAuthenticateResponse(ErrorCode.SASL_AUTHENTICATION_FAILED, str(error))
 
 
 HANDLERS: Final[dict[type[Request[Any]], Handler]] = {

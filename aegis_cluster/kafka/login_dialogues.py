@@ -80,7 +80,7 @@ class Challenge:
             raise _malformed("SCRAM")
         dialogue = b",".join((self._opening.bare, self.message, found["unproven"]))
         if not passwords.is_proof(self.credential, dialogue, proof):
-            raise Unauthorized(WRONG)
+            raise Unauthorized(WRONG, user=self.name)
         return b"v=" + b64encode(passwords.signature(self.credential, dialogue))
 
 

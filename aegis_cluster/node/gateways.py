@@ -15,16 +15,17 @@ from __future__ import annotations
 import errno
 import os
 import socket
+import stat
 import subprocess
 import threading
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from aegis_cluster import limits
-from aegis_cluster.config import HostPort, control_endpoint
+from aegis_cluster.config import HostPort, control_endpoint, is_loopback
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.network.gateway_arguments import EXIT_CONFIG, GatewayArguments, Listening
 from aegis_cluster.node.python_command import python_command, with_large_buffers
@@ -32,7 +33,7 @@ from aegis_cluster.node.supervision import backoff_ms, exit_reason
 from aegis_cluster.security.keys import load_pair
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from aegis_cluster.config import NodeConfig
 
@@ -75,6 +76,25 @@ def gateways_of(config: NodeConfig) -> list[Gateway]:
     if config.http is not None:
         found.append(Gateway("http", HTTP_MODULE, config.http))
     return found
+
+
+def warnings_of(config: NodeConfig) -> Iterator[str]:
+    """Yield what makes the node less protected than its file suggests."""
+    if config.kafka_users and not config.has_keys:
+        yield (
+            "`kafka_users` makes Kafka's clients log in, but this node has no keys: whoever reaches"
+            f" its own ports at {config.listens_at} can read and write everything, and add users."
+            " Give it keys (`[node.security]`)."
+        )
+    if config.http and (config.kafka_users or config.has_keys):
+        who = "on this machine" if is_loopback(config.http.host) else "on the network"
+        yield (
+            f"HTTP has no login and asks for no key: everybody {who} who reaches {config.http} can"
+            " read the metrics, and change and delete schemas."
+        )
+    with suppress(OSError):  # the gateway says that it cannot read the file
+        if config.tls.key and config.tls.key.stat().st_mode & stat.S_IROTH:
+            yield f"Everybody can read the TLS key {config.tls.key}. Run `chmod 600` on it."
 
 
 def arguments_of(config: NodeConfig, cluster_id: str = "") -> GatewayArguments:

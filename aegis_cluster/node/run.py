@@ -22,7 +22,13 @@ from aegis_cluster.config import load_node_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.copies import settle
 from aegis_cluster.node.free_ports import is_taken
-from aegis_cluster.node.gateways import BIND_S, GatewayProcess, arguments_of, gateways_of
+from aegis_cluster.node.gateways import (
+    BIND_S,
+    GatewayProcess,
+    arguments_of,
+    gateways_of,
+    warnings_of,
+)
 from aegis_cluster.node.identity import load_identity, lock_directory
 from aegis_cluster.node.log import NodeLog
 from aegis_cluster.node.node_security import listening_host, new_operator, operator_links
@@ -76,6 +82,8 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
         links = operator_links(config)
         prepare_node_dir(disk, directory, config.shards)
         view = ViewHost(config, identity.node, identity.cluster_id, boot_id=boot_id, log=say)
+        for warning in warnings_of(config):
+            say(f"WARNING {warning}")
         told = arguments_of(config, identity.cluster_id)
         gateways = [
             GatewayProcess(one, told, tell=partial(log.write, one.name))

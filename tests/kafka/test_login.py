@@ -217,6 +217,14 @@ def test_a_new_password_counts_at_once_and_a_removed_user_loses_its_connections(
         assert not is_closed(other)
 
 
+def test_a_login_ends_with_its_password_also_if_the_name_stays(plain):
+    add_user(plain, "fay")
+    with Wire(plain.addresses[0]) as wire:
+        assert log_in(wire, "fay") == ErrorCode.NONE
+        add_user(plain, "fay", "barley", "--replace")
+        wait_until(lambda: is_closed(wire), "the connection is closed")
+
+
 def test_users_outlive_a_restart(plain):
     plain.down()
     plain.up()
