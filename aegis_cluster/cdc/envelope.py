@@ -240,7 +240,7 @@ def change_from(message: ReceivedMessage, *, json_as_text: bool = False) -> Chan
     try:
         change = event_from(message.payload, key, json_as_text=json_as_text)
         return replace(change, partition=message.partition, offset=message.offset, message=message)
-    except (KeyError, TypeError, AttributeError, ValueError) as error:
+    except (KeyError, TypeError, AttributeError, ValueError, OverflowError) as error:
         raise CorruptRecord(
             f"The record at offset {message.offset} of {message.topic} is not a change: {error!r}.",
             offset=message.offset,

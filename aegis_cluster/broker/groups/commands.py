@@ -161,6 +161,8 @@ GroupCommand = GroupChange | CommitOffsets | PendOffsets | DropGroup
 
 
 def _typed(_: type[Places], by_topic: Any) -> Places:
+    if not isinstance(by_topic, dict):
+        raise TypeError("partitions are listed by topic")
     return Places(places_from(by_topic))
 
 

@@ -6,7 +6,8 @@ file, flags. A transaction begins with its GTID. Each event with rows belongs to
 also names, signs, character sets, members and the primary key. So rows are read correctly even if
 the table was altered since.
 
-An unknown kind of event is an error, unless the server marks it as ignorable.
+An unknown kind of event is an error, unless the server marks it as ignorable. So is a damaged
+event: everything here raises `SourceError` for it.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import io
 import struct
 import tempfile
 import zlib
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
@@ -62,6 +64,18 @@ STANDALONE, PREPARED = 1, 64
 (XA)."""
 
 
+@contextmanager
+def _decoding() -> Iterator[None]:
+    """Decoders trust lengths and types, because checks for each value would slow them down."""
+    try:
+        yield
+    except (
+        ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError,
+        struct.error, zlib.error, cramjam.DecompressionError,
+    ) as error:  # fmt: skip
+        raise SourceError(f"The server's log has a damaged event: {error!r:.200}.") from error
+
+
 class Event(NamedTuple):
     """An event of the log. seconds: its Unix time. end: the low 32 bits of the next event's offset
     in the file."""
@@ -76,6 +90,8 @@ class Event(NamedTuple):
 
     @classmethod
     def parse(cls, data: bytes) -> Event:
+        if len(data) < HEADER:
+            raise SourceError(f"The server's log has an event of only {len(data)} bytes.")
         seconds, kind, server, size, end, flags = struct.unpack_from("<IBIIIH", data)
         return cls(kind, seconds, server, size, end, flags, data[HEADER:])
 
@@ -115,6 +131,7 @@ Sides = tuple["dict[str, Any] | None", "dict[str, Any] | None"]
 """A row before and after a change."""
 
 
+@_decoding()
 def gtid_of(event: Event) -> tuple[str, int]:
     """Return the GTID of the transaction that begins, and MariaDB's flags."""
     if event.type == MARIADB_GTID:
@@ -145,11 +162,24 @@ def _tagged(body: bytes) -> str:
     return f"{UUID(bytes=bytes(server))}:{body[at : at + length].decode()}:{number >> 1}"
 
 
+@_decoding()
 def rotated_to(event: Event) -> tuple[str, int]:
     """Return the name of the next file, and the offset in it where the log continues."""
-    return event.body[8:].decode(), struct.unpack_from("<Q", event.body)[0]
+    name = event.body[8:].decode()
+    if not name.rpartition(".")[2].isdecimal():
+        raise ValueError("the name of a file has no number")
+    return name, struct.unpack_from("<Q", event.body)[0]
 
 
+@_decoding()
+def prepared_as(event: Event) -> tuple[str, str, int]:
+    """Return the id of a prepared transaction: its two names in hexadecimal, and their format."""
+    _, number, first, second = struct.unpack_from("<BIII", event.body)
+    names = event.body[13 : 13 + first + second]
+    return names[:first].hex(), names[first:].hex(), number
+
+
+@_decoding()
 def query_of(event: Event) -> Query:
     """Return the statement of an event."""
     body = event.body
@@ -171,6 +201,7 @@ def table_id(event: Event) -> int:
     return int.from_bytes(event.body[:6], "little")
 
 
+@_decoding()
 def table_name(event: Event) -> tuple[str, str]:
     """Return the database and the table's name from a table map."""
     body = event.body
@@ -178,6 +209,7 @@ def table_name(event: Event) -> tuple[str, str]:
     return body[9:end].decode(), body[end + 2 : end + 2 + body[end + 1]].decode()
 
 
+@_decoding()
 def rows_of(event: Event, table: TableMap) -> tuple[str, list[Sides]] | None:
     """Return the operation (`c`, `u` or `d`) and the rows of an event, or None if some columns are
     missing."""
@@ -186,6 +218,8 @@ def rows_of(event: Event, table: TableMap) -> tuple[str, list[Sides]] | None:
     if at == 10:
         at = 8 + struct.unpack_from("<H", body, 8)[0]
     count, at = number_at(body, at)
+    if not 0 < count == len(table.columns):
+        raise ValueError(f"its rows have {count} columns, and its table {len(table.columns)}")
     width = (count + 7) // 8
     images, whole = [], (1 << count) - 1
     for _ in range(2 if op == "u" else 1):
@@ -207,6 +241,8 @@ def rows_of(event: Event, table: TableMap) -> tuple[str, list[Sides]] | None:
             found.append((sides[0], sides[1]))
         else:
             found.append((None, sides[0]) if op == "c" else (sides[0], None))
+    if at > len(body):
+        raise ValueError("it ends within a row")
     return op, found
 
 
@@ -242,6 +278,11 @@ def _row(
 def unpacked(event: Event) -> Iterator[Event]:
     """Yield the events of a compressed transaction, which is stored as one event. The last one has
     its `end`."""
+    with _decoding():
+        yield from _unpacked(event)
+
+
+def _unpacked(event: Event) -> Iterator[Event]:
     body, fields = event.body, {}
     kind, at = number_at(body, 0)
     while kind:
@@ -264,7 +305,9 @@ def unpacked(event: Event) -> Iterator[Event]:
             if held is not None:
                 yield held
             one = Event.parse(head)
-            held = one._replace(body=file.read(one.size - HEADER), end=0)
+            held = one._replace(body=file.read(max(0, one.size - HEADER)), end=0)
+            if HEADER + len(held.body) != one.size:
+                raise ValueError("a compressed transaction ends within an event")
         if held is not None:
             yield held._replace(end=event.end)
 
@@ -285,6 +328,7 @@ _META_BYTES: Final = {
 _JSON, _ENUM, _SET, _STRING = 245, 247, 248, 254
 
 
+@_decoding()
 def table_map(
     event: Event, decoder: Callable[[int], Callable[[bytes], Any]], *, is_mariadb: bool
 ) -> TableMap:

@@ -50,7 +50,7 @@ class Ranges:
             server, *others = part.split(":")
             tag = ""
             for other in others:
-                if not other[0].isdigit():
+                if not other[:1].isdigit():
                     tag = other
                     continue
                 first, _, last = other.partition("-")

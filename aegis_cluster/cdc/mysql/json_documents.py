@@ -34,7 +34,7 @@ def document(data: bytes) -> JsonText:
 
 def _value(kind: int, data: bytes, at: int) -> str:
     if kind in _CONTAINERS:
-        return _container(kind, data[at:])
+        return _container(kind, data[at : at + _size(kind, data, at)])
     if kind == _LITERAL:
         return _LITERALS[data[at]]
     if kind in _NUMBERS:
@@ -48,6 +48,11 @@ def _value(kind: int, data: bytes, at: int) -> str:
     raise ValueError(f"a JSON document has a value of type {kind}")
 
 
+def _size(kind: int, data: bytes, at: int) -> int:
+    """Return the bytes of the object or array at this offset."""
+    return int(struct.unpack_from("<2xH" if kind in _SMALL else "<4xI", data, at)[0])
+
+
 def _container(kind: int, data: bytes) -> str:
     is_small = kind in _SMALL
     number, width = ("<H", 2) if is_small else ("<I", 4)
@@ -59,11 +64,13 @@ def _container(kind: int, data: bytes) -> str:
             (length,) = struct.unpack_from("<H", data, at + width)
             names.append(_quoted(data[place : place + length].decode()) + ": ")
             at += width + 2
-    found = []
+    found, room = [], len(data) - at
     for _ in range(count):
         place = at + 1
         if data[at] not in _IN_ENTRY[is_small]:
             (place,) = struct.unpack_from(number, data, at + 1)
+        if data[at] in _CONTAINERS and (room := room - _size(data[at], data, place)) < 0:
+            raise ValueError("the values of a JSON document overlap")  # the work would have no end
         found.append(_value(data[at], data, place))
         at += 1 + width
     if kind in _OBJECTS:

@@ -11,7 +11,6 @@ or `lost` says that rows of any table may have changed.
 from __future__ import annotations
 
 import re
-import struct
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -169,9 +168,7 @@ class ChangeStream:
 
     def _prepare(self, event: Event) -> None:
         """Keep the changes of a prepared transaction."""
-        _, number, first, second = struct.unpack_from("<BIII", event.body)
-        names = event.body[13 : 13 + first + second]
-        key = (names[:first].hex(), names[first:].hex(), number)
+        key = binlog.prepared_as(event)
         self._prepared[key] = Prepared(
             self._begun, str(self.gtids), event.seconds, self._aside or []
         )

@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, ClassVar, Final, NamedTuple
 from aegis_cluster.cdc.postgres import pgoutput
 from aegis_cluster.cdc.postgres.rows import Moment, TableRows
 from aegis_cluster.cdc.values import UNCHANGED
-from aegis_cluster.errors import PeerViolation
+from aegis_cluster.errors import AegisError, PeerViolation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -132,11 +132,18 @@ class ChangeStream:
         if self._piece is not None and data[:1] != b"E":
             self._open[self._piece].add(*pgoutput.unstreamed(data))
             return
-        row = pgoutput.new_row(data)
-        if row is not None:
-            self._add("c" if data[0] == _INSERT else "u", row[0], None, row[1])
-        elif (fields := pgoutput.decode(data)) is not None:
-            self._handlers[data[:1]](self, *fields)
+        try:
+            row = pgoutput.new_row(data)
+            if row is not None:
+                self._add("c" if data[0] == _INSERT else "u", row[0], None, row[1])
+            elif (fields := pgoutput.decode(data)) is not None:
+                self._handlers[data[:1]](self, *fields)
+        except AegisError:
+            raise
+        except (ArithmeticError, LookupError, TypeError, ValueError) as error:
+            raise PeerViolation(
+                f"PostgreSQL sent a row that does not fit its table's columns: {error!r:.200}."
+            ) from error
 
     def replay(self) -> int:
         """Process the next message of a committed streamed transaction, or its end. Returns the

@@ -87,7 +87,8 @@ class TypeTable:
 
 
 def _array_of(convert: Callable[[str], Any]) -> Callable[[str], Any]:
-    from psycopg2.extensions import STRINGARRAY, cursor  # an optional dependency
+    from psycopg2 import DataError  # an optional dependency
+    from psycopg2.extensions import STRINGARRAY, cursor
 
     # The parser writes into its cursor's memory, so None would be overwritten. A cursor without a
     # connection means UTF-8.
@@ -99,4 +100,10 @@ def _array_of(convert: Callable[[str], Any]) -> Callable[[str], Any]:
             for one in items
         ]
 
-    return lambda text: converted(STRINGARRAY(text, unconnected))
+    def read(text: str) -> list[Any]:
+        try:
+            return converted(STRINGARRAY(text, unconnected))
+        except DataError as error:
+            raise ValueError(str(error)) from error
+
+    return read
