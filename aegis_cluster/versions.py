@@ -218,6 +218,9 @@ HOME: Final = Addition(
     3,
     True,
 )
+FORGOTTEN_IDS: Final = Addition(
+    "`_schemas`", "up to which id the records of removed schemas may be lost", 3, True
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -99,10 +99,11 @@ CORES = (
     "http/schemas/avro.py",
     "http/schemas/comparison.py",
     "http/schemas/decisions.py",
-    "http/schemas/formats.py",
-    "http/schemas/json_schema.py",
+    "http/schemas/json_*.py",
     "http/schemas/model.py",
-    "http/schemas/proto*.py",
+    "http/schemas/proto_*.py",
+    "http/schemas/questions.py",
+    "http/schemas/records.py",
     "http/schemas/registry.py",
 )
 OUTSIDE_WORLD = {

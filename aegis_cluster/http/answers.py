@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
+import msgspec
 from starlette.responses import Response
 
 from aegis_cluster.http.json_text import read_json, write_json
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
 JSON_TYPE: Final = "application/json"
+STRUCTURE_BYTES_MAX: Final = 256 * 1024
+"""The size of a body without its long texts. Arrays and objects take far longer to read."""
 
 
 def json_answer(value: Any, status: int = 200, media_type: str = JSON_TYPE) -> Response:
@@ -33,10 +36,18 @@ def in_path(request: Request, name: str) -> str:
 
 async def posted(request: Request, failed: Callable[[str], Exception]) -> dict[str, Any]:
     """The JSON object in the body. failed: makes the error for another body."""
+    body = await request.body()
     try:
-        value = read_json(await request.body())
-    except ValueError as error:
+        if len(body) > STRUCTURE_BYTES_MAX and _structure_bytes(body) > STRUCTURE_BYTES_MAX:
+            raise failed(f"Besides its texts, the body may have {STRUCTURE_BYTES_MAX} bytes.")
+        value = read_json(body)
+    except (ValueError, RecursionError, msgspec.DecodeError) as error:
         raise failed(f"The body is not JSON: {error}") from None
     if not isinstance(value, dict):
         raise failed("The body is not a JSON object.")
     return value
+
+
+def _structure_bytes(body: bytes) -> int:
+    values = map(bytes, msgspec.json.decode(body, type=dict[str, msgspec.Raw]).values())
+    return len(body) - sum(len(one) for one in values if len(one) > 1_000 and one[:1] == b'"')

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect
 
 from aegis_cluster.errors import AegisError, Refused, RequestTimeout
 from aegis_cluster.http.answers import json_answer
@@ -27,26 +28,32 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from aegis_cluster.client.session import Session
-    from aegis_cluster.ids import NodeId
+    from aegis_cluster.http.own_node import OwnNode
+    from aegis_cluster.http.schemas.examiner import Examiner
 
 log = logging.getLogger(__name__)
 
 
-def routes(session: Session, node: NodeId) -> list[Route]:
+def routes(session: Session, node: OwnNode, examiner: Examiner) -> list[Route]:
     """The routes of all subjects."""
-    subjects = (SchemaRoutes(session), MetricRoutes(session, node), HealthRoutes(session, node))
+    subjects = (
+        SchemaRoutes(session, examiner),
+        MetricRoutes(session, node),
+        HealthRoutes(session, node),
+    )
     return [route for subject in subjects for route in subject.routes()]
 
 
-def application(session: Session, node: NodeId, *, host: str) -> ASGIApp:
+def application(session: Session, node: OwnNode, examiner: Examiner, *, host: str) -> ASGIApp:
     """The application of the door of this node, which listens at this host."""
     handlers: Any = {
         RegistryError: _refused,
         HTTPException: _not_routed,
+        ClientDisconnect: _left,
         AegisError: _failed,
         Exception: _broken,
     }
-    app = Starlette(routes=routes(session, node), exception_handlers=handlers)
+    app = Starlette(routes=routes(session, node, examiner), exception_handlers=handlers)
     app.router.redirect_slashes = False
     return Guards(app, host=host)
 
@@ -62,6 +69,10 @@ async def _refused(_: Request, error: RegistryError) -> Response:
 async def _not_routed(request: Request, error: HTTPException) -> Response:
     message = f"{request.method} {request.url.path[:200]}: {error.detail}."
     return _error(error.status_code, error.status_code, message)
+
+
+async def _left(_: Request, __: ClientDisconnect) -> Response:
+    return _error(400, 400, "The connection ended before the body did.")
 
 
 async def _failed(_: Request, error: AegisError) -> Response:

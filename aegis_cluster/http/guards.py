@@ -6,7 +6,7 @@
 - A page can also give its own name the address 127.0.0.1 (DNS rebinding), and then counts as the
   same origin. So a door on the loopback address only answers to names that always mean this
   machine.
-- Bodies, and the time of a request, are limited.
+- Bodies, the time of a request and the number of requests are limited. Probes are always answered.
 """
 
 from __future__ import annotations
@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024
 REQUEST_S: Final = 30.0
 """The longest time of a request, from its headers to its answer."""
+REQUESTS_MAX: Final = 512
+"""The requests that are handled at a time, not counting `PROBES`."""
+PROBES: Final = ("/health", "/ready")
 READING: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
@@ -38,6 +41,7 @@ class Guards:
     def __init__(self, app: ASGIApp, *, host: str) -> None:
         self._app = app
         self._is_local = is_loopback(host)
+        self._requests = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -63,6 +67,10 @@ class Guards:
         # Routes get the path as it was sent, because a part of it may contain an encoded slash.
         path = scope["raw_path"].decode("latin-1")
         scope = {**scope, "path": path.rstrip("/") or "/"}
+        if self._requests >= REQUESTS_MAX and scope["path"] not in PROBES:
+            await _error(503, "Too many requests are under way; try again.")(scope, receive, send)
+            return
+        self._requests += 1
         try:
             async with asyncio.timeout(REQUEST_S):
                 await self._app(scope, _limited(receive), sent)
@@ -70,6 +78,8 @@ class Guards:
             if started:
                 raise
             await _error(503, "The request took too long.")(scope, receive, send)
+        finally:
+            self._requests -= 1
 
 
 def refused(method: str, headers: dict[str, str], *, is_local: bool) -> str | None:

@@ -2,7 +2,7 @@
 
 `/health` is for whoever restarts processes: it fails only if a shard of this node does not answer.
 `/ready` is for whoever sends clients here: it fails while the node starts, hears too few of the
-others, or has no room for messages. Both name the reasons.
+others, or has no room for messages. Both name the reasons, and ask no other node.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from starlette.routing import Route
 
-from aegis_cluster.client.connection.status import ask_node
-from aegis_cluster.errors import AegisError, NotReady, Unavailable
+from aegis_cluster.errors import AegisError
 from aegis_cluster.http.answers import json_answer
 from aegis_cluster.http.recent import Recent
+from aegis_cluster.wire.descriptions import node_from_fields
 from aegis_cluster.wire.messages.records import AskMetadata
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.connection.status import ShardStatus
     from aegis_cluster.client.session import Session
-    from aegis_cluster.ids import NodeId
+    from aegis_cluster.http.own_node import OwnNode
 
 ANSWER_S: Final = 2.0
 """Seconds to wait for the node. Kubernetes waits for one second by default, so set `timeoutSeconds`
@@ -37,43 +37,42 @@ FRESH_S: Final = 0.5
 class HealthRoutes:
     """The state of one node."""
 
-    def __init__(self, session: Session, node: NodeId) -> None:
+    def __init__(self, session: Session, node: OwnNode) -> None:
         self._session = session
         self._node = node
-        self._found = Recent(self._ask, fresh_s=FRESH_S)
 
     def routes(self) -> list[Route]:
+        table = ("/health", "healthy", self._against_health), ("/ready", "ready", self._against_use)
         return [
-            Route("/health", partial(self._respond, index=0), methods=["GET"]),
-            Route("/ready", partial(self._respond, index=1), methods=["GET"]),
+            Route(path, partial(self._respond, word, Recent(ask, fresh_s=FRESH_S)), methods=["GET"])
+            for path, word, ask in table
         ]
 
-    async def _respond(self, _: Request, *, index: int) -> Response:
-        reasons = (await self._found.get())[index]
-        answer = {("healthy", "ready")[index]: not reasons, "node": self._node, "reasons": reasons}
+    async def _respond(self, word: str, against: Recent[list[str]], _: Request) -> Response:
+        reasons = await against.get()
+        answer = {word: not reasons, "node": self._node.id, "reasons": reasons}
         return json_answer(answer, 503 if reasons else 200)
 
-    async def _ask(self) -> tuple[list[str], list[str]]:
-        """The reasons against health, and against readiness."""
+    async def _against_health(self) -> list[str]:
         cluster = self._session.cluster
+        return not_answering(await self._node.status(cluster, cluster.deadline_in(ANSWER_S)))
+
+    async def _against_use(self) -> list[str]:
+        cluster, own = self._session.cluster, self._node.shards[0]
         deadline = cluster.deadline_in(ANSWER_S)
+        shards = await self._node.status(cluster, deadline)
+        if silent := not_answering(shards):
+            return silent
         try:
-            if self._node not in cluster.metadata.nodes:
-                await cluster.refresh([], deadline)
-            info = cluster.metadata.nodes.get(self._node)
-            if info is None:
-                raise NotReady(f"Node {self._node} has not joined the cluster yet.")
-            shards = await ask_node(cluster, info, deadline)
-            silent = not_answering(shards)
-            if silent:
-                return silent, silent
-            own = cluster.metadata.routes.control(info)
-            found = await cluster.ask(own, AskMetadata(0, []), deadline)
-            return [], not_ready(shards, len(found.nodes))
-        except Unavailable as error:
-            return [str(error)], [str(error)]
+            nodes = (await cluster.ask(own, AskMetadata(0, [], stale_ok=True), deadline)).nodes
+            if all(node_from_fields(fields).node != self._node.id for fields in nodes):
+                return [f"Node {self._node.id} has not joined the cluster yet."]
+            if reasons := not_ready(shards, len(nodes)):
+                return reasons
+            await cluster.ask(own, AskMetadata(0, []), deadline)  # waits until it has caught up
         except AegisError as error:
-            return [], [str(error)]
+            return [f"This node is still starting. {error}"]
+        return []
 
 
 def not_answering(shards: Sequence[ShardStatus | None]) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from typing import Any, Final
 
 DEPTH_MAX: Final = 128
@@ -12,11 +13,13 @@ frames for each."""
 
 def read_json(text: str | bytes) -> Any:
     """Parse a document. Raises `ValueError`, which says what is wrong."""
+    if isinstance(text, bytes):
+        text = text.decode("utf-8-sig")
     try:
-        value = json.loads(text, parse_constant=_refuse)
+        value = json.loads(text, parse_constant=_refuse, parse_float=_finite)
     except RecursionError:
         raise ValueError(_TOO_DEEP) from None
-    if "\\u" in text if isinstance(text, str) else b"\\u" in text:
+    if "\\u" in text:
         _check_unicode(value)
     level = [value]
     for _ in range(DEPTH_MAX + 1):
@@ -49,3 +52,9 @@ def _check_unicode(value: Any) -> None:
 
 def _refuse(name: str) -> Any:
     raise ValueError(f"{name} is not JSON.")
+
+
+def _finite(text: str) -> float:
+    if math.isinf(number := float(text)):
+        raise ValueError(f"{text[:40]} is too large.")
+    return number

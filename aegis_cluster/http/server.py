@@ -13,16 +13,19 @@ from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.http.app import application
+from aegis_cluster.http.guards import REQUESTS_MAX
+from aegis_cluster.http.own_node import OwnNode
+from aegis_cluster.http.schemas.examiner import Examiner
+from aegis_cluster.http.schemas.workers import Workers
 
 if TYPE_CHECKING:
     import asyncio
 
     from aegis_cluster.client.gateway_start import GatewayStart
-    from aegis_cluster.ids import NodeId
     from aegis_cluster.network.gateway_arguments import GatewayArguments
 
-CONNECTIONS_MAX: Final = 512
-"""Requests on further connections are answered with 503."""
+CONNECTIONS_MAX: Final = REQUESTS_MAX + 256
+"""A further connection takes the place of the one that has had no request for the longest time."""
 IDLE_S: Final = 75
 """The time after which a connection without a request is closed. It is longer than Prometheus'
 interval, and than the minute for which proxies keep connections."""
@@ -37,9 +40,18 @@ class Connection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self._idle = self.loop.call_later(IDLE_S, self._close_if_idle)
+        if len(self.connections) > CONNECTIONS_MAX:
+            idle = (one for one in self.connections if isinstance(one, Connection) and one._is_idle)
+            oldest = min(idle, key=lambda one: one._idle.when())
+            self.connections.discard(oldest)
+            oldest.transport.abort()
+
+    @property
+    def _is_idle(self) -> bool:
+        return self.cycle is None or self.cycle.response_complete
 
     def _close_if_idle(self) -> None:
-        if self.cycle is None or self.cycle.response_complete:
+        if self._is_idle:
             self.transport.abort()
         else:  # `Guards` limits the time of a request
             self._idle = self.loop.call_later(IDLE_S, self.transport.abort)
@@ -62,10 +74,12 @@ def session_of(given: GatewayArguments) -> Session:
     return session
 
 
-def configured(session: Session, node: NodeId, host: str) -> uvicorn.Config:
-    """The application and limits of the door of this node, which listens at this host."""
+def configured(
+    session: Session, given: GatewayArguments, host: str, examiner: Examiner
+) -> uvicorn.Config:
+    """The application and limits of a door that listens at this host."""
     config = uvicorn.Config(
-        application(session, node, host=host),
+        application(session, OwnNode(given.node, given.shards), examiner, host=host),
         http=Connection,
         ws="none",
         lifespan="off",
@@ -74,7 +88,6 @@ def configured(session: Session, node: NodeId, host: str) -> uvicorn.Config:
         access_log=False,
         proxy_headers=False,
         server_header=False,
-        limit_concurrency=CONNECTIONS_MAX,
         timeout_keep_alive=IDLE_S,
         timeout_graceful_shutdown=STOP_S,
     )
@@ -84,10 +97,12 @@ def configured(session: Session, node: NodeId, host: str) -> uvicorn.Config:
 
 async def serve(start: GatewayStart) -> None:
     """Serve until SIGTERM. Raises `ConfigError`."""
-    session = session_of(start.arguments)
-    config = configured(session, start.node, start.listener.getsockname()[0])
+    session, workers = session_of(start.arguments), Workers()
+    host = start.listener.getsockname()[0]
+    config = configured(session, start.arguments, host, Examiner(workers.answer))
     config.ssl = start.tls_context()
     try:
         await uvicorn.Server(config).serve(sockets=[start.listener])
     finally:
+        await workers.close()
         await session.close()

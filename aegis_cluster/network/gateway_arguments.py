@@ -33,6 +33,8 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """Control endpoints of the cluster's nodes, its own first."""
     cluster_id: str = ""
     """The cluster of that node. Another one may answer at the other endpoints."""
+    shards: tuple[str, ...] = ()
+    """Control endpoints of the shards of its own node."""
     parent: int = 0
     """The id of the process that starts it, with which it ends."""
     listener: int = 0
@@ -76,7 +78,10 @@ def read_arguments(text: str) -> GatewayArguments:
     return msgspec.json.decode(text, type=GatewayArguments)
 
 
-HTTP_LIBRARIES: Final = ("uvicorn", "starlette", "google", "google.protobuf")
+HTTP_LIBRARIES: Final = (
+    "uvicorn", "starlette", "google", "google.protobuf", "google.type", "grpc_tools", "jsonschema",
+    "referencing",
+)  # fmt: skip
 """The modules of the extra `http`, each after its package."""
 
 

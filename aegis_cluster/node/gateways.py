@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from aegis_cluster import limits
 from aegis_cluster.config import HostPort, control_endpoint, is_loopback
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.ids import ShardId
 from aegis_cluster.network.gateway_arguments import EXIT_CONFIG, GatewayArguments, Listening
 from aegis_cluster.node.python_command import python_command, with_large_buffers
 from aegis_cluster.node.supervision import backoff_ms, exit_reason
@@ -104,6 +105,7 @@ def arguments_of(config: NodeConfig, cluster_id: str = "") -> GatewayArguments:
         node=config.node_id,
         nodes=(config.endpoint, *others),
         cluster_id=cluster_id,
+        shards=tuple(config.control_endpoint(ShardId(one)) for one in range(config.shards)),
         insecure=config.insecure,
         first_join_ms=config.kafka_first_join_ms,
         create_topics=config.kafka_create_topics,

@@ -13,6 +13,9 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.http.app import application
+from aegis_cluster.http.own_node import OwnNode
+from aegis_cluster.http.schemas.examiner import Examiner, in_this_process
+from aegis_cluster.http.schemas.model import InvalidSchema
 from aegis_cluster.http.server import Connection
 from aegis_cluster.ids import NodeId
 
@@ -25,7 +28,8 @@ if TYPE_CHECKING:
 async def served(session: Session, node: int = 1) -> AsyncIterator[str]:
     """Serve a door for this session. Returns its address."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        app = application(session, NodeId(node), host="127.0.0.1")
+        own = OwnNode(NodeId(node), tuple(session.cluster._bootstrap))
+        app = application(session, own, Examiner(in_this_process), host="127.0.0.1")
         config = uvicorn.Config(
             app, http=Connection, lifespan="off", log_config=None, timeout_graceful_shutdown=1
         )
@@ -64,3 +68,11 @@ async def doors(path: Path, count: int = 1) -> AsyncIterator[tuple[StreamingEngi
                 await end.__aexit__(None, None, None)
             for session in sessions:
                 await session.close()
+
+
+def faults_of(kind, text: str) -> list[str]:
+    """Why a text is refused as a new schema."""
+    try:
+        return kind(text, {}).faults()
+    except InvalidSchema as error:
+        return [str(error)]

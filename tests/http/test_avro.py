@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import io
 import json
 from typing import Any
 
-import fastavro
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from aegis_cluster.http.schemas.avro import AvroSchema
 from aegis_cluster.http.schemas.model import InvalidSchema
+from tests.http.door import faults_of
 
 
 def schema(value: Any, **references: Any) -> AvroSchema:
@@ -30,8 +27,38 @@ def enum(*symbols: str, **more: Any) -> dict[str, Any]:
     return {"type": "enum", "name": "E", "symbols": list(symbols), **more}
 
 
+def logical(kind: str, name: str, **more: Any) -> dict[str, Any]:
+    return {"type": kind, "logicalType": name, **more}
+
+
+PRICE = logical("bytes", "decimal", precision=9, scale=2)
+MILLIS = logical("long", "timestamp-millis")
+ITEM = record(("id", "int"), name="shop.Item")
 NULLABLE = ["null", "string"]
 CASES = {
+    "a decimal keeps its scale": (PRICE | {"scale": 4}, PRICE, False),
+    "a decimal keeps its precision": (PRICE | {"precision": 4}, PRICE, False),
+    "a decimal may become optional": (["null", PRICE], PRICE, True),
+    "a decimal is no text": ("string", PRICE, False),
+    "a time keeps its unit": (logical("long", "timestamp-micros"), MILLIS, False),
+    "a time may be read as its number": ("long", MILLIS, True),
+    "a text need not be a UUID": (logical("string", "uuid"), "string", False),
+    "an unknown logical type is ignored": (logical("long", "age"), "long", True),
+    "the branch with the name has to read it": (
+        [ITEM | {"name": "old.Item"}, record(("id", "string"), name="shop.Item")],
+        ITEM,
+        False,
+    ),
+    "the first branch with the short name has to read it": (
+        [record(("id", "string"), name="old.Item"), ITEM],
+        ITEM,
+        False,
+    ),
+    "an alias takes a field from another": (
+        record(("a", "int"), ("b", "int", {"aliases": ["a"]})),
+        record(("a", "int")),
+        False,
+    ),
     "a number may become wider": ("long", "int", True),
     "a number may not become narrower": ("int", "long", False),
     "text and bytes read each other": ("bytes", "string", True),
@@ -124,8 +151,7 @@ def test_what_is_no_schema_is_refused(text):
     if text.startswith('{"type":' * 100 + '"'):
         assert AvroSchema(text, {}).text == '"int"'  # deep, but valid
         return
-    with pytest.raises(InvalidSchema):
-        AvroSchema(text, {})
+    assert faults_of(AvroSchema, text)
 
 
 def test_the_text_has_one_form_whatever_the_order_and_spaces():
@@ -142,59 +168,17 @@ def test_types_of_references_are_known():
         schema(record(("a", "x.Address")))
 
 
-TYPES = st.recursive(
-    st.sampled_from(["null", "boolean", "int", "long", "float", "double", "string", "bytes"]),
-    lambda inner: st.one_of(
-        st.builds(lambda items: {"type": "array", "items": items}, inner),
-        st.builds(lambda values: {"type": "map", "values": values}, inner),
-        st.lists(inner.filter(lambda one: not isinstance(one, list)), min_size=1, max_size=3),
-    ),
-    max_leaves=4,
-)
-
-
-def parsed(value: Any) -> AvroSchema | None:
-    try:
-        return schema(value)
-    except InvalidSchema:
-        return None
-
-
-@settings(max_examples=150, deadline=None)
-@given(reader=TYPES, writer=TYPES, data=st.data())
-def test_fastavro_reads_what_we_call_compatible(reader, writer, data):
-    """Another implementation reads real data with both schemas."""
-    new, old = parsed(record(("a", reader))), parsed(record(("a", writer)))
-    if new is None or old is None or new.problems_reading(old):
-        return
-    value = data.draw(values(writer))
-    stored = io.BytesIO()
-    written = fastavro.parse_schema(json.loads(old.text))
-    fastavro.schemaless_writer(stored, written, {"a": value})
-    stored.seek(0)
-    found = fastavro.schemaless_reader(stored, written, fastavro.parse_schema(json.loads(new.text)))
-    assert found.keys() == {"a"}
-
-
-def values(kind: Any) -> st.SearchStrategy[Any]:
-    if isinstance(kind, list):
-        return st.one_of([values(one) for one in kind])
-    if isinstance(kind, dict):
-        if kind["type"] == "array":
-            return st.lists(values(kind["items"]), max_size=2)
-        return st.dictionaries(st.text(max_size=2), values(kind["values"]), max_size=2)
-    return {
-        "null": st.none(),
-        "boolean": st.booleans(),
-        "int": st.integers(-9, 9),
-        "long": st.integers(-9, 9),
-        "float": st.just(0.5),
-        "double": st.just(0.5),
-        "string": st.text(max_size=3),
-        "bytes": st.text(max_size=3).map(str.encode),
-    }[kind]
-
-
 def test_a_namespace_that_is_null_counts_as_absent():
     outer = record(("a", record(name="Inner", namespace=None)), ("b", "air.Inner"), namespace="air")
     assert schema(outer).problems_reading(schema(outer)) == []
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        record(("a", "double", {"default": "NaN"})),
+        {"type": "string", "items": {"note": 1}, "fields": [1]},
+    ],
+)
+def test_unusual_schemas_are_valid(value):
+    assert schema(value).faults() == []

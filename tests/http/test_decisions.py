@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from aegis_cluster.http.schemas import decisions
-from aegis_cluster.http.schemas.decisions import LEVELS, Posted
-from aegis_cluster.http.schemas.formats import Parser
-from aegis_cluster.http.schemas.model import JSON, Reference, RegistryError, Schema
+from aegis_cluster.http.schemas.decisions import Posted
+from aegis_cluster.http.schemas.formats import answer
+from aegis_cluster.http.schemas.model import JSON, LEVELS, Reference, RegistryError, Schema
 from aegis_cluster.http.schemas.registry import GLOBAL, Registry
 
 
@@ -20,29 +20,32 @@ def record(*names: str, kind: str = "int", **more: Any) -> str:
 
 
 class Door:
-    """A registry whose decisions are stored at once, as in a topic that is compacted."""
+    """A registry whose decisions are stored at once."""
 
     def __init__(self) -> None:
-        self.registry, self.parser = Registry(), Parser()
-        self.topic: dict[str, str | None] = {}
+        self.registry = Registry()
+        self.topic: list[tuple[bytes, bytes | None]] = []
 
     def __call__(self, decide: Any, *given: Any, **more: Any) -> Any:
         decided = decide(self.registry, *given, **more)
-        for key, value in decided.records:
-            self.topic[key] = value
-            self.registry.apply(key.encode(), None if value is None else value.encode())
+        assert not any(self.write(*decided.records))
         return decided.answer
 
+    def write(self, *records: Any) -> list[str | None]:
+        new = [(key.encode(), value and value.encode()) for key, value in records]
+        self.topic += new
+        return [self.registry.apply(*one) for one in new]
+
     def register(self, subject: str, schema: str | Schema, **more: Any) -> Any:
-        made = Schema(schema) if isinstance(schema, str) else schema
-        return self(decisions.register, self.parser, subject, Posted(made, **more))
+        posted = Posted(Schema(schema) if isinstance(schema, str) else schema, **more)
+        return self(decisions.register, lambda asked: list(map(answer, asked)), subject, posted)
 
     def restarted(self) -> Registry:
-        """What another door reads from the compacted topic."""
+        """What another door reads after release 0.2 has compacted the topic."""
         found = Registry()
-        for key, value in self.topic.items():
+        for key, value in dict(self.topic).items():
             if value is not None:
-                found.apply(key.encode(), value.encode())
+                found.apply(key, value)
         return found
 
 
@@ -202,3 +205,29 @@ def test_records_of_confluent_are_read():
     for odd in (None, b"", b"{}", b"[]", b"1", b'{"keytype":1}', b'{"keytype":"SCHEMA"}'):
         registry.apply(odd, b"{")
         registry.apply(odd, b"{}")
+
+
+@pytest.mark.parametrize(
+    "schema",
+    [
+        Schema(record("a", kind="string", default=None)),
+        Schema(record("a-b")),
+        Schema('{"properties": {"a": {"required": true}}, "items": {"$ref": "http://x/y"}}', JSON),
+        Schema("message A { int32 a = 1 [(unknown) = 1]; }", "PROTOBUF"),
+    ],
+    ids=range(4),
+)
+def test_a_schema_with_faults_is_imported_found_and_followed_but_not_taken_as_new(door, schema):
+    refused(42201, door.register, "new", schema)
+    door(decisions.set_mode, "old", "IMPORT", force=False)
+    imported = door.register("old", schema, id=41)
+    assert door.register("old", schema) == imported
+    assert door.register("new", schema).id == 41
+    wide = {"AVRO": record(), JSON: "{}", "PROTOBUF": "message A {}"}[schema.kind]
+    assert door.register("new", Schema(wide, schema.kind)).number == 2
+
+
+def test_a_setting_that_does_not_change_is_not_stored(door):
+    for _ in range(2):
+        door(decisions.set_level, "a", {"compatibility": "FULL"})
+    assert len(door.topic) == 1

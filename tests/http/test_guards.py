@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from aegis_cluster.http import guards
+from aegis_cluster.http import answers, guards
 from aegis_cluster.http.guards import refused
 from tests.http.door import doors
 
@@ -61,6 +61,7 @@ def request(method: str, path: str, body: bytes = b"", *headers: str) -> bytes:
 
 def test_bad_requests_get_an_answer(tmp_path, monkeypatch):
     monkeypatch.setattr(guards, "BODY_BYTES_MAX", 10_000)
+    monkeypatch.setattr(answers, "STRUCTURE_BYTES_MAX", 5_000)
     big = json.dumps({"schema": "x" * 20_000}).encode()
     cases = [
         (request("GET", "/subjects"), 200, "[]"),
@@ -78,6 +79,7 @@ def test_bad_requests_get_an_answer(tmp_path, monkeypatch):
             "42201",
         ),
         (request("POST", "/subjects/s%00/versions", b'{"schema": "{}"}'), 422, "42208"),
+        (request("POST", "/subjects/s", b'{"a":[' + b"[]," * 2_000 + b"1]}"), 422, "its texts"),
         (request("POST", "/subjects/s/versions", big), 413, "too large"),
         (request("GET", "/subjects", b"", "Origin: https://evil.example"), 200, "[]"),
         (request("PUT", "/config", b'{"compatibility": "NONE"}', "Origin: null"), 403, "origin"),

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from aegis_cluster.http.schemas.json_schema import JsonSchema
-from aegis_cluster.http.schemas.model import InvalidSchema
+from tests.http.door import faults_of
 
 
 def schema(value: Any, **references: Any) -> JsonSchema:
@@ -27,8 +27,39 @@ def thing(required: list[str] | None = None, rest: Any = None, **properties: Any
     return made if rest is None else {**made, "additionalProperties": rest}
 
 
+LATEST = {"$schema": "https://json-schema.org/draft/2020-12/schema"}
+
+
+def sealed(**properties: Any) -> dict[str, Any]:
+    return LATEST | {"allOf": [thing(**properties)], "unevaluatedProperties": False}
+
+
+def behind_then(kind: Any) -> dict[str, Any]:
+    return {"if": {"required": ["a"]}, "then": {"$ref": "#/$defs/x"}, "$defs": {"x": thing(a=kind)}}
+
+
+def tagged(*tags: str, **properties: Any) -> dict[str, Any]:
+    return {"oneOf": [thing(["is"], False, **{"is": {"const": x}}, **properties) for x in tags]}
+
+
+REFERRING = {"$ref": "#/$defs/x", "$defs": {"x": TEXT}}
 CASES = {
     # the new schema, the old one, whether the new one accepts the old one's documents
+    "a type behind then may not change": (behind_then(INTEGER), behind_then(TEXT), False),
+    "a type behind then may become wider": (behind_then({}), behind_then(TEXT), True),
+    "a limit beside $ref counts": (REFERRING | {"maxLength": 2}, REFERRING, False),
+    "sealed: a property may come": (sealed(a=TEXT, b=TEXT), sealed(a=TEXT), True),
+    "sealed: a property may not go": (sealed(a=TEXT), sealed(a=TEXT, b=TEXT), False),
+    "an overlapping alternative may not come": ({"oneOf": [TEXT, {}]}, {"oneOf": [TEXT]}, False),
+    "a tagged alternative may come": (tagged("a", "b", "c"), tagged("a", "b"), True),
+    "tagged alternatives may grow": (tagged("a", "b", more=TEXT), tagged("a", "b"), True),
+    "values may become alternatives": (
+        {"oneOf": [{"const": 1}, {"minimum": 2}]},
+        {"enum": [1, 2]},
+        True,
+    ),
+    "a step may become finer": ({"multipleOf": 0.01}, {"multipleOf": 0.1}, True),
+    "a step may not become coarser": ({"multipleOf": 0.1}, {"multipleOf": 0.01}, False),
     "a type may become wider": ({"type": "number"}, INTEGER, True),
     "a type may not become narrower": (INTEGER, {"type": "number"}, False),
     "a type may be added": ({"type": ["string", "null"]}, TEXT, True),
@@ -61,10 +92,10 @@ CASES = {
     "an object may not be closed": (thing(rest=False, a=INTEGER), thing(a=INTEGER), False),
     "a property may become optional": (thing(a=INTEGER), thing(["a"], a=INTEGER), True),
     "a property may not become required": (thing(["a"], a=INTEGER), thing(a=INTEGER), False),
-    "a property with a default may become required": (
+    "a default does not stand for a required property": (
         thing(["a"], a={**INTEGER, "default": 0}),
         thing(a=INTEGER),
-        True,
+        False,
     ),
     "a limit may be raised": ({**TEXT, "maxLength": 9}, {**TEXT, "maxLength": 5}, True),
     "a limit may not be lowered": ({**TEXT, "maxLength": 5}, {**TEXT, "maxLength": 9}, False),
@@ -132,8 +163,29 @@ def test_references_lead_to_other_schemas():
     references = {"address.json": json.dumps(other)}
     made = JsonSchema(json.dumps(user), references)
     assert made.problems_reading(made) == []
-    with pytest.raises(InvalidSchema, match=r"address\.json"):
-        schema(user)
+    assert made.faults() == []
+    assert "address.json" in schema(user).faults()[0]
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        LATEST | {"properties": {"a": {"$anchor": "x"}, "b": {"$ref": "#x"}}},
+        {"$defs": {"b": {"$id": "https://x.org/b"}}, "items": {"$ref": "https://x.org/b"}},
+        {"items": {"$ref": "http://json-schema.org/draft-07/schema#"}},
+        {"maximum": 1, "exclusiveMaximum": True, "items": [TEXT], "pattern": r"\p{L}"},
+        {"dependencies": {"a": TEXT, "b": ["c"]}, "not": {"$ref": "#/dependencies/a"}},
+    ],
+    ids=range(5),
+)
+def test_unusual_schemas_are_valid(value):
+    assert schema(value).faults() == []
+    assert schema(value | {"title": "new"}).problems_reading(schema(value)) == []
+
+
+def test_a_reference_reads_no_file(tmp_path):
+    (file := tmp_path / "other.json").write_text("{}")
+    assert "leads to no schema" in schema({"$ref": file.as_uri()}).faults()[0]
 
 
 @pytest.mark.parametrize(
@@ -153,12 +205,15 @@ def test_references_lead_to_other_schemas():
         '{"enum": 1}',
         '{"required": [1]}',
         r'{"title": "\ud800"}',
+        '{"additionalProperties": []}',
+        '{"$ref": "http://["}',
+        '{"minLength": -1}',
+        '{"maximum": 1e999}',
     ],
-    ids=range(14),
+    ids=range(18),
 )
 def test_what_is_no_schema_is_refused(text):
-    with pytest.raises(InvalidSchema):
-        JsonSchema(text, {})
+    assert faults_of(JsonSchema, text)
 
 
 def test_a_costly_pattern_of_a_user_is_not_tried():

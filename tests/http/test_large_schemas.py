@@ -7,7 +7,6 @@ import sys
 import pytest
 
 from aegis_cluster.http import schemas
-from aegis_cluster.http.schemas import json_schema
 from tests.http import test_avro as avro
 from tests.http import test_json_schema as json
 from tests.http.test_protobuf import proto3
@@ -32,6 +31,10 @@ def json_properties(count):
     return json.schema(json.thing(**dict.fromkeys(numbered("p{}", count), json.INTEGER)))
 
 
+def json_values(count):
+    return json.schema({"enum": numbered("v{}", count)})
+
+
 def proto_messages(count):
     return proto3("".join(numbered("message M{} {{ int32 a = 1; }}", count)))
 
@@ -47,9 +50,10 @@ def proto_oneofs(count):
 
 
 PAIRS = {
-    "Avro's fields": (avro_fields, avro_fields),
-    "Avro's records": (avro_records, avro_records),
-    "JSON's properties": (json_properties, json_properties),
+    "Avro's fields": (lambda count: avro_fields(count - 1), avro_fields),
+    "Avro's records": (lambda count: avro_records(count - 1), avro_records),
+    "JSON's properties": (lambda count: json_properties(count - 1), json_properties),
+    "JSON's values": (lambda count: json_values(count + 1), json_values),
     "Protobuf's messages": (proto_messages, proto_messages),
     "Protobuf's oneofs": (proto_oneofs, proto_oneofs),
     "Protobuf's removed fields": (lambda count: proto_oneofs(count // 2), proto_fields),
@@ -81,19 +85,19 @@ def test_the_steps_grow_in_proportion_to_the_schema(pair):
     assert SMALL < steps(*pair, GROWTH * SMALL) < 1.1 * GROWTH * steps(*pair, SMALL)
 
 
-def test_each_value_of_a_long_enum_is_compared_once(monkeypatch):
-    """A search in a list is a single line, so its comparisons are counted."""
-    compared = []
+def avro_tree(leaf):
+    kind = avro.record(("v", leaf), name="R25")
+    for level in reversed(range(25)):
+        kind = avro.record(("left", kind), ("right", f"R{level + 1}"), name=f"R{level}")
+    return avro.schema(kind)
 
-    class Counted(str):
-        __hash__ = str.__hash__
 
-        def __eq__(self, other):
-            compared.append(other)
-            return super().__eq__(other)
+def json_tree(leaf):
+    below = [{"$ref": f"#/$defs/{level + 1}"} for level in range(25)]
+    levels = {level: json.thing(left=one, right=one) for level, one in enumerate(below)}
+    return json.schema({"$ref": "#/$defs/0", "$defs": levels | {25: {"type": leaf}}})
 
-    values = json_schema._values
-    monkeypatch.setattr(json_schema, "_values", lambda schema: list(map(Counted, values(schema))))
-    reader, writer = (json.schema({"enum": numbered("v{}", count)}) for count in (SMALL + 1, SMALL))
-    assert reader.problems_reading(writer) == []
-    assert len(compared) == SMALL
+
+@pytest.mark.parametrize("tree", [avro_tree, json_tree])
+def test_a_part_that_is_reached_in_millions_of_ways_gives_few_reasons(tree):
+    assert len(tree("boolean").problems_reading(tree("string"))) in (1, 2)

@@ -17,6 +17,8 @@ from aegis_cluster.http.metrics.cluster import (
 from aegis_cluster.http.metrics.moments import POINTS_MAX, Moments
 from aegis_cluster.http.metrics.text import Metric, render
 from aegis_cluster.http.recent import Recent
+from aegis_cluster.ids import TopicPartition
+from aegis_cluster.wire.messages.records import DeleteRecords
 from tests.http.door import doors
 
 
@@ -105,5 +107,28 @@ def test_a_scrape_of_a_cluster(tmp_path, monkeypatch):
             assert len([age for age in ages if age > 0]) == 1
             own = (await asyncio.to_thread(urlopen, f"{address}/metrics/node")).read().decode()
             assert 'aegis_shard_up{shard="0"} 1' in own
+
+    asyncio.run(run())
+
+
+def test_every_lagging_partition_has_an_age(tmp_path, monkeypatch):
+    """The group's next messages are deleted in one partition, and all of them in another."""
+    for name, value in (("SHARDS_S", 25), ("GROUPS_S", 25), ("LOOKUPS_MAX", 2)):
+        monkeypatch.setattr(collector, name, value)
+
+    async def run() -> None:
+        async with doors(tmp_path) as (engine, _):
+            await engine.create_topic("t", partitions=3)
+            await engine.publish_many("t", [b"x"] * 60, keys=list(map(str, range(60))))
+            cluster, deadline = engine.cluster, engine.deadline(None)
+            info = await cluster.topic("t", deadline)
+            for partition, before in ((0, 5), (1, None)):
+                request = DeleteRecords(info.partitions[partition].group, before)
+                await cluster.ask(cluster.metadata.address_of(info, 0).endpoint, request, deadline)
+            metrics = collector.Collector(engine.session)
+            offsets = {TopicPartition("t", one): 1 for one in range(3)}
+            progress = await metrics._progress(offsets, (await metrics.collect()).topics, deadline)
+            assert all(one.lag and one.lag_s is not None for one in progress["t"].values())
+            assert progress["t"][0].lag_s > 0
 
     asyncio.run(run())

@@ -8,8 +8,10 @@ import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, struct_pb2, timestamp_pb2
 
 from aegis_cluster.http.schemas.model import InvalidSchema
-from aegis_cluster.http.schemas.proto_text import read_proto, write_proto
+from aegis_cluster.http.schemas.proto_text import read_proto
+from aegis_cluster.http.schemas.proto_writer import write_proto
 from aegis_cluster.http.schemas.protobuf import ProtobufSchema
+from tests.http.door import faults_of
 
 
 def proto3(body: str, **references: str) -> ProtobufSchema:
@@ -23,6 +25,16 @@ def proto2(body: str) -> ProtobufSchema:
 CASES = {
     # the new message, the old one, whether the new one can read the old one's data
     "a field may come": ("int32 a = 1; string b = 2;", "int32 a = 1;", True),
+    "a number may not be cut short": ("int32 a = 1;", "int64 a = 1;", False),
+    "bytes need not be a text": ("string a = 1;", "bytes a = 1;", False),
+    "a list may not become one of its texts": ("string a = 1;", "repeated string a = 1;", False),
+    "a message may not become an enum": ("enum N { X = 0; }", "message N {}", False),
+    "a oneof may get another name": ("oneof p { int32 a = 1; }", "oneof o { int32 a = 1; }", True),
+    "a renamed oneof may not lose a field": (
+        "oneof p { int32 a = 1; }",
+        "oneof o { int32 a = 1; int32 b = 2; }",
+        False,
+    ),
     "a field may go": ("", "int32 a = 1;", True),
     "a name may change": ("int32 b = 1;", "int32 a = 1;", True),
     "a type with the same encoding": ("int64 a = 1;", "int32 a = 1;", True),
@@ -93,6 +105,9 @@ def test_required_fields_neither_come_nor_go():
     without = proto2("message T { }")
     assert with_field.problems_reading(without) != []
     assert without.problems_reading(with_field) != []
+    optional = proto2("message T { optional int32 a = 1; }")
+    assert with_field.problems_reading(optional) != []
+    assert optional.problems_reading(with_field) == []
 
 
 def test_a_message_may_contain_itself():
@@ -114,7 +129,7 @@ def test_types_of_imported_files_are_compared():
         body = 'import "address.proto"; message User { x.Address home = 1; }'
         return proto3(body, **{"address.proto": address})
 
-    assert user("string").problems_reading(user("bytes")) == []
+    assert user("bytes").problems_reading(user("string")) == []
     assert user("string").problems_reading(user("int32")) != []
     with pytest.raises(InvalidSchema, match=r"address\.proto"):
         proto3('import "address.proto"; message User { Address home = 1; }')
@@ -209,14 +224,47 @@ def test_a_descriptor_becomes_a_readable_file():
         "message A {" * 2_000,
         "message A { int32 a = 99999999999; }",
         "message A { int32 a = 1 [x = }; }",
+        "enum E { X = 0; Y = 2147483648; }",
+        'import "google/type/money.proto"; message A { strng a = 1; }',
     ],
-    ids=range(16),
+    ids=range(18),
 )
 def test_what_is_no_schema_is_refused(body):
-    with pytest.raises(InvalidSchema):
-        proto3(body)
+    assert faults_of(ProtobufSchema, f'syntax = "proto3"; {body}')
 
 
 def test_a_text_that_is_neither_file_nor_descriptor_is_refused():
     with pytest.raises(InvalidSchema):
         ProtobufSchema("AAAA", {})
+
+
+OPTIONS = """syntax = "proto3"; package o; import "google/protobuf/descriptor.proto";
+message Owner { string name = 1; repeated int32 ids = 2; }
+extend google.protobuf.FieldOptions { Owner owner = 50001; repeated double weights = 50002; }"""
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "message A {} service S { rpc Get (A) returns (stream A) {} }",
+        'import "o.proto"; message A { int32 a = 1 [(o.weights) = 1.5, (o.owner).name = "é"]; }',
+        'import "confluent/meta.proto"; message A { A a = 1 [(confluent.field_meta).doc = "P"]; }',
+        'import "google/type/month.proto"; message A { google.type.Month a = 1 [json_name="X"]; }',
+        "message map { message N {} map<int32, N> a = 1; message M {} optional map b = 2; }",
+    ],
+    ids=range(5),
+)
+def test_a_file_and_its_descriptor_are_the_same_schema(text):
+    references = {"o.proto": OPTIONS}
+    file = ProtobufSchema(f'\ufeffsyntax = "proto3"; {text}', references)
+    descriptor = ProtobufSchema(file.serialized(), references)
+    assert file.faults() == descriptor.faults() == []
+    assert "message " in descriptor.text
+    assert file.normal() == descriptor.normal() == descriptor.text
+
+
+def test_an_import_reads_no_file(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (file := tmp_path / "other.proto").write_text('syntax = "proto3"; message B {}')
+    for name in (file, file.name, f"confluent/../../{tmp_path.name}/{file.name}"):
+        assert faults_of(ProtobufSchema, f'import "{name}"; message A {{ optional B b = 1; }}')

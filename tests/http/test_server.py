@@ -24,3 +24,20 @@ def test_a_connection_without_a_whole_request_is_closed(tmp_path, monkeypatch):
                     assert await asyncio.wait_for(reader.read(), 60) == b""
 
     asyncio.run(run())
+
+
+@pytest.mark.slow
+def test_idle_connections_make_room_for_a_probe(tmp_path, monkeypatch):
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 3)
+
+    async def run() -> None:
+        async with doors(tmp_path) as (_, (address,)):
+            links = [await asyncio.open_connection(*address[7:].split(":")) for _ in range(6)]
+            links[-1][1].write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert b" 200 " in await links[-1][0].readline()
+            with contextlib.suppress(ConnectionError):
+                assert await links[0][0].read() == b""
+            for _, writer in links:
+                writer.close()
+
+    asyncio.run(run())

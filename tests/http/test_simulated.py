@@ -1,24 +1,22 @@
-"""The doors of a simulated cluster, when several of them change schemas."""
+"""The doors of a simulated cluster, when several write, and when a node is alone."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 
 import pytest
 
+from aegis_cluster import StreamingEngine
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.load.schemas import door
 from aegis_cluster.testing.load.schemas.model import Shape
+from aegis_cluster.testing.simulator.gateways import HTTP_PORT
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
-CONTENDED = pytest.mark.xfail(
-    reason="doors take the right to write from each other before any of them has committed",
-    raises=door.NoAnswer,
-)
 
-
-@pytest.mark.parametrize("writers", [1, pytest.param(3, marks=CONTENDED)])
+@pytest.mark.parametrize("writers", [1, 3])
 def test_schemas_are_registered_on_slow_disks(writers):
     async def register(host, count):
         for number in range(count):
@@ -34,3 +32,44 @@ def test_schemas_are_registered_on_slow_disks(writers):
 
     with simulated(1) as world:
         assert world.run(main()) == [1, 2, 3, 4]
+
+
+async def get(path, host="node-1"):
+    reader, writer = await asyncio.open_connection(host, HTTP_PORT)
+    with closing(writer):
+        writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
+        text = (await reader.read()).decode()
+    return int(text.split()[1]), text
+
+
+def test_the_first_node_after_an_outage_is_healthy_and_not_ready():
+    async def main():
+        await door.ask("node-1", "GET", "/subjects")
+        for node in world.nodes:
+            node.kill("an outage")
+        await asyncio.sleep(2)
+        world.nodes[0].start()
+        await asyncio.sleep(5)
+        return [(await get(path))[0] for path in ("/health", "/metrics/node", "/ready")]
+
+    with simulated(1) as world:
+        assert world.run(main()) == [200, 200, 503]
+
+
+def test_the_figures_of_a_group_that_cannot_be_asked_go_away():
+    async def main():
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            await engine.create_topic("orders")
+            await engine.publish_many("orders", [b"a", b"b"])
+            options = {"start": "earliest", "group": "billing", "ack_mode": "manual"}
+            async with engine.subscribe("orders", **options) as reader:
+                await (await anext(reader)).ack()
+        assert 'lag_seconds{consumergroup="billing"' in (await get("/metrics"))[1]
+        for node in world.nodes[1:]:
+            node.kill("the majority is lost")
+        await asyncio.sleep(11)
+        status, text = await get("/metrics")
+        assert (status, "billing" in text) == (200, False)
+
+    with simulated(1) as world:
+        world.run(main())

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.config import HostPort
+from aegis_cluster.config import HostPort, load_node_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId
 from aegis_cluster.network.gateway_arguments import GatewayArguments
@@ -124,3 +124,21 @@ def test_a_gateway_ends_with_its_parent_after_kill_9() -> None:
         assert runs(pid)
         parent.kill()
     wait_until(lambda: not runs(pid), "the gateway ends", 100)
+
+
+def test_a_node_warns_of_what_its_login_does_not_protect(tmp_path):
+    def warnings(more: str) -> str:
+        file = tmp_path / "node.toml"
+        file.write_text(
+            '[node]\nname = "n"\nbase_port = 7100\ndata = "d"\npeers = ["127.0.0.1:7100"]\n'
+            f'kafka = "127.0.0.1:9092"\nhttp = "127.0.0.1:8081"\n{more}'
+        )
+        return " ".join(gateways.warnings_of(load_node_config(file)))
+
+    assert warnings("") == ""
+    assert "add users" in warnings("kafka_users = true")
+    assert "delete schemas" in warnings("kafka_users = true")
+    (key := tmp_path / "tls.key").touch()
+    for mode, is_told in ((0o644, True), (0o600, False)):
+        key.chmod(mode)
+        assert ("chmod" in warnings('[node.tls]\ncertificate = "c"\nkey = "tls.key"')) == is_told

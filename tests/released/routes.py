@@ -74,7 +74,7 @@ async def describe_doors(folder: Path) -> dict[str, Any]:
     """Return everything as nested objects, to which a later release may only add."""
     async with embedded(folder) as doors:
         found = await asyncio.to_thread(answers, doors)
-    for route in routes(None, 1):
+    for route in routes(None, None, None):
         found[f"route {route.path}"] = dict.fromkeys(sorted(route.methods), "served")
     for request in HANDLERS:
         found[f"Kafka's {request.api.key}"] = dict.fromkeys(

@@ -11,7 +11,7 @@ import textwrap
 
 from aegis_cluster.broker.transactions import decisions as transaction_decisions
 from aegis_cluster.broker.transactions.table import Transaction
-from aegis_cluster.http.schemas import decisions, store
+from aegis_cluster.http.schemas import decisions, registry, store
 from aegis_cluster.kafka import batch_checks, fetch, offsets, produce
 from aegis_cluster.kafka.groups import classic, consumer, host
 from aegis_cluster.kafka.groups import offsets as group_offsets
@@ -192,20 +192,20 @@ def a_takeover_is_taken_for_the_result_of_an_end(patch):
 
 
 def a_door_decides_before_it_is_the_owner(patch):
-    edit(patch, store.SchemaStore._commit, "await self.current(deadline)", "self._registry")
+    edit(patch, store.SchemaStore._commit, "(await self.current(deadline))", "(self._registry)")
 
 
 def a_door_answers_from_what_it_has_read_before(patch):
-    behind = "self._position >= end.high_watermark"
-    edit(patch, store.SchemaStore._read_to_end, behind, "self._position + 2 >= end.high_watermark")
+    behind = "position >= end.high_watermark"
+    edit(patch, store.SchemaStore._read_to_end, behind, "position + 2 >= end.high_watermark")
 
 
 def the_highest_id_is_forgotten_with_its_schema(patch):
-    edit(patch, decisions._deletions, "last_id_record(registry.last_id), ", "")
+    edit(patch, registry.Registry._remove, "self._erased[old.id] = ", "")
 
 
 def the_number_of_a_deleted_version_is_given_again(patch):
-    edit(patch, decisions.register, "max(every, default=0)", "max(versions, default=0)")
+    edit(patch, decisions.register, "registry.next_number(subject)", "max([0, *versions]) + 1")
 
 
 def a_schema_gets_an_id_for_each_subject(patch):
@@ -217,4 +217,4 @@ def a_schema_is_compared_with_the_oldest_version(patch):
 
 
 def a_version_in_use_is_deleted(patch):
-    edit(patch, decisions.delete_version, "_check_unused(registry, subject, found.number)", "pass")
+    edit(patch, decisions._deletions, "_check_unused(registry, versions, permanent=permanent)", "")

@@ -156,15 +156,16 @@ async def ask_node(
     cluster: ClusterClient, info: NodeInfo, deadline: float
 ) -> list[ShardStatus | None]:
     """The status of every shard of a node; None for a shard that does not answer."""
+    endpoints = [cluster.metadata.routes.control(info, shard) for shard in range(info.shards)]
+    return await asyncio.gather(*(ask_shard(cluster, one, deadline) for one in endpoints))
 
-    async def ask(shard: int) -> ShardStatus | None:
-        try:
-            endpoint = cluster.metadata.routes.control(info, shard)
-            return await _ask_shard(cluster, endpoint, deadline)
-        except AegisError:
-            return None
 
-    return list(await asyncio.gather(*(ask(shard) for shard in range(info.shards))))
+async def ask_shard(cluster: ClusterClient, endpoint: str, deadline: float) -> ShardStatus | None:
+    """The status of a shard; None if it does not answer."""
+    try:
+        return await _ask_shard(cluster, endpoint, deadline)
+    except AegisError:
+        return None
 
 
 async def _ask_shard(cluster: ClusterClient, endpoint: str, deadline: float) -> ShardStatus:

@@ -42,10 +42,12 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class GroupFigures:
-    """A consumer group. progress: by topic, for each partition."""
+    """A consumer group. progress: by topic, for each partition. age_s: the time since it gave
+    its offsets."""
 
     members: int
     progress: Mapping[str, Mapping[int, Progress]] = field(default_factory=dict)
+    age_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +111,9 @@ def _group_metrics(found: ClusterFigures) -> Iterator[Metric]:
     offset_sum = Metric(f"{prefix}current_offset_sum", "Sum of the committed offsets of a topic.")
     lag_sum = Metric(f"{prefix}lag_sum", "Sum of the lags of a topic.")
     members = Metric(f"{prefix}members", "Number of members.")
+    age = Metric("aegis_consumergroup_offsets_age_seconds", "Time since its offsets were read.")
     for name, group in found.groups.items():
+        age.add(round(group.age_s, 3), consumergroup=name)
         members.add(group.members, consumergroup=name)
         for topic, numbered in group.progress.items():
             for partition, one in numbered.items():
@@ -121,4 +125,4 @@ def _group_metrics(found: ClusterFigures) -> Iterator[Metric]:
             sums = {"consumergroup": name, "topic": topic}
             offset_sum.add(sum(one.offset for one in numbered.values()), **sums)
             lag_sum.add(sum(max(one.lag, 0) for one in numbered.values()), **sums)
-    yield from (offset, lag, lag_s, offset_sum, lag_sum, members)
+    yield from (offset, lag, lag_s, offset_sum, lag_sum, members, age)

@@ -1,23 +1,24 @@
 """Collects the figures of the whole cluster.
 
 What it costs is limited: one status request for each shard, and then the offsets of groups, a few
-requests at a time, for `GROUPS_S` seconds at most. Groups that were not reached keep their earlier
-figures and come first the next time. `Recent` sees to it that collecting takes only a small part of
-the time, however often somebody asks.
+requests at a time, for `GROUPS_S` seconds at most. Groups that were not reached come first the next
+time, and their lags go on from their earlier offsets. `Recent` sees to it that collecting takes
+only a small part of the time, however often somebody asks.
+
+The rule it protects: old figures are not shown as new. A group that does not answer is left out.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.connection.coordinators import list_groups, positions_of
 from aegis_cluster.client.connection.status import ask_node, leaders_in
 from aegis_cluster.client.read.fetcher import fetch_once
-from aegis_cluster.errors import AegisError
+from aegis_cluster.errors import AegisError, OffsetOutOfRange
 from aegis_cluster.http.metrics.cluster import (
     NO_LEADER,
     NOT_COMMITTED,
@@ -27,8 +28,9 @@ from aegis_cluster.http.metrics.cluster import (
     Progress,
 )
 from aegis_cluster.http.metrics.moments import Moments
+from aegis_cluster.http.recent import OLD_S_MAX
 from aegis_cluster.ids import RecordOffset, TopicPartition, is_internal_topic
-from aegis_cluster.wire.frame import FrameKind, iter_frames
+from aegis_cluster.wire.frame import iter_frames
 from aegis_cluster.wire.messages.records import FetchItem
 
 if TYPE_CHECKING:
@@ -37,13 +39,20 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.status import ShardStatus
     from aegis_cluster.client.session import Session
     from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo
-    from aegis_cluster.wire.messages.groups import GroupPosition
 
 SHARDS_S: Final = 2.0
 GROUPS_S: Final = 2.0
 GROUPS_AT_ONCE: Final = 4
-LOOKUPS_MAX: Final = 16
+LOOKUPS_MAX: Final = 64
 """The most messages that are read in one collection to learn their age. Each costs one batch."""
+
+
+class _Group(NamedTuple):
+    """What a group has answered, and when."""
+
+    members: int
+    offsets: Mapping[TopicPartition, int]
+    asked_at: float
 
 
 class Collector:
@@ -52,10 +61,11 @@ class Collector:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._moments: defaultdict[TopicPartition, Moments] = defaultdict(Moments)
-        self._groups: dict[str, GroupFigures] = {}
-        """The last figures of each group, the oldest first."""
-        self._ages: dict[TopicPartition, dict[int, int]] = {}
-        """The append times of messages that were read, by offset."""
+        self._groups: dict[str, _Group] = {}
+        """The last answer of each group, the oldest first."""
+        self._times: dict[tuple[TopicPartition, int], int] = {}
+        """The append times that this collection has read or used again, by offset."""
+        self._earlier_times = self._times
         self._lookups = 0
 
     async def collect(self) -> ClusterFigures:
@@ -68,11 +78,12 @@ class Collector:
         answers = await asyncio.gather(*(ask_node(cluster, info, deadline) for info in infos))
         nodes = dict(zip(infos, answers, strict=True))
         topics = self._topics(nodes)
-        await self._collect_groups(topics)
+        await self._ask_groups()
+        groups = await self._group_figures(topics)
         return ClusterFigures(
             {info.node: f"{info.host}:{info.base_port}" for info in infos if any(nodes[info])},
             topics,
-            dict(sorted(self._groups.items())),
+            groups,
             time.monotonic() - began,
         )
 
@@ -106,40 +117,62 @@ class Collector:
 
     # ---- groups
 
-    async def _collect_groups(self, topics: Mapping[str, Mapping[int, PartitionFigures]]) -> None:
-        """Renew the figures of as many groups as the time allows, those with the oldest first."""
+    async def _ask_groups(self) -> None:
+        """Renew the offsets of as many groups as the time allows, those with the oldest first."""
         cluster = self._session.cluster
         deadline = cluster.deadline_in(GROUPS_S)
-        self._lookups = 0
         try:
             listed = {one.name: one.members for one in await list_groups(cluster, deadline)}
         except AegisError:
-            return  # the coordinators may be moving; the earlier figures stay
+            for name in list(self._groups):
+                self._forget_if_old(name)
+            return
         ahead = [name for name in listed if name not in self._groups]
         ahead += [name for name in self._groups if name in listed]
         self._groups = {name: one for name, one in self._groups.items() if name in listed}
         names = iter(ahead)
 
         async def work() -> None:
-            for name in names:
-                if cluster.now() >= deadline:
-                    return
-                with contextlib.suppress(AegisError):
+            while cluster.now() < deadline and (name := next(names, None)) is not None:
+                try:
                     positions = await positions_of(cluster, name, None, deadline)
-                    progress = await self._progress(positions, topics, deadline)
-                    self._groups.pop(name, None)
-                    self._groups[name] = GroupFigures(listed[name], progress)
+                except AegisError:
+                    self._forget_if_old(name)
+                    continue
+                offsets = {place: one.offset for place, one in positions.items() if one.offset >= 0}
+                self._groups.pop(name, None)
+                self._groups[name] = _Group(listed[name], offsets, cluster.now())
 
         await asyncio.gather(*(work() for _ in range(GROUPS_AT_ONCE)))
 
+    def _forget_if_old(self, name: str) -> None:
+        """A group has not answered. Its coordinator may be moving, which takes a moment."""
+        group = self._groups.get(name)
+        if group and self._session.cluster.now() - group.asked_at > OLD_S_MAX:
+            del self._groups[name]
+
+    async def _group_figures(
+        self, topics: Mapping[str, Mapping[int, PartitionFigures]]
+    ) -> dict[str, GroupFigures]:
+        cluster = self._session.cluster
+        now, deadline = cluster.now(), cluster.deadline_in(GROUPS_S)
+        self._earlier_times, self._times, self._lookups = self._times, {}, 0
+        return {
+            name: GroupFigures(
+                group.members,
+                await self._progress(group.offsets, topics, deadline),
+                now - group.asked_at,
+            )
+            for name, group in sorted(self._groups.items())
+        }
+
     async def _progress(
         self,
-        positions: Mapping[TopicPartition, GroupPosition],
+        committed: Mapping[TopicPartition, int],
         topics: Mapping[str, Mapping[int, PartitionFigures]],
         deadline: float,
     ) -> dict[str, dict[int, Progress]]:
         """The progress of a group in all partitions of the topics in which it has committed."""
-        committed = {place: one.offset for place, one in positions.items() if one.offset >= 0}
         found: dict[str, dict[int, Progress]] = {}
         for topic in sorted({place.topic for place in committed} & topics.keys()):
             found[topic] = {}
@@ -149,23 +182,28 @@ class Collector:
                 if offset < 0 or figures.end is None:
                     found[topic][partition] = Progress(offset, NOT_COMMITTED, None)
                     continue
-                lag = max(0, figures.end - offset)
-                lag_s = await self._age_s(place, offset, deadline) if lag else 0.0
+                lag, lag_s = max(0, figures.end - offset), 0.0
+                if lag:  # its next messages may be deleted, or all of them
+                    kept = min(max(offset, figures.oldest or 0), figures.end - 1)
+                    lag_s = max(0, _now_ms() - await self._appended(place, kept, deadline)) / 1000
                 found[topic][partition] = Progress(offset, lag, lag_s)
         return found
 
-    async def _age_s(self, place: TopicPartition, offset: int, deadline: float) -> float | None:
-        """The seconds since the message at this offset was appended; None if it is not known."""
-        time_ms = self._moments[place].appended(offset)
-        if time_ms is None:
-            time_ms = self._ages.get(place, {}).get(offset)
-        if time_ms is None and self._lookups < LOOKUPS_MAX:
+    async def _appended(self, place: TopicPartition, offset: int, deadline: float) -> int:
+        """The time at which a message was appended; the latest possible one if it is not known."""
+        moments, key = self._moments[place], (place, offset)
+        time_ms = moments.appended(offset) or self._times.get(key) or self._earlier_times.get(key)
+        may_read = self._lookups < LOOKUPS_MAX and self._session.cluster.now() < deadline
+        if time_ms is None and may_read:
             self._lookups += 1
-            with contextlib.suppress(AegisError):
+            try:
                 time_ms = await self._read_time(place, offset, deadline)
-                if time_ms is not None:
-                    self._ages[place] = {offset: time_ms}
-        return None if time_ms is None else max(0.0, (_now_ms() - time_ms) / 1000)
+            except AegisError as error:
+                time_ms = moments.first_ms if isinstance(error, OffsetOutOfRange) else None
+        if time_ms is None:
+            return moments.first_ms
+        self._times[key] = time_ms
+        return time_ms
 
     async def _read_time(self, place: TopicPartition, offset: int, deadline: float) -> int | None:
         """Read the batch with a message, whose frame has the time."""
@@ -176,9 +214,7 @@ class Collector:
             return None
         item = FetchItem(info.partitions[place.partition].group, RecordOffset(offset), 1)
         _, frames = await fetch_once(cluster, leader, item, deadline)
-        data = (header for _, header in iter_frames(frames) if header.kind is FrameKind.DATA)
-        first = next(data, None)
-        return None if first is None else first.time_ms
+        return next((header.time_ms for _, header in iter_frames(frames)), None)
 
 
 def _now_ms() -> int:

@@ -35,6 +35,11 @@ class Moments:
             self._ends[:half] = self._ends[:half:2]
             self._times[:half] = self._times[:half:2]
 
+    @property
+    def first_ms(self) -> int:
+        """The time of the first look. Offsets whose time is not known were appended before it."""
+        return self._times[0]
+
     def appended(self, offset: int) -> int | None:
         """The time at which this offset was appended; None if that is not known."""
         after = bisect_right(self._ends, offset)

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from starlette.responses import Response
 from starlette.routing import Route
 
-from aegis_cluster.client.connection.status import ask_node
-from aegis_cluster.errors import AegisError, NotReady
+from aegis_cluster.errors import AegisError
 from aegis_cluster.http.metrics.cluster import cluster_metrics
 from aegis_cluster.http.metrics.collector import Collector
 from aegis_cluster.http.metrics.node import node_metrics
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
     from aegis_cluster.client.session import Session
-    from aegis_cluster.ids import NodeId
+    from aegis_cluster.http.own_node import OwnNode
 
 FRESH_S: Final = 1.0
 SHARE: Final = 0.05
@@ -35,7 +34,7 @@ ANSWER_S: Final = 2.0
 class MetricRoutes:
     """The metrics of a cluster and one of its nodes."""
 
-    def __init__(self, session: Session, node: NodeId) -> None:
+    def __init__(self, session: Session, node: OwnNode) -> None:
         self._session = session
         self._node = node
         self._cluster_text = Recent(self._ask_cluster, fresh_s=FRESH_S, share=SHARE)
@@ -60,19 +59,12 @@ class MetricRoutes:
     async def _ask_node(self) -> str:
         cluster = self._session.cluster
         deadline = cluster.deadline_in(ANSWER_S)
-        await cluster.refresh([], deadline)
-        info = cluster.metadata.nodes.get(self._node)
-        if info is None:
-            raise NotReady(f"Node {self._node} has not joined the cluster yet.")
-        shards = await ask_node(cluster, info, deadline)
+        shards = await self._node.status(cluster, deadline)
         load: dict[str, Any] = {}
         try:
-            view = (
-                await cluster.ask(cluster.metadata.routes.control(info), AskView(), deadline)
-            ).view
-            load = next(
-                (one.get("load", {}) for one in view["nodes"] if one["node"] == self._node), {}
-            )
+            view = (await cluster.ask(self._node.shards[0], AskView(), deadline)).view
+            own = (one for one in view["nodes"] if one["node"] == self._node.id)
+            load = next((one.get("load", {}) for one in own), {})
         except (AegisError, KeyError, TypeError):  # an embedded node has no view
             load = {}
         return render(node_metrics(shards, load))

@@ -1,6 +1,8 @@
 """A schema registry on the routes of Confluent's, for Avro, JSON Schema and Protobuf.
 
-`registry` is the state, computed from the records of one compacted topic. `decisions` says what a
-request changes. Both are plain objects; `store` reads and writes the topic, and `routes` speaks
-HTTP.
+`registry` is the state, computed from the `records` of one topic. `decisions` says what a request
+changes. Both are plain objects; `store` reads and writes the topic, and `routes` speaks HTTP.
+
+Only `formats` looks into the text of a schema. That may take long, so the `examiner` has it done by
+`workers`.
 """

@@ -2,11 +2,15 @@
 
 Both follow the Avro specification 1.12, "Schema Declaration" and "Schema Resolution". Named types
 are kept as one object each, so a type may contain itself.
+
+Two rules are stricter than Avro's own checker, because readers are: a logical type does not change,
+and a reader takes one branch of its union without looking whether that can read the data.
 """
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
@@ -34,6 +38,10 @@ ATTRIBUTES: Final = (
     "order", "aliases",
 )  # fmt: skip
 """The attributes that Avro defines, in the order of the canonical text."""
+LOGICAL_TYPES: Final = re.compile(
+    r"(big-)?decimal|uuid|date|duration|(time|(local-)?timestamp)-(milli|micro|nano)s"
+)
+"""Readers ignore all others."""
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
@@ -47,7 +55,8 @@ class Field:
 
 @dataclass(slots=True, eq=False)
 class Type:
-    """A type. parts: the items of an array, the values of a map, or the branches of a union."""
+    """A type. parts: the items of an array, the values of a map, or the branches of a union.
+    logical: its logical type, with the scale and precision of a decimal."""
 
     kind: str
     name: str = ""
@@ -57,6 +66,7 @@ class Type:
     symbols: frozenset[str] = frozenset()
     has_default: bool = False
     size: int = 0
+    logical: str = ""
 
     @property
     def local_name(self) -> str:
@@ -73,15 +83,17 @@ class AvroSchema:
         """references: the texts of the schemas whose types this one uses, those that others need
         first. Raises `InvalidSchema`."""
         parser = _Parser()
-        try:
-            for each in references.values():
-                parser.type_of(_json_or_name(each), "")
-            value = _json_or_name(text)
-            self.type = parser.type_of(value, "")
-        except RecursionError:
-            raise InvalidSchema("The schema is nested too deep.") from None
+        for each in references.values():
+            parser.type_of(_json_or_name(each), "")
+        parser.faults.clear()
+        value = _json_or_name(text)
+        self.type = parser.type_of(value, "")
+        self._faults, self._references = parser.faults, references
         self._value = _ordered(value)
         self.text = write_json(self._value)
+
+    def faults(self) -> list[str]:
+        return self._faults
 
     def normal(self) -> str:
         """The text without differences that have no meaning for Avro."""
@@ -89,6 +101,8 @@ class AvroSchema:
 
     def problems_reading(self, written: AvroSchema) -> list[str]:
         """The reasons why this schema cannot read data of another one; none if it can."""
+        if (self._value, self._references) == (written._value, written._references):
+            return []  # readers resolve nothing then
         return Comparison(_compare).problems(self.type, written.type)
 
 
@@ -108,7 +122,7 @@ def _ordered(schema: Any) -> Any:
         return [_ordered(branch) for branch in schema]
     if not isinstance(schema, dict):
         return schema
-    if len(schema) == 1:
+    if schema.keys() == {"type"}:
         return _ordered(schema["type"])
     found = {}
     for key in (*ATTRIBUTES, *schema):
@@ -116,13 +130,15 @@ def _ordered(schema: Any) -> Any:
             value = schema[key]
             if key in ("type", "items", "values"):
                 value = _ordered(value)
-            elif key == "fields":
+            elif key == "fields" and isinstance(value, list):
                 value = [_ordered_field(each) for each in value]
             found[key] = value
     return found
 
 
-def _ordered_field(each: dict[str, Any]) -> dict[str, Any]:
+def _ordered_field(each: Any) -> Any:
+    if not isinstance(each, dict) or not each.keys() >= {"name", "type"}:
+        return each  # any other type than a record may have an attribute "fields" of its own
     first = {"name": each["name"], "type": _ordered(each["type"])}
     rest = [key for key in (*ATTRIBUTES, *each) if key in each]
     return first | {key: each[key] for key in rest if key not in first}
@@ -131,6 +147,8 @@ def _ordered_field(each: dict[str, Any]) -> dict[str, Any]:
 class _Parser:
     def __init__(self) -> None:
         self._names: dict[str, Type] = {}
+        self.faults: list[str] = []
+        """What is wrong, but does not keep data from being read."""
 
     def type_of(self, schema: Any, namespace: str) -> Type:
         """The type that a JSON value declares. Raises `InvalidSchema`."""
@@ -149,6 +167,8 @@ class _Parser:
             return Type(kind, parts=[self.type_of(_needed(schema, "items"), namespace)])
         if kind == "map":
             return Type(kind, parts=[self.type_of(_needed(schema, "values"), namespace)])
+        if kind in PRIMITIVES:
+            return Type(kind, logical=_logical(schema))
         return self._known(kind, namespace)
 
     def _known(self, name: str, namespace: str) -> Type:
@@ -170,15 +190,15 @@ class _Parser:
         given = namespace if schema.get("namespace") is None else schema["namespace"]
         if not isinstance(given, str):
             raise InvalidSchema(f"The namespace {_short(given)} is not a text.")
-        name = _full(_name(schema, dots=True), given)
+        name = _full(self._name(schema, dots=True), given)
         space = name.rpartition(".")[0]
         if name in self._names or name in PRIMITIVES:
             raise InvalidSchema(f"The type {name!r} is defined twice.")
-        aliases = frozenset(_full(alias, space) for alias in _texts(schema, "aliases"))
+        aliases = frozenset(_full(alias, space) for alias in self._aliases(schema))
         found = Type("record" if kind == "error" else kind, name, aliases)
         self._names[name] = found
         if kind == "fixed":
-            found.size = _needed(schema, "size")
+            found.size, found.logical = _needed(schema, "size"), _logical(schema)
             if type(found.size) is not int or found.size < 0:
                 raise InvalidSchema(f"The size of {name!r} is {_short(found.size)}.")
         elif kind == "enum":
@@ -191,11 +211,11 @@ class _Parser:
         _needed(schema, "symbols")
         symbols = _texts(schema, "symbols")
         found.symbols = frozenset(symbols)
-        found.has_default = "default" in schema
+        found.has_default = schema.get("default") in symbols
         if len(found.symbols) < len(symbols) or not all(map(_NAME.fullmatch, symbols)):
-            raise InvalidSchema(f"A symbol of {found.name!r} is no name, or is there twice.")
-        if found.has_default and schema["default"] not in symbols:
-            raise InvalidSchema(f"The default of {found.name!r} is not one of its symbols.")
+            self.faults.append(f"A symbol of {found.name!r} is no name, or is there twice.")
+        if "default" in schema and not found.has_default:
+            self.faults.append(f"The default of {found.name!r} is not one of its symbols.")
 
     def _fields(self, found: Type, schema: dict[str, Any], namespace: str) -> None:
         listed = _needed(schema, "fields")
@@ -203,31 +223,44 @@ class _Parser:
             raise InvalidSchema(f"The fields of {found.name!r} are not a list of objects.")
         names = set()
         for each in listed:
-            name = _name(each)
+            name = self._name(each)
             if name in names:
                 raise InvalidSchema(f"{found.name!r} has two fields {name!r}.")
             names.add(name)
             kind = self.type_of(_needed(each, "type"), namespace)
-            has_default = "default" in each
-            if has_default and not _fits(each["default"], kind):
-                raise InvalidSchema(
+            has_default = "default" in each and _fits(each["default"], kind)
+            if "default" in each and not has_default:
+                self.faults.append(
                     f"The default {_short(each['default'])} of the field {name!r} in"
                     f" {found.name!r} is not of type {kind}."
                 )
-            aliases = frozenset(_texts(each, "aliases"))
-            found.fields.append(Field(name, kind, aliases, has_default))
+            found.fields.append(Field(name, kind, frozenset(self._aliases(each)), has_default))
+
+    def _name(self, schema: dict[str, Any], *, dots: bool = False) -> str:
+        name = _needed(schema, "name")
+        if not isinstance(name, str) or not name:
+            raise InvalidSchema(f"{_short(name)} is not a name in Avro.")
+        if not all(map(_NAME.fullmatch, name.split(".") if dots else [name])):
+            self.faults.append(f"{_short(name)} is not a name in Avro.")
+        return name
+
+    def _aliases(self, schema: dict[str, Any]) -> list[str]:
+        try:
+            return _texts(schema, "aliases")
+        except InvalidSchema as error:
+            self.faults.append(str(error))
+            return []
+
+
+def _logical(schema: dict[str, Any]) -> str:
+    name = schema.get("logicalType")
+    if name == "decimal":
+        return f"decimal({_short(schema.get('precision'))}, {_short(schema.get('scale', 0))})"
+    return name if isinstance(name, str) and LOGICAL_TYPES.fullmatch(name) else ""
 
 
 def _full(name: str, namespace: str) -> str:
     return name if "." in name or not namespace else f"{namespace}.{name}"
-
-
-def _name(schema: dict[str, Any], *, dots: bool = False) -> str:
-    name = _needed(schema, "name")
-    parts = name.split(".") if dots and isinstance(name, str) else [name]
-    if not all(isinstance(part, str) and _NAME.fullmatch(part) for part in parts):
-        raise InvalidSchema(f"{_short(name)} is not a name in Avro.")
-    return str(name)
 
 
 def _needed(schema: dict[str, Any], key: str) -> Any:
@@ -259,7 +292,7 @@ def _fits(value: Any, kind: Type) -> bool:
             bits = 31 if kind.kind == "int" else 63
             return type(value) is int and -(2**bits) <= value < 2**bits
         case "float" | "double":
-            return type(value) in (int, float)
+            return type(value) in (int, float) or value in ("NaN", "Infinity", "-Infinity")
         case "string" | "bytes" | "fixed":
             return isinstance(value, str)
         case "enum":
@@ -283,13 +316,18 @@ def _compare(compared: Comparison[Type], reader: Type, writer: Type, place: str)
         for part in writer.parts:
             yield from compared.inner(reader, part, place)
     elif reader.kind == "union":
-        if all(compared.inner(part, writer, place) for part in reader.parts):
+        branches = _branches(reader, writer)
+        if not branches:
             yield f"{at(place)}no type of the reader's union can read {writer}."
-    elif reader.kind != writer.kind:
-        if reader.kind not in PROMOTIONS.get(writer.kind, ()):
-            yield f"{at(place)}the reader expects {reader}, but {writer} was written."
-    elif reader.name and not _same_name(reader, writer):
+        for part in branches:
+            yield from compared.inner(part, writer, place)
+    elif not _matches(reader, writer):
         yield f"{at(place)}the reader expects {reader}, but {writer} was written."
+    elif reader.logical != writer.logical and (reader.logical or "decimal" in writer.logical):
+        expected, written = (one.logical or one.kind for one in (reader, writer))
+        yield f"{at(place)}the reader expects {expected}, but {written} was written."
+    elif reader.kind != writer.kind:
+        return
     elif reader.kind == "record":
         yield from _compare_fields(compared, reader, writer, place)
     elif reader.kind == "enum":
@@ -309,17 +347,38 @@ def _compare_fields(
     compared: Comparison[Type], reader: Type, writer: Type, place: str
 ) -> Iterator[str]:
     written = {one.name: one for one in writer.fields}
+    claimed = Counter(name for one in reader.fields for name in {one.name, *one.aliases})
     for one in reader.fields:
-        names = [one.name, *sorted(one.aliases)]
-        found = next((written[name] for name in names if name in written), None)
-        if found is not None:
-            yield from compared.inner(one.type, found.type, f"{place}/{one.name}")
-        elif not one.has_default:
-            yield (
-                f"{at(f'{place}/{one.name}')}{writer} was written without this field, and it has no"
-                " default."
-            )
+        names, here = sorted({one.name, *one.aliases} & written.keys()), f"{place}/{one.name}"
+        for name in names:
+            yield from compared.inner(one.type, written[name].type, here)
+        if len(names) > 1:
+            yield f"{at(here)}{' and '.join(names)} were written, and both would be this field."
+        elif not one.has_default and not names:
+            yield f"{at(here)}{writer} was written without this field, and it has no default."
+        elif not one.has_default and claimed[names[0]] > 1:
+            yield f"{at(here)}another field may take {names[0]}, and this one has no default."
 
 
-def _same_name(reader: Type, writer: Type) -> bool:
+def _branches(union: Type, writer: Type) -> list[Type]:
+    """The branches that readers take: some the one with the same type and full name, others the
+    first one that matches."""
+    same = [one for one in union.parts if (one.kind, one.name) == (writer.kind, writer.name)]
+    if same and not writer.name:
+        return same
+    return same + [one for one in union.parts if _may_take(one, writer)][:1]
+
+
+def _may_take(branch: Type, writer: Type) -> bool:
+    """Some readers do not tell records, enums and fixed types apart when they choose a branch."""
+    if branch.name and writer.name:
+        return writer.local_name in (
+            one.rpartition(".")[2] for one in (branch.name, *branch.aliases)
+        )
+    return _matches(branch, writer)
+
+
+def _matches(reader: Type, writer: Type) -> bool:
+    if reader.kind != writer.kind:
+        return reader.kind in PROMOTIONS.get(writer.kind, ())
     return reader.local_name == writer.local_name or writer.name in reader.aliases

@@ -7,17 +7,21 @@ depend on the order in which parts are met, and each pair is compared once in a 
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from aegis_cluster.http.schemas.model import InvalidSchema
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterator
+    from collections.abc import Callable, Hashable, Iterable
 
 T = TypeVar("T")
 
-PAIRS_MAX: Final = 100_000
-"""The most pairs of parts to compare, which takes about half a second."""
+PAIRS_MAX: Final = 1_000_000
+"""The most pairs of parts to compare, in all runs together."""
+REASONS_MAX: Final = 20
+"""A part that is used in many places would give a reason for each way that leads to it."""
+REASON_CHARS_MAX: Final = 1_000
 
 
 class Comparison(Generic[T]):
@@ -30,7 +34,7 @@ class Comparison(Generic[T]):
 
     def __init__(
         self,
-        compare: Callable[[Comparison[T], T, T, str], Iterator[str]],
+        compare: Callable[[Comparison[T], T, T, str], Iterable[str]],
         key: Callable[[T], Hashable] = id,
     ) -> None:
         self._compare = compare
@@ -40,6 +44,7 @@ class Comparison(Generic[T]):
         """The pairs with problems."""
         self._known = 0
         """How many of them were known when this run began."""
+        self._pairs = 0
 
     def problems(self, reader: T, writer: T) -> list[str]:
         """The reasons why the reader cannot read what the writer has written; none if it can.
@@ -54,13 +59,20 @@ class Comparison(Generic[T]):
         """The problems of two parts, which are at this place in the schemas."""
         pair = self._key(reader), self._key(writer)
         if pair not in self._found:
-            if len(self._found) >= PAIRS_MAX:
+            self._pairs += 1
+            if self._pairs > PAIRS_MAX:
                 raise InvalidSchema("The schemas are too large to be compared.")
             self._found[pair] = []
-            self._found[pair] = list(self._compare(self, reader, writer, place))
+            reasons = self._compare(self, reader, writer, place[-REASON_CHARS_MAX // 2 :])
+            self._found[pair] = few(reasons)
             if self._found[pair]:
                 self._failed[pair] = self._found[pair]
         return self._found[pair]
+
+
+def few(reasons: Iterable[str]) -> list[str]:
+    """The first reasons, each once."""
+    return list(dict.fromkeys(one[:REASON_CHARS_MAX] for one in islice(reasons, REASONS_MAX)))
 
 
 def at(place: str) -> str:

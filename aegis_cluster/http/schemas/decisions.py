@@ -6,59 +6,42 @@ on the same state (`store`), so an id is given once, and a schema gets one id.
 
 from __future__ import annotations
 
-import contextlib
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
+from graphlib import TopologicalSorter
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from aegis_cluster.http.json_text import read_json
+from aegis_cluster.http.schemas.comparison import REASONS_MAX
 from aegis_cluster.http.schemas.model import (
+    ID_MAX,
+    LEVELS,
+    MODES,
     PROTOBUF,
     InvalidSchema,
     RegistryError,
     Schema,
     Version,
 )
-from aegis_cluster.http.schemas.registry import (
-    GLOBAL,
+from aegis_cluster.http.schemas.questions import Question, source_of
+from aegis_cluster.http.schemas.records import (
     Record,
-    deleted,
     last_id_record,
     removal,
     setting_record,
     version_record,
 )
+from aegis_cluster.http.schemas.registry import GLOBAL
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from aegis_cluster.http.schemas.formats import Parsed, Parser
+    from aegis_cluster.http.schemas.questions import Ask
     from aegis_cluster.http.schemas.registry import Registry
 
 T = TypeVar("T")
 
-
-class Level(NamedTuple):
-    """A compatibility level. is_transitive: compare with all versions, not only the latest."""
-
-    is_backward: bool
-    is_forward: bool
-    is_transitive: bool
-
-
-LEVELS: Final = {
-    "NONE": Level(False, False, False),
-    "BACKWARD": Level(True, False, False),
-    "BACKWARD_TRANSITIVE": Level(True, False, True),
-    "FORWARD": Level(False, True, False),
-    "FORWARD_TRANSITIVE": Level(False, True, True),
-    "FULL": Level(True, True, False),
-    "FULL_TRANSITIVE": Level(True, True, True),
-}
 LEVEL_DEFAULT: Final = "BACKWARD"
-MODES: Final = ("READWRITE", "READONLY", "READONLY_OVERRIDE", "IMPORT")
 LATEST: Final = ("latest", "-1")
-ID_MAX: Final = 2**31 - 1
-"""Messages carry ids as signed integers of four bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,70 +112,70 @@ def schema_of(registry: Registry, schema_id: int) -> Schema:
 
 
 def find(
-    registry: Registry, parser: Parser, subject: str, posted: Posted, *, deleted: bool = False
+    registry: Registry, ask: Ask, subject: str, posted: Posted, *, deleted: bool = False
 ) -> Version:
     """The newest version of a subject with this schema. Raises `RegistryError`."""
-    versions = known(registry, subject, deleted=deleted)
-    schema, parsed = _checked(registry, parser, posted)
-    found = _equal(registry, parser, versions, schema, parsed, posted)
+    found = _equal(registry, ask, known(registry, subject, deleted=deleted), posted)
     if found is None:
         raise RegistryError(40403, f"The subject {subject!r} has no version with this schema.")
     return found
 
 
-def _checked(registry: Registry, parser: Parser, posted: Posted) -> tuple[Schema, Parsed]:
-    """The schema as it is stored. Raises `RegistryError`."""
-    try:
-        parsed = parser.parse(posted.schema, registry)
-        text = parsed.normal() if posted.normalize else parsed.text
-    except InvalidSchema as error:
-        raise RegistryError(42201, str(error)) from None
-    return replace(posted.schema, text=text), parsed
+def _as_stored(registry: Registry, ask: Ask, posted: Posted) -> Schema:
+    schema = registry.pinned(posted.schema)
+    question = Question("normal" if posted.normalize else "text", (source_of(schema, registry),))
+    return replace(schema, text=ask([question])[0].result()[0])
+
+
+def _checked(registry: Registry, ask: Ask, posted: Posted) -> Schema:
+    """The schema as it is stored. Only one that has no id yet has to be without faults."""
+    schema = _as_stored(registry, ask, posted)
+    if posted.id is None and registry.id_of(schema) is None:
+        question = Question("faults", (source_of(registry.pinned(posted.schema), registry),))
+        if faults := ask([question])[0].result():
+            raise InvalidSchema(faults[0])
+    return schema
 
 
 def _equal(
-    registry: Registry,
-    parser: Parser,
-    versions: dict[int, Version],
-    schema: Schema,
-    parsed: Parsed,
-    posted: Posted,
+    registry: Registry, ask: Ask, versions: dict[int, Version], posted: Posted
 ) -> Version | None:
     """The newest of these versions that has this schema."""
-    newest = sorted(versions.values(), key=lambda one: -one.number)
-    for one in newest:
-        if one.schema == schema:
-            return one
+    given = registry.pinned(posted.schema)
+    like = [
+        one for one in reversed(versions.values()) if replace(one.schema, text=given.text) == given
+    ]
+    texts = [one.schema.text for one in like]
+    text = given.text if given.text in texts else _as_stored(registry, ask, posted).text
+    if text in texts:
+        return like[texts.index(text)]
     # Clients send Protobuf as text or as a descriptor, so its texts say little.
-    if posted.normalize or schema.kind == PROTOBUF:
-        for one in newest:
-            is_like = replace(one.schema, text=schema.text) == schema
-            with contextlib.suppress(InvalidSchema):  # a deleted one may have lost a reference
-                if is_like and parser.parse(one.schema, registry).normal() == parsed.normal():
-                    return one
+    if like and (posted.normalize or given.kind == PROTOBUF):
+        source = source_of(given, registry)
+        sources = [source, *(source._replace(text=one) for one in texts)]
+        wanted, *normal = ask([Question("normal", (one,)) for one in sources])
+        if wanted.result() and wanted in normal:
+            return like[normal.index(wanted)]
     return None
 
 
 # ---- registering
 
 
-def register(registry: Registry, parser: Parser, subject: str, posted: Posted) -> Decision[Version]:
+def register(registry: Registry, ask: Ask, subject: str, posted: Posted) -> Decision[Version]:
     """Add a schema to a subject, unless it is there. Raises `RegistryError`."""
-    schema, parsed = _checked(registry, parser, posted)
     versions = registry.versions(subject)
-    if posted.id is None:
-        found = _equal(registry, parser, versions, schema, parsed, posted)
-        if found is not None:
-            return Decision(found)
+    if posted.id is None and (found := _equal(registry, ask, versions, posted)):
+        return Decision(found)
+    schema = _checked(registry, ask, posted)
     _check_writable(registry, subject, is_import=posted.id is not None)
-    every = registry.versions(subject, deleted=True)
     if posted.id is not None:
         new = _imported(registry, subject, schema, posted)
-        if every.get(new.number) == new:
+        if registry.version(subject, new.number) == new:
             return Decision(new)
     else:
         level = level_of(registry, subject)
-        problems = incompatibilities(registry, parser, schema, versions.values(), level)
+        problems = incompatibilities(registry, ask, schema, versions.values(), level)
         if problems:
             raise RegistryError(
                 409,
@@ -200,75 +183,77 @@ def register(registry: Registry, parser: Parser, subject: str, posted: Posted) -
                 f" level is {level}: {' '.join(problems)}",
             )
         schema_id = registry.id_of(schema) or registry.last_id + 1
-        new = Version(subject, max(every, default=0) + 1, schema_id, schema)
-    if new.id > ID_MAX:
-        raise RegistryError(50001, "All ids are used.")
+        new = Version(subject, registry.next_number(subject), schema_id, schema)
+    if max(new.id, new.number) > ID_MAX:
+        raise RegistryError(50001, "All ids, or all numbers of this subject's versions, are used.")
     return Decision(new, (version_record(new),))
 
 
 def _imported(registry: Registry, subject: str, schema: Schema, posted: Posted) -> Version:
     """A version with the id and number that it has in another registry."""
     assert posted.id is not None
-    users = registry.users_of(posted.id)
-    if users and users[0].schema != schema:
-        raise RegistryError(42205, f"The id {posted.id} already stands for another schema.")
-    every = registry.versions(subject, deleted=True)
-    number = posted.version or max(every, default=0) + 1
-    if number in every and every[number].schema != schema:
-        raise RegistryError(42205, f"Version {number} of {subject!r} is another schema.")
+    number = posted.version or registry.next_number(subject)
     if not 1 <= posted.id <= ID_MAX or not 1 <= number <= ID_MAX:
         raise RegistryError(42205, f"Ids and versions are numbers from 1 to {ID_MAX}.")
-    return Version(subject, number, posted.id, schema)
+    for text in (posted.schema.text, schema.text):  # a copied record has the text as it was
+        new = Version(subject, number, posted.id, replace(schema, text=text))
+        if registry.id_of(new.schema) == new.id:
+            break
+    if conflict := registry.conflict(new):
+        raise RegistryError(42205, conflict)
+    if registry.may_be_forgotten(new.id):
+        raise RegistryError(
+            42205,
+            f"The id {new.id} may have stood for a schema that was removed for good. Ids above"
+            f" {registry.forgotten} can be imported.",
+        )
+    is_gone = registry.version(subject, number) is None
+    users = registry.references_to(subject, number, deleted=True) if is_gone else []
+    if any(one.is_deleted for one in users):
+        raise RegistryError(42205, f"A deleted schema refers to an earlier version {number}.")
+    return new
 
 
 def level_of(registry: Registry, subject: str) -> str:
     """The compatibility level that applies to a subject."""
     for name in (subject, GLOBAL):
-        found = registry.setting("CONFIG", name)
-        if found is not None and found.get("compatibilityLevel") in LEVELS:
+        if found := registry.setting("CONFIG", name):
             return str(found["compatibilityLevel"])
     return LEVEL_DEFAULT
 
 
 def incompatibilities(
-    registry: Registry, parser: Parser, schema: Schema, versions: Iterable[Version], level: str
+    registry: Registry, ask: Ask, schema: Schema, versions: Iterable[Version], level: str
 ) -> list[str]:
     """The problems of a new schema with the earlier versions to which the level compares it; none
-    if it is compatible. Raises `RegistryError`."""
+    if it is compatible."""
     rule = LEVELS[level]
     if not rule.is_backward and not rule.is_forward:
         return []
     earlier = sorted(versions, key=lambda one: -one.number)
-    found = []
-    try:
-        new = parser.parse(schema, registry)
-        for old in earlier if rule.is_transitive else earlier[:1]:
-            if old.schema.kind != schema.kind:
-                found.append(f"Version {old.number} is of type {old.schema.kind}.")
-                continue
-            parsed = parser.parse(old.schema, registry)
-            if rule.is_backward:
-                found += [
-                    f"It cannot read data of version {old.number}: {one}"
-                    for one in new.problems_reading(parsed)
-                ]
-            if rule.is_forward:
-                found += [
-                    f"Version {old.number} cannot read its data: {one}"
-                    for one in parsed.problems_reading(new)
-                ]
-    except InvalidSchema as error:
-        raise RegistryError(42201, str(error)) from None
-    return found
+    new, problems, asked = source_of(schema, registry), [], {}
+    for old in earlier if rule.is_transitive else earlier[:1]:
+        if old.schema.kind != schema.kind:
+            problems.append(f"Version {old.number} is of type {old.schema.kind}.")
+            continue
+        source = source_of(old.schema, registry)
+        if rule.is_backward:
+            asked[f"It cannot read data of version {old.number}"] = new, source
+        if rule.is_forward:
+            asked[f"Version {old.number} cannot read its data"] = source, new
+    answers = ask([Question("problems", pair) for pair in asked.values()])
+    for what, answer in zip(asked, answers, strict=True):
+        problems += [f"{what}: {one}" for one in answer.result()]
+    return problems[:REASONS_MAX]
 
 
 def compatibility(
-    registry: Registry, parser: Parser, subject: str, posted: Posted, versions: list[Version]
+    registry: Registry, ask: Ask, subject: str, posted: Posted, versions: list[Version]
 ) -> list[str]:
     """The problems of a schema with these versions, at the subject's level; none if it could be
-    registered. Raises `RegistryError`."""
-    schema, _ = _checked(registry, parser, posted)
-    return incompatibilities(registry, parser, schema, versions, level_of(registry, subject))
+    registered."""
+    schema = _checked(registry, ask, posted)
+    return incompatibilities(registry, ask, schema, versions, level_of(registry, subject))
 
 
 # ---- deleting
@@ -289,9 +274,7 @@ def delete_subject(registry: Registry, subject: str, *, permanent: bool) -> Deci
         )
     _check_writable(registry, subject)
     chosen = every if permanent else alive
-    for number in chosen:
-        _check_unused(registry, subject, number)
-    records = _deletions(registry, chosen.values(), permanent=permanent)
+    records = _deletions(registry, list(chosen.values()), permanent=permanent)
     if permanent:
         records += [
             setting_record(name, subject, None)
@@ -319,21 +302,30 @@ def delete_version(
             " good.",
         )
     _check_writable(registry, subject)
-    _check_unused(registry, subject, found.number)
     return Decision(found.number, tuple(_deletions(registry, [found], permanent=permanent)))
 
 
-def _deletions(registry: Registry, versions: Iterable[Version], *, permanent: bool) -> list[Record]:
-    if permanent:
-        return [last_id_record(registry.last_id), *map(removal, versions)]
-    return [version_record(deleted(one)) for one in versions]
+def _deletions(registry: Registry, versions: list[Version], *, permanent: bool) -> list[Record]:
+    """The records that delete versions of one subject. Raises `RegistryError`."""
+    _check_unused(registry, versions, permanent=permanent)
+    if not permanent:
+        return [version_record(replace(one, is_deleted=True)) for one in versions]
+    users = {one: registry.references_to(one.subject, one.number, deleted=True) for one in versions}
+    first = TopologicalSorter(users).static_order()  # no version is removed while it is in use
+    return [last_id_record(registry.last_id, registry.forgotten), *map(removal, first)]
 
 
-def _check_unused(registry: Registry, subject: str, number: int) -> None:
-    users = [one for one in registry.references_to(subject, number) if one.subject != subject]
-    if users:
-        names = ", ".join(f"{one.subject} version {one.number}" for one in users[:5])
-        raise RegistryError(42206, f"Version {number} of {subject!r} is used by {names}.")
+def _check_unused(registry: Registry, versions: list[Version], *, permanent: bool) -> None:
+    """A deleted schema is still answered by its id, so what it refers to cannot go for good."""
+    going = set(versions)
+    for version in versions:
+        users = registry.references_to(version.subject, version.number, deleted=permanent)
+        if names := [f"{one.subject} version {one.number}" for one in users if one not in going]:
+            raise RegistryError(
+                42206,
+                f"Version {version.number} of {version.subject!r} is used by"
+                f" {', '.join(names[:5])}. Delete these first{', for good' * permanent}.",
+            )
 
 
 # ---- settings
@@ -363,12 +355,12 @@ def set_level(registry: Registry, subject: str, value: dict[str, Any]) -> Decisi
     names = "compatibility", "compatibilityLevel"  # clients send back what they have read
     level = str(value.get(names[0]) or value.get(names[1])).upper()
     if level not in LEVELS:
-        raise RegistryError(42203, f"{level!r} is not a compatibility level: {', '.join(LEVELS)}.")
+        raise RegistryError(42203, f"{level!r:.40} is no compatibility level: {', '.join(LEVELS)}.")
     unknown = sorted(key for key in value if key not in names and value[key])
     if unknown:
         raise RegistryError(422, f"The setting {unknown[0]!r} is not supported.")
-    record = setting_record("CONFIG", subject, {"compatibilityLevel": level})
-    return Decision({"compatibility": level}, (record,))
+    records = _changes(registry, "CONFIG", subject, {"compatibilityLevel": level})
+    return Decision({"compatibility": level}, records)
 
 
 def set_mode(
@@ -381,8 +373,15 @@ def set_mode(
     is_used = registry.versions(subject) if subject else registry.subjects()
     if mode == "IMPORT" and is_used and not force:
         raise RegistryError(42205, "There are schemas already; force=true sets the mode anyway.")
-    record = setting_record("MODE", subject, {"mode": mode})
-    return Decision({"mode": mode}, (record,))
+    return Decision({"mode": mode}, _changes(registry, "MODE", subject, {"mode": mode}))
+
+
+def _changes(
+    registry: Registry, name: str, subject: str, value: dict[str, Any]
+) -> tuple[Record, ...]:
+    """The topic keeps every record, and deployments set the same values again and again."""
+    is_set = value.items() <= (registry.setting(name, subject) or {}).items()
+    return () if is_set else (setting_record(name, subject, value),)
 
 
 def remove_setting(registry: Registry, name: str, subject: str) -> Decision[dict[str, Any]]:

@@ -1,35 +1,40 @@
-"""The formats of schemas, and what the registry needs of each."""
+"""The formats of schemas, and the answers to `questions` about their texts."""
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.http.schemas.avro import AvroSchema
+from aegis_cluster.http.schemas.comparison import REASON_CHARS_MAX
 from aegis_cluster.http.schemas.json_schema import JsonSchema
-from aegis_cluster.http.schemas.model import AVRO, JSON, PROTOBUF, InvalidSchema
+from aegis_cluster.http.schemas.model import AVRO, JSON, KINDS, PROTOBUF, InvalidSchema
 from aegis_cluster.http.schemas.protobuf import ProtobufSchema
+from aegis_cluster.http.schemas.questions import Answer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from aegis_cluster.http.schemas.model import Schema
-    from aegis_cluster.http.schemas.registry import Registry
-
-CACHED_MAX: Final = 1_000
-REFERENCES_MAX: Final = 1_000
+    from aegis_cluster.http.schemas.questions import Question, Source
 
 
 class Parsed(Protocol):
-    """A parsed schema. text: the text to store."""
+    """A parsed schema."""
 
-    text: str
+    @property
+    def text(self) -> str:
+        """The text to store."""
+
+    def faults(self) -> list[str]:
+        """The rules of its format that it breaks. That only keeps out a new schema, because other
+        registries and earlier releases have accepted such ones."""
 
     def normal(self) -> str:
         """A text that is equal for schemas with the same meaning."""
 
     def problems_reading(self, written: Any, /) -> list[str]:
-        """The reasons why this schema cannot read what another one of the same format has written;
-        none if it can."""
+        """The reasons why this schema may not read what another one of the same format has written;
+        none if it certainly can."""
 
 
 FORMATS: Final[Mapping[str, Callable[[str, Mapping[str, str]], Parsed]]] = {
@@ -39,48 +44,31 @@ FORMATS: Final[Mapping[str, Callable[[str, Mapping[str, str]], Parsed]]] = {
 }
 
 
-class Parser:
-    """Parses schemas, and remembers the last ones."""
-
-    def __init__(self) -> None:
-        self._parsed: dict[tuple[Schema, tuple[str, ...]], Parsed] = {}
-        """By schema and the texts that it uses: a version that is deleted for good can come back
-        with another one."""
-
-    def parse(self, schema: Schema, registry: Registry) -> Parsed:
-        """Raises `InvalidSchema`, also if a reference leads to no version."""
-        used = referenced(schema, registry)
-        key = schema, tuple(used.values())
-        found = self._parsed.pop(key, None)
-        if found is None:
-            make = FORMATS.get(schema.kind)
-            if make is None:
-                raise InvalidSchema(f"The schema type {schema.kind!r} is not {', '.join(FORMATS)}.")
-            found = make(schema.text, used)
-        self._parsed[key] = found
-        if len(self._parsed) > CACHED_MAX:
-            del self._parsed[next(iter(self._parsed))]
-        return found
+def answer(question: Question) -> Answer:
+    try:
+        return Answer(tuple(_texts(question)))
+    except InvalidSchema as error:
+        return Answer(failure=str(error)[:REASON_CHARS_MAX])
+    except RecursionError:
+        return Answer(failure="The schema is nested too deep.")
 
 
-def referenced(schema: Schema, registry: Registry) -> dict[str, str]:
-    """The texts of all schemas that a schema needs, by the names that it uses, those first that
-    others need. Raises `InvalidSchema` if one is missing."""
-    found: dict[str, str] = {}
-    ahead = [(one, False) for one in reversed(schema.references)]
-    while ahead:
-        one, is_ready = ahead.pop()
-        version = registry.versions(one.subject, deleted=True).get(one.version)
-        if version is None:
-            raise InvalidSchema(
-                f"The reference {one.name!r} needs version {one.version} of the subject"
-                f" {one.subject!r}, which does not exist."
-            )
-        if is_ready:
-            found.setdefault(one.name, version.schema.text)
-        elif one.name not in found:
-            ahead.append((one, True))
-            ahead += [(other, False) for other in reversed(version.schema.references)]
-        if len(found) > REFERENCES_MAX or len(ahead) > REFERENCES_MAX:
-            raise InvalidSchema(f"The schema needs more than {REFERENCES_MAX} others.")
-    return found
+def _texts(question: Question) -> list[str]:
+    schema = _parsed(question.sources[0])
+    match question.about:
+        case "faults":
+            return [one[:REASON_CHARS_MAX] for one in schema.faults()[:1]]
+        case "normal":
+            return [schema.normal()]
+        case "serialized" if isinstance(schema, ProtobufSchema):
+            return [schema.serialized()]
+        case "problems":
+            return schema.problems_reading(_parsed(question.sources[1]))
+    return [schema.text]
+
+
+@lru_cache(maxsize=4)
+def _parsed(source: Source) -> Parsed:
+    if source.kind not in FORMATS:
+        raise InvalidSchema(f"The schema type {source.kind!r} is not {', '.join(KINDS)}.")
+    return FORMATS[source.kind](source.text, dict(source.references))

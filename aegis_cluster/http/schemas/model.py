@@ -3,11 +3,34 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 AVRO: Final = "AVRO"
 JSON: Final = "JSON"
 PROTOBUF: Final = "PROTOBUF"
+KINDS: Final = (JSON, PROTOBUF, AVRO)
+MODES: Final = ("READWRITE", "READONLY", "READONLY_OVERRIDE", "IMPORT")
+ID_MAX: Final = 2**31 - 1
+"""Messages carry ids as signed integers of four bytes."""
+
+
+class Level(NamedTuple):
+    """A compatibility level. is_transitive: compare with all versions, not only the latest."""
+
+    is_backward: bool
+    is_forward: bool
+    is_transitive: bool
+
+
+LEVELS: Final = {
+    "NONE": Level(False, False, False),
+    "BACKWARD": Level(True, False, False),
+    "BACKWARD_TRANSITIVE": Level(True, False, True),
+    "FORWARD": Level(False, True, False),
+    "FORWARD_TRANSITIVE": Level(False, True, True),
+    "FULL": Level(True, True, False),
+    "FULL_TRANSITIVE": Level(True, True, True),
+}
 
 
 class RegistryError(Exception):
@@ -23,8 +46,11 @@ class RegistryError(Exception):
         return int(str(self.code)[:3])
 
 
-class InvalidSchema(ValueError):
+class InvalidSchema(RegistryError):
     """The text is not a valid schema."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(42201, message)
 
 
 @dataclass(frozen=True, slots=True)

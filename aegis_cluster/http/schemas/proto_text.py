@@ -1,8 +1,8 @@
-"""Reads and writes the text of `.proto` files, as `FileDescriptorProto`.
+"""Reads the text of a `.proto` file that protoc refuses, as `FileDescriptorProto`.
 
-The parser follows the specifications of proto2 and proto3. It leaves names of types as they are
-written; `protobuf` finds out what they mean. Options that need other files are kept uninterpreted,
-as protoc does. Groups and editions are refused.
+Other registries and release 0.2 have accepted such files, for example with options that nobody has
+defined, and they still have to be compared and given to readers. The parser leaves names of types
+as they are written, and options of other files uninterpreted. Groups and editions are refused.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ LABELS: Final = {
 }
 FIELD_NUMBER_MAX: Final = 2**29 - 1
 ENUM_NUMBER_MAX: Final = 2**31 - 1
+DEPTH_MAX: Final = 64
+"""Protobuf reads descriptors of up to 100 levels."""
 _TOKEN: Final = re.compile(
     r"""(?P<space>(?:\s+|//[^\n]*|/\*.*?\*/)+)
     |(?P<word>[A-Za-z_]\w*)
@@ -47,12 +49,31 @@ _ESCAPES: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"a": b"\a", b"b": b"\
 
 def read_proto(text: str) -> Any:
     """Parse a `.proto` file. Raises `InvalidSchema`."""
-    return _Reader(text).file()
+    try:
+        return _Reader(text).file()
+    except (ValueError, IndexError) as error:  # a number that a descriptor cannot hold; the end
+        raise InvalidSchema(f"The text is no .proto file: {error}") from None
+
+
+def imports_in(text: str) -> list[tuple[int, str]]:
+    """The name of each imported file, with the position at which it begins."""
+    imports: list[tuple[int, bytes]] = []
+    expected = ""
+    for kind, token, start in _tokens(text):
+        if kind == "text" and expected:
+            start, before = imports.pop() if expected == "more" else (start, b"")
+            imports.append((start, before + _unescaped(token)))
+            expected = "more"
+        elif token == "import" or (expected == "name" and token in ("public", "weak", "option")):
+            expected = "name"
+        else:
+            expected = ""
+    return [(start, name.decode(errors="replace")) for start, name in imports]
 
 
 class _Reader:
     def __init__(self, text: str) -> None:
-        self._tokens = list(_tokens(text))
+        self._tokens = [token[:2] for token in _tokens(text)]
         self._next = 0
         self._file = descriptor_pb2.FileDescriptorProto()
 
@@ -147,7 +168,9 @@ class _Reader:
         self._file.dependency.append(self._text())
         self._take(";")
 
-    def _message(self, message: Any) -> None:
+    def _message(self, message: Any, depth: int = 0) -> None:
+        if depth > DEPTH_MAX:
+            raise InvalidSchema("The schema is nested too deep.")
         message.name = self._take("word")
         self._take("{")
         while not self._skip("}"):
@@ -160,7 +183,7 @@ class _Reader:
             match word:
                 case "message":
                     self._take()
-                    self._message(message.nested_type.add())
+                    self._message(message.nested_type.add(), depth + 1)
                 case "enum":
                     self._take()
                     self._enum(message.enum_type.add())
@@ -182,7 +205,7 @@ class _Reader:
                 case "oneof":
                     self._take()
                     self._oneof(message)
-                case "map":
+                case "map" if after[1] == "<":
                     self._map(message)
                 case _:
                     self._field(message.field.add())
@@ -364,7 +387,7 @@ class _Reader:
             names.append(self._option_name())
         self._take("=")
         known = options.DESCRIPTOR.fields_by_name.get(names[0][0])
-        if len(names) == 1 and not names[0][1] and known is not None and _is_plain(known):
+        if len(names) == 1 and not names[0][1] and known is not None and is_plain(known):
             self._known_option(options, known)
             return
         one = options.uninterpreted_option.add()
@@ -428,9 +451,9 @@ class _Reader:
             parts.append(found)
 
 
-def _tokens(text: str) -> Iterator[tuple[str, str]]:
-    """The kind and text of each token, and an empty one at the end."""
-    position = 0
+def _tokens(text: str) -> Iterator[tuple[str, str, int]]:
+    """The kind, text and position of each token, and empty ones at the end."""
+    position = int(text.startswith("\ufeff"))
     while position < len(text):
         found = _TOKEN.match(text, position)
         if found is None:
@@ -439,11 +462,11 @@ def _tokens(text: str) -> Iterator[tuple[str, str]]:
             )
         position = found.end()
         if found.lastgroup != "space":
-            yield str(found.lastgroup), found.group()
-    yield from (("end", ""), ("end", ""))
+            yield str(found.lastgroup), found.group(), found.start()
+    yield from [("end", "", position)] * 2
 
 
-def _is_plain(known: Any) -> bool:
+def is_plain(known: Any) -> bool:
     return known.message_type is None and not known.is_repeated
 
 
@@ -466,177 +489,3 @@ def _unescaped(token: str) -> bytes:
         return _ESCAPES.get(other, other)
 
     return _ESCAPE.sub(one, token[1:-1].encode())
-
-
-# ---- writing
-
-
-def write_proto(file: Any) -> str:
-    """The text of a file. What cannot be written, such as options of other files, is left out."""
-    lines = [f'syntax = "{file.syntax or "proto2"}";']
-    if file.package:
-        lines.append(f"package {file.package};")
-    lines.append("")
-    for number, name in enumerate(file.dependency):
-        kind = "public " if number in file.public_dependency else ""
-        kind = "weak " if number in file.weak_dependency else kind
-        lines.append(f"import {kind}{_quoted(name)};")
-    lines += [f"option {one};" for one in _written_options(file.options)]
-    for enum in file.enum_type:
-        lines += ["", *_written_enum(enum)]
-    for message in file.message_type:
-        lines += ["", *_written_message(message, file.syntax)]
-    for service in file.service:
-        lines += ["", *_written_service(service)]
-    lines += _written_extensions(file.extension, file.syntax)
-    return "\n".join(lines) + "\n"
-
-
-def _written_message(message: Any, syntax: str) -> Iterator[str]:
-    maps = {one.name: one for one in message.nested_type if one.options.map_entry}
-    yield f"message {message.name} {{"
-    inner: list[str] = [f"option {one};" for one in _written_options(message.options)]
-    reserved = [_range(one, 1, FIELD_NUMBER_MAX) for one in message.reserved_range]
-    inner += _reserved_lines(reserved, message.reserved_name)
-    inner += [f"extensions {_range(one, 1, FIELD_NUMBER_MAX)};" for one in message.extension_range]
-    written: set[int] = set()
-    for field in message.field:
-        if not field.HasField("oneof_index") or field.proto3_optional:
-            inner.append(_written_field(field, maps, syntax))
-        elif field.oneof_index not in written:
-            written.add(field.oneof_index)
-            oneof = message.oneof_decl[field.oneof_index]
-            members = [
-                _written_field(one, maps, syntax, is_bare=True)
-                for one in message.field
-                if one.HasField("oneof_index") and one.oneof_index == field.oneof_index
-            ]
-            options = [f"option {one};" for one in _written_options(oneof.options)]
-            inner += [f"oneof {oneof.name} {{", *_indented([*options, *members]), "}"]
-    for enum in message.enum_type:
-        inner += _written_enum(enum)
-    for nested in message.nested_type:
-        if nested.name not in maps:
-            inner += _written_message(nested, syntax)
-    inner += _written_extensions(message.extension, syntax)
-    yield from _indented(inner)
-    yield "}"
-
-
-def _written_field(field: Any, maps: dict[str, Any], syntax: str, *, is_bare: bool = False) -> str:
-    entry = maps.get(field.type_name.rpartition(".")[2])
-    if entry is not None:
-        label, kind = "", f"map<{_type_text(entry.field[0])}, {_type_text(entry.field[1])}>"
-    else:
-        names = {number: name for name, number in LABELS.items()}
-        label, kind = f"{names[field.label]} ", _type_text(field)
-        is_implied = syntax == "proto3" and label == "optional " and not field.proto3_optional
-        if is_bare or is_implied:
-            label = ""
-    options = []
-    if field.HasField("default_value"):
-        is_text = field.type in (FieldProto.TYPE_STRING, FieldProto.TYPE_BYTES)
-        value = _quoted(field.default_value) if is_text else field.default_value
-        options.append(f"default = {value}")
-    if field.HasField("json_name") and field.json_name != _json_name(field.name):
-        options.append(f"json_name = {_quoted(field.json_name)}")
-    options += _written_options(field.options)
-    return f"{label}{kind} {field.name} = {field.number}{_bracketed(options)};"
-
-
-def _type_text(field: Any) -> str:
-    names = {number: name for name, number in SCALARS.items()}
-    return field.type_name or names[field.type]
-
-
-def _written_enum(enum: Any) -> Iterator[str]:
-    yield f"enum {enum.name} {{"
-    inner = [f"option {one};" for one in _written_options(enum.options)]
-    inner += [
-        f"{one.name} = {one.number}{_bracketed(_written_options(one.options))};"
-        for one in enum.value
-    ]
-    reserved = [_range(one, 0, ENUM_NUMBER_MAX) for one in enum.reserved_range]
-    inner += _reserved_lines(reserved, enum.reserved_name)
-    yield from _indented(inner)
-    yield "}"
-
-
-def _written_service(service: Any) -> Iterator[str]:
-    yield f"service {service.name} {{"
-    inner = [f"option {one};" for one in _written_options(service.options)]
-    for method in service.method:
-        takes = f"{'stream ' * method.client_streaming}{method.input_type}"
-        gives = f"{'stream ' * method.server_streaming}{method.output_type}"
-        options = [f"option {one};" for one in _written_options(method.options)]
-        end = [" {", *_indented(options), "}"] if options else [";"]
-        inner += [f"rpc {method.name} ({takes}) returns ({gives}){end[0]}", *end[1:]]
-    yield from _indented(inner)
-    yield "}"
-
-
-def _written_extensions(fields: Any, syntax: str) -> Iterator[str]:
-    for field in fields:
-        yield f"extend {field.extendee} {{"
-        yield from _indented([_written_field(field, {}, syntax)])
-        yield "}"
-
-
-def _written_options(options: Any) -> list[str]:
-    found = []
-    for known, value in options.ListFields():
-        if known.name == "uninterpreted_option":
-            found += [_uninterpreted(one) for one in value]
-        elif _is_plain(known) and not known.is_extension and known.name != "map_entry":
-            if known.enum_type is not None:
-                value = known.enum_type.values_by_number[value].name
-            elif isinstance(value, bool):
-                value = str(value).lower()
-            else:
-                value = _quoted(value)
-            found.append(f"{known.name} = {value}")
-    return found
-
-
-def _uninterpreted(one: Any) -> str:
-    name = ".".join(
-        f"({part.name_part})" if part.is_extension else part.name_part for part in one.name
-    )
-    known, value = next(pair for pair in one.ListFields() if pair[0].name != "name")
-    if known.name == "aggregate_value":
-        value = f"{{ {value} }}"
-    elif known.name == "string_value":
-        value = _quoted(value.decode(errors="replace"))
-    return f"{name} = {value}"
-
-
-def _reserved_lines(ranges: list[str], names: Any) -> Iterator[str]:
-    if ranges:
-        yield f"reserved {', '.join(ranges)};"
-    if names:
-        yield f"reserved {', '.join(map(_quoted, names))};"
-
-
-def _range(one: Any, beyond: int, most: int) -> str:
-    start, end = one.start, one.end - beyond
-    if start == end:
-        return str(start)
-    return f"{start} to {'max' if end == most else end}"
-
-
-def _json_name(name: str) -> str:
-    first, *rest = name.split("_")
-    return first + "".join(part[:1].upper() + part[1:] for part in rest)
-
-
-def _quoted(text: str) -> str:
-    escapes = {"\\": r"\\", '"': r"\"", "\n": r"\n", "\r": r"\r", "\t": r"\t"}
-    return f'"{"".join(escapes.get(one, one) for one in text)}"'
-
-
-def _bracketed(options: list[str]) -> str:
-    return f" [{', '.join(options)}]" if options else ""
-
-
-def _indented(lines: Any) -> Iterator[str]:
-    return (f"  {line}" for line in lines)

@@ -1,32 +1,33 @@
-"""The state of the registry, computed from the records of its topic.
+"""The state of the registry, computed from all records that its topic ever had.
 
-The records have the form of Confluent's `_schemas` topic: a JSON key that names a version of a
-subject or a setting, and its present state as the value. So compaction keeps exactly what is
-needed, and other tools can read the topic.
+The idea: anybody can write to the topic, for example to copy that of another registry. So each
+record is checked against those before it, and every door ignores the same ones.
 
-The rule it protects: an id never stands for another schema. Compaction may remove a permanently
-deleted schema, so the highest id is then kept in a record of its own.
+The rule it protects: an id keeps its first meaning, which is its schema and the schemas that this
+refers to. It keeps it also after it was removed for good.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from contextlib import suppress
+from dataclasses import replace
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.http.json_text import read_json, write_json
-from aegis_cluster.http.schemas.model import AVRO, Reference, Schema, Version
+from aegis_cluster.http.json_text import read_json
+from aegis_cluster.http.schemas.model import LEVELS, MODES, Reference, Schema, Version
+from aegis_cluster.http.schemas.records import counted, version_in
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 GLOBAL: Final = ""
 """Stands for all subjects that have no setting of their own."""
+_VALUES: Final = {"CONFIG": ("compatibilityLevel", tuple(LEVELS)), "MODE": ("mode", MODES)}
+_MALFORMED: Final = (ValueError, KeyError, TypeError, AttributeError, OverflowError)
 
-
-class Record(NamedTuple):
-    """A record to store. value: None deletes the key."""
-
-    key: str
-    value: str | None
+Place = tuple[str, int]
+"""A subject and the number of a version."""
 
 
 class Registry:
@@ -35,11 +36,20 @@ class Registry:
     def __init__(self) -> None:
         self.last_id = 0
         """The highest id that was ever given."""
+        self.forgotten = 0
+        """Ids up to this one may have stood for schemas whose records release 0.2 has removed."""
         self._subjects: dict[str, dict[int, Version]] = {}
-        self._users: dict[int, dict[tuple[str, int], Version]] = {}
+        self._users: dict[int, dict[Place, Version]] = {}
         """The versions of each id."""
         self._ids: dict[Schema, int] = {}
+        self._referrers: dict[str, dict[int, set[Place]]] = {}
+        """By subject and number, the versions whose schemas use that one."""
+        self._erased: dict[int, bytes] = {}
+        """The meanings of the ids that were removed for good."""
         self._settings: dict[tuple[str, str], dict[str, Any]] = {}
+        self._is_earlier_removal = False
+        """Whether the present records are removals by release 0.2. It did not keep the rule, but
+        has acknowledged what it wrote afterwards."""
 
     # ---- reading
 
@@ -52,6 +62,14 @@ class Registry:
         found = sorted(self._subjects.get(subject, {}).items())
         return {number: one for number, one in found if deleted or not one.is_deleted}
 
+    def version(self, subject: str, number: int) -> Version | None:
+        """A version, also a deleted one."""
+        return self._subjects.get(subject, {}).get(number)
+
+    def next_number(self, subject: str) -> int:
+        """The number of a new version. No schema refers to it yet."""
+        return 1 + max([0, *self._subjects.get(subject, ()), *self._referrers.get(subject, ())])
+
     def users_of(self, schema_id: int) -> list[Version]:
         """The versions with this id, also deleted ones; none if the id does not exist."""
         found = self._users.get(schema_id, {})
@@ -60,149 +78,146 @@ class Registry:
     def id_of(self, schema: Schema) -> int | None:
         return self._ids.get(schema)
 
-    def references_to(self, subject: str, number: int) -> list[Version]:
-        """The versions whose schemas use this one."""
-        return [
-            version
-            for versions in self._subjects.values()
-            for version in versions.values()
-            if not version.is_deleted
-            and any(
-                (one.subject, one.version) == (subject, number) for one in version.schema.references
+    def references_to(self, subject: str, number: int, *, deleted: bool = False) -> list[Version]:
+        """The versions whose schemas use this one. deleted: also those that are deleted."""
+        places = sorted(self._referrers.get(subject, {}).get(number, ()))
+        versions = (self._subjects[name][at] for name, at in places)
+        return [one for one in versions if deleted or not one.is_deleted]
+
+    def pinned(self, schema: Schema) -> Schema:
+        """The schema with a number for each reference to the latest version of a subject."""
+
+        def pin(one: Reference) -> Reference:
+            is_latest = one.version == -1
+            return (
+                replace(one, version=max(self.versions(one.subject) or [0])) if is_latest else one
             )
-        ]
+
+        return replace(schema, references=tuple(map(pin, schema.references)))
 
     def setting(self, name: str, subject: str) -> dict[str, Any] | None:
         """A setting ("CONFIG" or "MODE") of exactly this subject, or of `GLOBAL`."""
         return self._settings.get((name, subject))
 
+    # ---- the rule
+
+    def conflict(self, new: Version) -> str | None:
+        """Why this version would give something a second meaning; None if it would not."""
+        old = self.version(new.subject, new.number)
+        if old is not None and (old.id, old.schema) != (new.id, new.schema):
+            return f"Version {new.number} of {new.subject!r} has another schema or id."
+        if users := self._users.get(new.id):
+            if next(iter(users.values())).schema != new.schema:
+                return f"The id {new.id} already stands for another schema."
+        elif new.id in self._erased and self._erased[new.id] != self._meaning(new.schema):
+            return f"The id {new.id} has stood for another schema, and messages may still have it."
+        if old is None and self._closes_a_circle(new):
+            return f"Version {new.number} of {new.subject!r} would refer to itself."
+        return None
+
+    def may_be_forgotten(self, schema_id: int) -> bool:
+        """Whether an id may have had a meaning that is not known any more."""
+        is_known = schema_id in self._users or schema_id in self._erased
+        return schema_id <= self.forgotten and not is_known
+
+    def _closes_a_circle(self, new: Version) -> bool:
+        needing = {(new.subject, new.number)}
+        ahead = list(needing)
+        for subject, number in ahead:
+            more = self._referrers.get(subject, {}).get(number, set()) - needing
+            needing |= more
+            ahead += more
+        return any((one.subject, one.version) in needing for one in new.schema.references)
+
+    def _meaning(self, schema: Schema) -> bytes:
+        used = [self.version(one.subject, one.version) for one in schema.references]
+        return sha256(repr((schema, [one and one.id for one in used])).encode()).digest()
+
     # ---- applying records
 
-    def apply(self, key: bytes | None, value: bytes | None) -> None:
-        """Apply a record. What this release does not know is ignored."""
+    def apply(self, key: bytes | None, value: bytes | None) -> str | None:
+        """Apply a record. Returns the reason if it is ignored."""
         try:
-            found = read_json(key or b"")
-            state = None if value is None else read_json(value)
-            self._apply(found, state)
-        except (ValueError, KeyError, TypeError, AttributeError, OverflowError):
-            return
+            return self._apply(read_json(key or b""), None if value is None else read_json(value))
+        except _MALFORMED as error:
+            return f"It is malformed: {error!r:.200}."
 
-    def _apply(self, key: Mapping[str, Any], value: dict[str, Any] | None) -> None:
+    def forget_up_to(self, schema_id: int) -> None:
+        """Never give these ids, because records with them may be lost."""
+        self.last_id, self.forgotten = max(self.last_id, schema_id), max(self.forgotten, schema_id)
+
+    def pass_over(self, value: bytes | None) -> None:
+        """Only keep the id in a record from being given again."""
+        with suppress(*_MALFORMED):
+            self.forget_up_to(counted(read_json(value or b"")["id"]))
+
+    def _apply(self, key: Mapping[str, Any], value: dict[str, Any] | None) -> str | None:
+        if value is not None:
+            self._is_earlier_removal = False
         match key["keytype"]:
-            case "SCHEMA":
-                place = str(key["subject"]), int(key["version"])
-                new = None if value is None else _version(value)
-                self._forget(place)
-                if new is not None:
-                    self._add(place, new)
+            case "SCHEMA" if value is None:
+                return self._remove(key["subject"], key["version"])
+            case "SCHEMA" if value is not None:
+                new = version_in(value)
+                if (new.subject, new.number) != (key["subject"], key["version"]):
+                    return "Its key names another version than its value."
+                return self._add(replace(new, schema=self.pinned(new.schema)))
             case "CONFIG" | "MODE" as name:
-                subject = key.get("subject") or GLOBAL
-                if value is None:
-                    self._settings.pop((name, subject), None)
-                else:
-                    self._settings[name, subject] = value
+                return self._set(name, key.get("subject") or GLOBAL, value)
             case "DELETE_SUBJECT" if value is not None:  # only Confluent's registry writes these
                 for number, one in self.versions(key["subject"]).items():
                     if number <= value["version"]:
-                        self._add((one.subject, number), deleted(one))
+                        self._add(replace(one, is_deleted=True))
             case "LAST_ID" if value is not None:
-                self.last_id = max(self.last_id, int(value["id"]))
+                self.last_id = max(self.last_id, counted(value["id"]))
+                self.forget_up_to(min(int(value.get("forgotten", value["id"])), self.last_id))
+                self._is_earlier_removal = "forgotten" not in value
+            case other if other != "NOOP" and value is not None:
+                return f"Its kind {other!r:.40} is not known."
+        return None
 
-    def _add(self, place: tuple[str, int], version: Version) -> None:
-        subject, number = place
-        self._subjects.setdefault(subject, {})[number] = version
+    def _set(self, name: str, subject: str, value: dict[str, Any] | None) -> str | None:
+        field, allowed = _VALUES[name]
+        if value is None:
+            self._settings.pop((name, subject), None)
+        elif value.get(field) in allowed:
+            self._settings[name, subject] = value
+        else:
+            return f"Its {field} is none of {', '.join(allowed)}."
+        return None
+
+    def _add(self, version: Version) -> str | None:
+        if conflict := self.conflict(version):
+            return conflict
+        place = version.subject, version.number
+        self._subjects.setdefault(version.subject, {})[version.number] = version
         self._users.setdefault(version.id, {})[place] = version
         self._ids.setdefault(version.schema, version.id)
+        for one in version.schema.references:
+            self._referrers.setdefault(one.subject, {}).setdefault(one.version, set()).add(place)
         self.last_id = max(self.last_id, version.id)
+        return None
 
-    def _forget(self, place: tuple[str, int]) -> None:
-        subject, number = place
-        old = self._subjects.get(subject, {}).pop(number, None)
+    def _remove(self, subject: str, number: int) -> str | None:
+        old, place = self.version(subject, number), (subject, number)
         if old is None:
-            return
-        users = self._users[old.id]
-        del users[place]
-        if not users:
-            del self._users[old.id]
-            if self._ids.get(old.schema) == old.id:
-                del self._ids[old.schema]
-        if not self._subjects[subject]:
-            del self._subjects[subject]
+            return None
+        if not self._is_earlier_removal:
+            if not old.is_deleted or self.references_to(*place, deleted=True):
+                return f"Version {number} of {subject!r} is in use, and cannot be removed."
+            self._erased[old.id] = self._meaning(old.schema)
+        _drop(self._subjects, subject, number)
+        _drop(self._users, old.id, place)
+        if old.id not in self._users and self._ids.get(old.schema) == old.id:
+            del self._ids[old.schema]
+        for name, at in {(one.subject, one.version) for one in old.schema.references}:
+            self._referrers[name][at].remove(place)
+            if not self._referrers[name][at]:
+                _drop(self._referrers, name, at)
+        return None
 
 
-def deleted(version: Version) -> Version:
-    """The same version, marked as deleted."""
-    return Version(version.subject, version.number, version.id, version.schema, is_deleted=True)
-
-
-def version_record(version: Version) -> Record:
-    """The record that stores a version."""
-    schema = version.schema
-    value: dict[str, Any] = {
-        "subject": version.subject,
-        "version": version.number,
-        "id": version.id,
-    }
-    if schema.metadata:
-        value["metadata"] = read_json(schema.metadata)
-    if schema.rules:
-        value["ruleSet"] = read_json(schema.rules)
-    if schema.kind != AVRO:
-        value["schemaType"] = schema.kind
-    if schema.references:
-        value["references"] = references_to_json(schema.references)
-    value |= {"schema": schema.text, "deleted": version.is_deleted}
-    return Record(_version_key(version.subject, version.number), write_json(value))
-
-
-def removal(version: Version) -> Record:
-    """The record that removes a version for good."""
-    return Record(_version_key(version.subject, version.number), None)
-
-
-def last_id_record(last_id: int) -> Record:
-    return Record(write_json({"keytype": "LAST_ID", "magic": 0}), write_json({"id": last_id}))
-
-
-def setting_record(name: str, subject: str, value: dict[str, Any] | None) -> Record:
-    """The record that stores a setting, or removes it."""
-    key = write_json({"keytype": name, "subject": subject or None, "magic": 0})
-    stored = None if value is None else write_json({"subject": subject or None, **value})
-    return Record(key, stored)
-
-
-def references_to_json(references: tuple[Reference, ...]) -> list[dict[str, Any]]:
-    return [
-        {"name": one.name, "subject": one.subject, "version": one.version} for one in references
-    ]
-
-
-def references_from_json(values: Any) -> tuple[Reference, ...]:
-    """Raises `KeyError`, `TypeError` or `ValueError`."""
-    return tuple(
-        Reference(str(one["name"]), str(one["subject"]), int(one["version"]))
-        for one in values or ()
-    )
-
-
-def attached(value: Any) -> str:
-    """The text in which JSON that is attached to a schema is kept."""
-    return "" if value is None else write_json(value, is_sorted=True)
-
-
-def _version_key(subject: str, number: int) -> str:
-    return write_json({"keytype": "SCHEMA", "subject": subject, "version": number, "magic": 1})
-
-
-def _version(value: dict[str, Any]) -> Version:
-    schema = Schema(
-        str(value["schema"]),
-        value.get("schemaType") or AVRO,
-        references_from_json(value.get("references")),
-        attached(value.get("metadata")),
-        attached(value.get("ruleSet")),
-    )
-    is_deleted = bool(value.get("deleted"))
-    return Version(
-        str(value["subject"]), int(value["version"]), int(value["id"]), schema, is_deleted
-    )
+def _drop(nested: dict[Any, dict[Any, Any]], outer: Any, inner: Any) -> None:
+    del nested[outer][inner]
+    if not nested[outer]:
+        del nested[outer]

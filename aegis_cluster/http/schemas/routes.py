@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from starlette.responses import Response
 from starlette.routing import Route
 
+from aegis_cluster.errors import AegisError
 from aegis_cluster.http.answers import flag, in_path, json_answer
 from aegis_cluster.http.answers import posted as posted_json
 from aegis_cluster.http.json_text import read_json
 from aegis_cluster.http.schemas import decisions
 from aegis_cluster.http.schemas.decisions import Posted, number_in
-from aegis_cluster.http.schemas.formats import FORMATS, Parser
-from aegis_cluster.http.schemas.model import AVRO, RegistryError, Schema
-from aegis_cluster.http.schemas.protobuf import ProtobufSchema
-from aegis_cluster.http.schemas.registry import (
-    GLOBAL,
-    attached,
-    references_from_json,
-    references_to_json,
-)
+from aegis_cluster.http.schemas.model import AVRO, KINDS, PROTOBUF, RegistryError, Schema
+from aegis_cluster.http.schemas.questions import Question, source_of
+from aegis_cluster.http.schemas.records import attached, references_from_json, references_to_json
+from aegis_cluster.http.schemas.registry import GLOBAL
 from aegis_cluster.http.schemas.store import SchemaStore
 
 if TYPE_CHECKING:
@@ -30,15 +27,20 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
     from aegis_cluster.client.session import Session
+    from aegis_cluster.http.schemas.examiner import Examiner
     from aegis_cluster.http.schemas.model import Version
+    from aegis_cluster.http.schemas.questions import Ask
     from aegis_cluster.http.schemas.registry import Registry
 
+T = TypeVar("T")
 Methods: TypeAlias = "Mapping[str, Callable[[Request], Awaitable[Any]]]"
 """The handler of each method of a route."""
 
 MEDIA_TYPE: Final = "application/vnd.schemaregistry.v1+json"
 ANSWER_S: Final = 15.0
 """Seconds after which a request fails if the cluster does not answer."""
+KNOWN_S: Final = 0.5
+"""The same for an id that the door knows, which it then answers from memory."""
 SUBJECT_CHARS_MAX: Final = 1_000
 
 _answer: Final = partial(json_answer, media_type=MEDIA_TYPE)
@@ -47,10 +49,10 @@ _answer: Final = partial(json_answer, media_type=MEDIA_TYPE)
 class SchemaRoutes:
     """The registry of one door, and its routes."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, examiner: Examiner) -> None:
         self._session = session
         self._store = SchemaStore(session)
-        self._parser = Parser()
+        self._examiner = examiner
 
     def routes(self) -> list[Route]:
         """Each route with its methods."""
@@ -94,6 +96,14 @@ class SchemaRoutes:
     async def _current(self) -> Registry:
         return await self._store.current(self._deadline())
 
+    async def _examined(self, look: Callable[[Ask], T]) -> T:
+        """The result of a function that asks about the texts of schemas."""
+
+        async def attempt(ask: Ask) -> T:
+            return look(ask)
+
+        return await self._examiner.run(attempt)
+
     async def _change(
         self, decide: Callable[..., decisions.Decision[Any]], *given: Any, **more: Any
     ) -> Any:
@@ -114,23 +124,27 @@ class SchemaRoutes:
     async def _schemas(self, request: Request) -> list[dict[str, Any]]:
         registry, deleted = await self._current(), flag(request, "deleted")
         first = -1 if flag(request, "latestOnly") else 0
-        return [
-            self._described_version(one, registry, request)
+        versions = [
+            one
             for subject in _with_prefix(registry.subjects(deleted=deleted), request)
             for one in list(registry.versions(subject, deleted=deleted).values())[first:]
         ]
+        return [await self._described_version(one, registry, request) for one in versions]
 
     # ---- schemas by id
 
     async def _types(self, _: Request) -> list[str]:
-        return list(FORMATS)
+        return list(KINDS)
 
     async def _schema(self, request: Request) -> dict[str, Any]:
         schema_id, registry = _schema_id(request), self._store.known
-        if not registry.users_of(schema_id):  # readers of messages need no other node for the rest
+        if registry.users_of(schema_id):
+            with suppress(AegisError):  # readers of messages need no other node
+                registry = await self._store.current(self._session.cluster.deadline_in(KNOWN_S))
+        else:
             registry = await self._current()
         schema = decisions.schema_of(registry, schema_id)
-        return self._described(schema, registry, request)
+        return await self._described(schema, registry, request)
 
     async def _schema_text(self, request: Request) -> Any:
         return Response((await self._schema(request))["schema"], media_type=MEDIA_TYPE)
@@ -170,13 +184,13 @@ class SchemaRoutes:
         wanted = dict(zip(query.getlist("key"), query.getlist("value"), strict=False))
         deleted = flag(request, "deleted")
         found = decisions.latest_with(registry, _subject(request), wanted, deleted=deleted)
-        return self._described_version(found, registry, request)
+        return await self._described_version(found, registry, request)
 
     async def _version(self, request: Request) -> dict[str, Any]:
         registry = await self._current()
         wanted, deleted = in_path(request, "version"), flag(request, "deleted")
         found = decisions.version_of(registry, _subject(request), wanted, deleted=deleted)
-        return self._described_version(found, registry, request)
+        return await self._described_version(found, registry, request)
 
     async def _version_text(self, request: Request) -> Any:
         return Response((await self._version(request))["schema"], media_type=MEDIA_TYPE)
@@ -189,12 +203,16 @@ class SchemaRoutes:
     async def _find(self, request: Request) -> dict[str, Any]:
         subject, posted = _subject(request), await _posted(request)
         registry, deleted = await self._current(), flag(request, "deleted")
-        found = decisions.find(registry, self._parser, subject, posted, deleted=deleted)
-        return self._described_version(found, registry, request)
+        found = await self._examined(
+            lambda ask: decisions.find(registry, ask, subject, posted, deleted=deleted)
+        )
+        return await self._described_version(found, registry, request)
 
     async def _register(self, request: Request) -> dict[str, Any]:
         subject, posted = _subject(request), await _posted(request)
-        found = await self._change(decisions.register, self._parser, subject, posted)
+        found = await self._examiner.run(
+            lambda ask: self._change(decisions.register, ask, subject, posted)
+        )
         # Clients keep a schema that stands here, also if they need it in another form.
         return {"id": found.id, "version": found.number}
 
@@ -218,7 +236,9 @@ class SchemaRoutes:
             wanted = in_path(request, "version")
             if versions or wanted not in decisions.LATEST:  # any schema can be a subject's first
                 versions = [decisions.version_of(registry, subject, wanted)]
-        problems = decisions.compatibility(registry, self._parser, subject, posted, versions)
+        problems = await self._examined(
+            lambda ask: decisions.compatibility(registry, ask, subject, posted, versions)
+        )
         answer: dict[str, Any] = {"is_compatible": not problems}
         return answer | {"messages": problems} if flag(request, "verbose") else answer
 
@@ -242,12 +262,13 @@ class SchemaRoutes:
 
     # ---- answers
 
-    def _described(self, schema: Schema, registry: Registry, request: Request) -> dict[str, Any]:
+    async def _described(
+        self, schema: Schema, registry: Registry, request: Request
+    ) -> dict[str, Any]:
         text = schema.text
-        if request.query_params.get("format") == "serialized":
-            parsed = self._parser.parse(schema, registry)
-            if isinstance(parsed, ProtobufSchema):
-                text = parsed.serialized()
+        if request.query_params.get("format") == "serialized" and schema.kind == PROTOBUF:
+            question = Question("serialized", (source_of(schema, registry),))
+            (text,) = await self._examined(lambda ask: ask([question])[0].result())
         found: dict[str, Any] = {"schema": text}
         if schema.kind != AVRO:
             found["schemaType"] = schema.kind
@@ -258,11 +279,11 @@ class SchemaRoutes:
                 found[name] = read_json(value)
         return found
 
-    def _described_version(
+    async def _described_version(
         self, found: Version, registry: Registry, request: Request
     ) -> dict[str, Any]:
         place = {"subject": found.subject, "version": found.number, "id": found.id}
-        return place | self._described(found.schema, registry, request)
+        return place | await self._described(found.schema, registry, request)
 
 
 async def _respond(methods: Methods, request: Request) -> Response:

@@ -1,4 +1,4 @@
-"""Keeps the registry in a compacted topic of the cluster, for the doors of all nodes.
+"""Keeps the registry in a topic of the cluster, for the doors of all nodes.
 
 The idea: each door applies the records of the topic to its own `Registry`. Before it answers, it
 asks the partition's leader for the end of the log and reads up to there. So it knows every change
@@ -7,12 +7,14 @@ that any door has acknowledged before.
 The rule it protects: two doors never decide on the same state. A change is a transaction, and all
 doors use one transactional id, which has one owner at a time. A door first becomes the owner, then
 reads to the end, decides, and commits. If another door takes over meanwhile, the commit is refused
-and nothing has changed; the door then waits a moment and starts again.
+and nothing has changed. The door then lets the other one finish before it starts again; so of the
+doors that want to write, the last one that takes over succeeds.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -30,6 +32,7 @@ from aegis_cluster.errors import (
     TransactionAborted,
 )
 from aegis_cluster.http.schemas.registry import Registry
+from aegis_cluster.ids import SCHEMAS_TOPIC, TopicPartition
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -37,10 +40,12 @@ if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.http.schemas.decisions import Decision
     from aegis_cluster.ids import GroupId
+    from aegis_cluster.wire.records import RecordColumns
 
 T = TypeVar("T")
 
-TOPIC: Final = "_schemas"
+log = logging.getLogger(__name__)
+
 CONFIG: Final = TopicConfig(
     partitions=1, cleanup="compact", max_message_size="8MB", tombstone_retention="30d"
 )
@@ -48,8 +53,11 @@ OWNER: Final = "schema-registry"
 """The transactional id of all doors."""
 TRANSACTION_MS: Final = 5_000
 """The time after which the transaction of a door that has died is aborted."""
-PAUSE_S: Final = 0.01
-PAUSE_S_MAX: Final = 0.5
+PATIENCE: Final = 4
+"""A door waits for another one this many times as long as its own attempt took. The other one may
+have died, or have found that there is nothing to change."""
+LOOK_S: Final = 0.01
+IGNORED_LOGGED_MAX: Final = 1_000
 
 
 class SchemaStore:
@@ -59,9 +67,14 @@ class SchemaStore:
         self._session = session
         self._registry = Registry()
         self._log: GroupId | None = None
-        """The log that the registry was read from. A topic that was deleted and created again has
-        another one."""
-        self._position = 0
+        """The log that the registry was read from. Release 0.2 lets users delete the topic."""
+        self._positions: dict[int, int] = {}
+        self._records = self._ignored = 0
+        """The numbers of records that were read, and of those that were ignored."""
+        self._seen_as_owner = 0
+        """The number of records when this door last knew that it was the owner."""
+        self._refusals: dict[tuple[bytes | None, bytes | None], str | None] = {}
+        """The records of this door's present change; for each, why it was ignored."""
         self._reading = asyncio.Lock()
         self._writing = asyncio.Lock()
         self._owner: TransactionalProducer | None = None
@@ -70,7 +83,7 @@ class SchemaStore:
 
     @property
     def known(self) -> Registry:
-        """The registry as it was read last. Its ids are right for ever."""
+        """The registry as it was read last. Its ids never get another meaning."""
         return self._registry
 
     async def current(self, deadline: float) -> Registry:
@@ -86,58 +99,89 @@ class SchemaStore:
             return self._registry
 
     async def _create_topic(self, deadline: float) -> None:
-        await create_topic(self._session, TOPIC, CONFIG, deadline, exist_ok=True)
-        await self._session.cluster.refresh([TOPIC], deadline)  # another gateway may have made it
+        await create_topic(self._session, SCHEMAS_TOPIC, CONFIG, deadline, exist_ok=True)
+        await self._session.cluster.refresh([SCHEMAS_TOPIC], deadline)  # another may have made it
 
     async def _read_to_end(self, deadline: float) -> None:
         cluster = self._session.cluster
-        end = (await list_offsets(cluster, TOPIC, deadline))[0]
-        info = cluster.metadata.topic(TOPIC)
-        log = info.partitions[0].group
-        if log != self._log:
-            self._registry, self._position, self._log = Registry(), end.log_start, log
-        if self._position >= end.high_watermark:
-            return
-        fetcher = Fetcher(cluster, required=[TOPIC])
-        try:
-            fetcher.add(info, {0: self._position})
-            while self._position < end.high_watermark:
-                found = await fetcher.next_batches(deadline)
-                if found is None:
-                    raise RequestTimeout("The schemas could not be read in time.")
-                place, batches = found
-                for batch in batches:
-                    for key, value in zip(batch.keys, batch.values, strict=True):
-                        self._registry.apply(key, value)
-                self._position = fetcher.positions[place]
-        finally:
-            await fetcher.close()
+        ends = await list_offsets(cluster, SCHEMAS_TOPIC, deadline)
+        info = cluster.metadata.topic(SCHEMAS_TOPIC)
+        if info.partitions[0].group != self._log:
+            given, self._registry = self._registry.last_id, Registry()
+            self._registry.forget_up_to(given)
+            self._log, self._positions = info.partitions[0].group, {}
+        # Release 0.2 lets retention delete records. Each of them may have had a new id.
+        self._registry.forget_up_to(sum(end.log_start for end in ends.values()))
+        for partition, end in ends.items():
+            position = max(self._positions.get(partition, 0), end.log_start)
+            if position >= end.high_watermark:
+                continue
+            fetcher = Fetcher(cluster, required=[SCHEMAS_TOPIC])
+            try:
+                fetcher.add(info, {partition: position})
+                while position < end.high_watermark:
+                    fetched = await fetcher.next_batches(deadline)
+                    if fetched is None:
+                        raise RequestTimeout("The schemas could not be read in time.")
+                    self._apply(partition, fetched[1])
+                    position = fetcher.positions[TopicPartition(SCHEMAS_TOPIC, partition)]
+                    self._positions[partition] = position
+                    await asyncio.sleep(0)  # lets the door answer probes
+            finally:
+                await fetcher.close()
+
+    def _apply(self, partition: int, batches: list[RecordColumns]) -> None:
+        """Release 0.2 allows further partitions and writes to them, but has never read them."""
+        for batch in batches:
+            for key, value in zip(batch.keys, batch.values, strict=True):
+                self._records += 1
+                if partition:
+                    self._registry.pass_over(value)
+                elif why := self._registry.apply(key, value):
+                    self._note_ignored(key, value, why)
+
+    def _note_ignored(self, key: bytes | None, value: bytes | None, why: str) -> None:
+        self._ignored += 1
+        if self._ignored <= IGNORED_LOGGED_MAX:
+            log.warning("The record %.300r of %s is ignored. %.500s", key, SCHEMAS_TOPIC, why)
+        if (key, value) in self._refusals:
+            self._refusals[key, value] = why
 
     # ---- writing
 
     async def change(self, decide: Callable[[Registry], Decision[T]], deadline: float) -> T:
         """Store what `decide` returns for the present registry, and return its answer. `decide` may
         be called several times. Raises its errors, and those of `current`."""
-        late = RequestTimeout("Other changes of schemas take too long.")
+        late, now = (
+            RequestTimeout("Other changes of schemas take too long."),
+            self._session.cluster.now,
+        )
         async with held(self._writing, deadline, late):
-            pause_s = PAUSE_S
             while True:
                 decided = decide(await self.current(deadline))
                 if not decided.records:
                     return decided.answer
+                began = now()
                 try:
                     return await self._commit(decide, deadline)
                 except (ProducerFenced, TransactionAborted) as error:
                     self._owner = None
-                    if self._session.cluster.now() + pause_s >= deadline:
+                    if now() >= deadline:
                         raise RequestTimeout(
-                            f"Other nodes change schemas all the time: {error}"
+                            f"The change was not stored in time: {error}"
                         ) from error
-                await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))
-                pause_s = min(2 * pause_s, PAUSE_S_MAX)
+                await self._give_way(max(now() - began, LOOK_S), deadline)
+
+    async def _give_way(self, attempt_s: float, deadline: float) -> None:
+        """Wait until the door that has taken over has stored its change."""
+        now = self._session.cluster.now
+        until = min(deadline, now() + PATIENCE * attempt_s * random.uniform(1, 2))
+        while self._records == self._seen_as_owner and now() < until:
+            await asyncio.sleep(attempt_s / PATIENCE * random.uniform(0.5, 1.5))
+            await self.current(deadline)
 
     async def _commit(self, decide: Callable[[Registry], Decision[T]], deadline: float) -> T:
-        if self._owner is None:
+        if self._owner is None or self._records != self._seen_as_owner:
             options = ProducerConfig(acks="quorum").options(self._session.settings)
             self._owner = TransactionalProducer(
                 self._session,
@@ -146,16 +190,24 @@ class SchemaStore:
                 timeout_ms=TRANSACTION_MS,
                 request_timeout=TRANSACTION_MS / 1000,
             )
+        self._seen_as_owner = self._records
         transaction = self._owner.transaction(())
         try:
             async with transaction:
                 decided = decide(await self.current(deadline))
-                for key, value in decided.records:
-                    stored = None if value is None else value.encode()
-                    await transaction.send(TOPIC, stored, key=key)
+                self._seen_as_owner = self._records
+                keys = [one.key.encode() for one in decided.records]
+                values = [one.value.encode() if one.value else None for one in decided.records]
+                self._refusals = dict.fromkeys(zip(keys, values, strict=True))
+                if keys:
+                    await transaction.send_many(SCHEMAS_TOPIC, values, keys, partition=0)
         except OutcomeUnknown:
             if await transaction.outcome() is not TransactionOutcome.COMMITTED:
                 raise TransactionAborted("The change was not committed.") from None
+        await self.current(deadline)
+        self._seen_as_owner += len(keys)
+        if why := next(filter(None, self._refusals.values()), None):
+            raise TransactionAborted(f"Somebody else has written to {SCHEMAS_TOPIC}. {why}")
         return decided.answer
 
     async def close(self) -> None:

@@ -11,6 +11,8 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from aegis_cluster.config import HostPort, control_endpoint
 from aegis_cluster.ids import NodeId
 from aegis_cluster.kafka.assembly import assemble
@@ -64,7 +66,10 @@ class SimulatedGateway:
         program = self.program = self._programs.new(host)
         program.port = Port(node.number, port)
         program.loop.set_exception_handler(self._failed)
-        factory = cache(lambda: self._serve(self._arguments))  # in the program's loop
+        address = node.address_of(node.number)
+        shards = tuple(control_endpoint(*address, one) for one in range(node.shards))
+        arguments = replace(self._arguments, shards=shards)
+        factory = cache(lambda: self._serve(arguments))  # in the program's loop
         self._server = self._programs.ports.listen(program, port, lambda: factory()())
         program.pause()
         self._begin(program)
@@ -134,7 +139,9 @@ def _kafka(given: GatewayArguments) -> Factory:
 def _http(given: GatewayArguments) -> Factory:
     from uvicorn.server import ServerState  # of the extra `http`, as is the next one
 
+    from aegis_cluster.http.schemas.examiner import Examiner, in_this_process
     from aegis_cluster.http.server import Connection, configured, session_of
 
-    config, state = configured(session_of(given), given.node, given.advertised.host), ServerState()
+    examiner, state = Examiner(in_this_process), ServerState()
+    config = configured(session_of(given), given, given.advertised.host, examiner)
     return lambda: Connection(config, state, {})

@@ -41,9 +41,6 @@ WRITERS: Final = 3
 RACERS: Final = 3
 STEPS: Final = 16
 """The changes of its own subjects that each writer makes, during the faults or after them."""
-AFTER_US: Final = 3 * SECOND
-"""Writers stop this long after the faults. On slow disks, doors that all write take the right to do
-so from each other, and hardly any change gets through."""
 SEGMENT_BYTES: Final = 2_048
 NEVER: Final = 1 << 62
 
@@ -75,15 +72,10 @@ class Schemas(GatewayWorkload):
         """The states in which each writer's subject may be: two, while a change is open."""
         self._shared: dict[str, dict[str, int | None]] = {}
         """By shared subject, the version that each schema has got; None if it was refused."""
-        self._until_us = NEVER
         self._steps = [0] * WRITERS
         self._has_doors = all(find_spec(name) for name in HTTP_LIBRARIES)
         for number in range(WRITERS if self._has_doors else 0):
             self.keep_running(f"writer-{number}", partial(self._write, number))
-
-    def calm(self) -> None:
-        super().calm()
-        self._until_us = self.now_us + AFTER_US
 
     async def _ask(self, method: str, path: str, body: Any = None) -> Any:
         """The answer of any node, or its refusal. A question is repeated until it has one."""
@@ -112,7 +104,7 @@ class Schemas(GatewayWorkload):
     async def _write(self, writer: int) -> None:
         name = f"own-{next(self._numbers)}"
         self._possible[name] = [Subject()]
-        while self._steps[writer] < STEPS and self.now_us < self._until_us and not self.problems:
+        while self._steps[writer] < STEPS and not self.problems:
             self._steps[writer] += 1
             if self.rng.random() < 0.15:
                 await asyncio.gather(*(self._race() for _ in range(RACERS)))
@@ -274,12 +266,13 @@ class Schemas(GatewayWorkload):
         self.counts["schemas"] = len(self._texts)
 
     async def _after_compaction(self) -> None:
-        """Remove the highest id for good, and let doors that have never seen it give the next."""
+        """Remove the highest id for good, and let new doors give the next. The topic must not be
+        compacted meanwhile, or they would let that id be imported."""
         name = f"own-{next(self._numbers)}"
         self._possible[name] = [Subject()]
         large = Shape("", "", name + " " * 2 * SEGMENT_BYTES)
         await self._register(name, large)
-        await self._register(name, Shape("", "", name))
+        removed = (await self._register(name, Shape("", "", name)))["id"]
         for permanent, query in ((False, ""), (True, "?permanent=true")):
             delete = partial(self._possible[name][0].delete_version, 2, permanent=permanent)
             await self._change(name, delete, "DELETE", f"/subjects/{name}/versions/2{query}")
@@ -289,6 +282,10 @@ class Schemas(GatewayWorkload):
         await asyncio.sleep(1.5)
         self.restart_gateways()
         await self._register(name, Shape("", "", f"{name}, again"))
+        await self._ask("PUT", f"/mode/{name}-copy", {"mode": "IMPORT"})
+        body = {"schema": large.text, "id": removed}
+        found = await self._ask("POST", f"/subjects/{name}-copy/versions", body)
+        self._expect("the import of a removed id", found, Refused(READ_ONLY))
 
     def _lost(
         self, stored: dict[str, dict[int, str]], alive: list[tuple[str, int]]

@@ -1,0 +1,24 @@
+"""Asks the shards of a door's own node, which needs neither metadata nor any other node."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, NamedTuple
+
+from aegis_cluster.client.connection.status import ask_shard
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.client.connection.status import ShardStatus
+    from aegis_cluster.ids import NodeId
+
+
+class OwnNode(NamedTuple):
+    """The node of a door. shards: their control endpoints."""
+
+    id: NodeId
+    shards: tuple[str, ...]
+
+    async def status(self, cluster: ClusterClient, deadline: float) -> list[ShardStatus | None]:
+        """The status of every shard; None for one that does not answer."""
+        return await asyncio.gather(*(ask_shard(cluster, one, deadline) for one in self.shards))

@@ -1,0 +1,77 @@
+"""Gets the answers about texts that a decision needs, without holding up the event loop.
+
+The idea: a decision is a plain function, and cannot wait. If an answer is not known yet, it ends
+with `_Unanswered`; the answer is worked out elsewhere, and the decision is made again. So nobody
+holds the right to write while a schema is parsed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from aegis_cluster.http.schemas.questions import Answer, Ask, Question
+
+T = TypeVar("T")
+
+CACHED_CHARS_MAX: Final = 32 * 1024 * 1024
+_ENTRY_CHARS: Final = 1_000
+"""What an answer takes besides its texts."""
+
+
+class _Unanswered(Exception):
+    def __init__(self, questions: list[Question]) -> None:
+        self.questions = questions
+
+
+class Examiner:
+    """Answers the questions of one door, and remembers the last answers."""
+
+    def __init__(self, answer: Callable[[Question], Awaitable[Answer]]) -> None:
+        self._answer = answer
+        self._cached: dict[Question, Answer] = {}
+        self._chars = 0
+
+    async def run(self, attempt: Callable[[Ask], Awaitable[T]]) -> T:
+        """Call `attempt` until it has all the answers that it asks for."""
+        known: dict[Question, Answer] = {}
+
+        def ask(questions: Sequence[Question]) -> list[Answer]:
+            known.update({one: self._cached[one] for one in questions if one in self._cached})
+            if missing := [one for one in dict.fromkeys(questions) if one not in known]:
+                raise _Unanswered(missing)
+            return [known[one] for one in questions]
+
+        while True:
+            try:
+                return await attempt(ask)
+            except _Unanswered as unanswered:
+                questions = unanswered.questions
+            for one in questions:
+                known[one] = await self._answer(one)
+                self._keep(one, known[one])
+
+    def _keep(self, question: Question, answer: Answer) -> None:
+        if not answer.is_final or question in self._cached:
+            return
+        self._cached[question] = answer
+        self._chars += _chars(question, answer)
+        while self._chars > CACHED_CHARS_MAX:
+            oldest = next(iter(self._cached))
+            self._chars -= _chars(oldest, self._cached.pop(oldest))
+
+
+async def in_this_process(question: Question) -> Answer:
+    """Answer in the event loop, for a simulation, which has no processes."""
+    from aegis_cluster.http.schemas.formats import answer  # a real door never loads the parsers
+
+    return answer(question)
+
+
+def _chars(question: Question, answer: Answer) -> int:
+    texts = [*answer.texts]
+    for source in question.sources:
+        texts += [source.text, *(text for _, text in source.references)]
+    return _ENTRY_CHARS + sum(map(len, texts))

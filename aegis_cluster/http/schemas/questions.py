@@ -1,0 +1,78 @@
+"""What decisions have to know about the texts of schemas, as plain data. `formats` answers."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
+
+from aegis_cluster.http.schemas.model import InvalidSchema
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from aegis_cluster.http.schemas.model import Schema
+    from aegis_cluster.http.schemas.registry import Registry
+
+REFERENCES_MAX: Final = 1_000
+REFERENCED_CHARS_MAX: Final = 16 * 1024 * 1024
+
+
+class Source(NamedTuple):
+    """A schema with the texts of all that it needs, by name, those first that others need."""
+
+    kind: str
+    text: str
+    references: tuple[tuple[str, str], ...]
+
+
+class Question(NamedTuple):
+    """One piece of work. The texts of its answer are, by `about`:
+
+    text, normal, serialized: that form of the schema. faults: why it is no good as a new one.
+    problems: why the first schema cannot read what the second one has written.
+    """
+
+    about: Literal["text", "normal", "serialized", "faults", "problems"]
+    sources: tuple[Source, ...]
+
+
+class Answer(NamedTuple):
+    """failure: why there are no texts. is_final: another try would have the same result."""
+
+    texts: tuple[str, ...] = ()
+    failure: str = ""
+    is_final: bool = True
+
+    def result(self) -> tuple[str, ...]:
+        """Raises `InvalidSchema`."""
+        if self.failure:
+            raise InvalidSchema(self.failure)
+        return self.texts
+
+
+Ask: TypeAlias = "Callable[[Sequence[Question]], list[Answer]]"
+
+
+def source_of(schema: Schema, registry: Registry) -> Source:
+    """Raises `InvalidSchema` if a reference leads to no version."""
+    texts: dict[str, str] = {}
+    ahead = [(one, False) for one in reversed(schema.references)]
+    while ahead:
+        one, is_ready = ahead.pop()
+        version = registry.version(one.subject, one.version)
+        if version is None:
+            raise InvalidSchema(
+                f"The reference {one.name!r} needs version {one.version or 'latest'} of the subject"
+                f" {one.subject!r}, which does not exist."
+            )
+        if is_ready:
+            texts.setdefault(one.name, version.schema.text)
+        elif one.name not in texts:
+            ahead.append((one, True))
+            ahead += [(other, False) for other in reversed(version.schema.references)]
+        if len(texts) > REFERENCES_MAX or len(ahead) > REFERENCES_MAX:
+            raise InvalidSchema(f"The schema needs more than {REFERENCES_MAX} others.")
+    if sum(map(len, texts.values())) > REFERENCED_CHARS_MAX:
+        raise InvalidSchema(
+            f"The schema needs more than {REFERENCED_CHARS_MAX >> 20} MB of others."
+        )
+    return Source(schema.kind, schema.text, tuple(texts.items()))

@@ -1,0 +1,108 @@
+"""Processes that parse and compare schemas for a door. Each gets one line of JSON at a time.
+
+The rule it protects: whatever a schema does to a parser, it costs one worker for a limited time. A
+worker that takes too long is killed, and its schema is refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from aegis_cluster.basics.orphans import die_with_parent
+from aegis_cluster.http.schemas.model import RegistryError
+from aegis_cluster.http.schemas.questions import Answer, Question
+
+WORKERS_MAX: Final = 4
+WORK_S: Final = 20.0
+IDLE_S: Final = 60.0
+"""A worker without work ends after this time, and gives back its memory."""
+_LINE_BYTES_MAX: Final = 1 << 28
+_CALLS_MAX: Final = 5_000
+"""The depth of calls in a worker. Types may refer to each other in long chains."""
+
+Process = asyncio.subprocess.Process
+
+
+class Workers:
+    """The workers of one door. They are started when they are needed."""
+
+    def __init__(self) -> None:
+        self._places = asyncio.Semaphore(WORKERS_MAX)
+        self._idle: dict[Process, asyncio.TimerHandle] = {}
+        self._ending: set[asyncio.Future[object]] = set()
+
+    async def answer(self, question: Question) -> Answer:
+        """Raises `RegistryError` if no worker can run."""
+        async with self._places:
+            worker = await self._take()
+            assert worker.stdin is not None
+            assert worker.stdout is not None
+            line = b""
+            try:
+                async with asyncio.timeout(WORK_S):
+                    worker.stdin.write(msgspec.json.encode(question) + b"\n")
+                    line = await worker.stdout.readline()
+            except TimeoutError:
+                why = f"The schema cannot be examined within {WORK_S:.0f} s."
+                return Answer(failure=why, is_final=False)
+            finally:
+                if line.endswith(b"\n"):
+                    loop = asyncio.get_running_loop()
+                    self._idle[worker] = loop.call_later(IDLE_S, self._end, worker)
+                else:
+                    self._end(worker)
+        if not line.endswith(b"\n"):
+            raise RegistryError(50001, "The process that examined the schema failed; see the log.")
+        return msgspec.json.decode(line, type=Answer)
+
+    async def _take(self) -> Process:
+        while self._idle:
+            worker, timer = self._idle.popitem()
+            timer.cancel()
+            if worker.returncode is None:
+                return worker
+        python = [sys.executable, *(["-P"] if sys.flags.safe_path else [])]
+        try:
+            return await asyncio.create_subprocess_exec(
+                *(*python, "-m", __name__, str(os.getpid())),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                limit=_LINE_BYTES_MAX,
+            )
+        except OSError as error:
+            raise RegistryError(50001, f"No process can examine the schema: {error}") from error
+
+    def _end(self, worker: Process) -> None:
+        if timer := self._idle.pop(worker, None):
+            timer.cancel()
+        with suppress(ProcessLookupError):
+            worker.kill()
+        ending: asyncio.Future[object] = asyncio.ensure_future(worker.communicate())
+        self._ending.add(ending)
+        ending.add_done_callback(self._ending.discard)
+
+    async def close(self) -> None:
+        for worker in list(self._idle):
+            self._end(worker)
+        await asyncio.gather(*self._ending)
+
+
+def main(parent: int) -> None:
+    die_with_parent(parent)
+    from aegis_cluster.http.schemas.formats import answer
+
+    sys.setrecursionlimit(_CALLS_MAX)
+    for line in sys.stdin.buffer:
+        question = msgspec.json.decode(line, type=Question)
+        sys.stdout.buffer.write(msgspec.json.encode(answer(question)) + b"\n")
+        sys.stdout.buffer.flush()
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

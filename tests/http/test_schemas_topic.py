@@ -1,0 +1,68 @@
+"""Nobody can reshape, delete or empty the registry's topic, on a simulated cluster."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from aiokafka import AIOKafkaProducer
+
+from aegis_cluster import StreamingEngine
+from aegis_cluster.broker.upkeep import compaction
+from aegis_cluster.cluster import controller
+from aegis_cluster.errors import InvalidTopic
+from aegis_cluster.http.schemas.model import Schema, Version
+from aegis_cluster.http.schemas.records import removal, version_record
+from aegis_cluster.ids import SCHEMAS_TOPIC
+from aegis_cluster.testing import simulated
+from aegis_cluster.testing.load.schemas import door
+
+pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.slow]
+
+
+async def register(number):
+    body = {"schema": f'{{"type":"fixed","name":"F","size":{number}}}'}
+    return (await door.ask("node-1", "POST", f"/subjects/s{number}/versions", body))["id"]
+
+
+def test_it_has_its_shape_whoever_names_it_first():
+    async def main():
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            for options in ({}, {"cleanup": "compact", "partitions": 2}, {"kind": "cdc"}):
+                with pytest.raises(InvalidTopic, match="schema registry"):
+                    await engine.create_topic(SCHEMAS_TOPIC, **options)
+            async with AIOKafkaProducer(bootstrap_servers=world.kafka) as producer:
+                assert await producer.partitions_for(SCHEMAS_TOPIC) == {0}
+            for options in ({"partitions": 2}, {"cleanup": "compact,delete"}):
+                with pytest.raises(InvalidTopic, match="schema registry"):
+                    await engine.alter_topic(SCHEMAS_TOPIC, **options)
+            with pytest.raises(InvalidTopic, match="schema registry"):
+                await engine.delete_topic(SCHEMAS_TOPIC)
+            await engine.alter_topic(SCHEMAS_TOPIC, replication_factor=2)
+
+    with simulated(1) as world:
+        world.run(main())
+
+
+@pytest.mark.parametrize(
+    "shape", [{"cleanup": "compact"}, {"partitions": 4, "retention": "5s"}], ids=["usual", "of 0.2"]
+)
+def test_neither_later_records_nor_time_remove_a_schema(shape, monkeypatch):
+    monkeypatch.setattr(controller, "check_schemas_topic", lambda *_: None)
+    monkeypatch.setattr(compaction, "SEGMENT_BYTES", 1_024)
+
+    async def main():
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            await engine.create_topic(SCHEMAS_TOPIC, **shape)
+            assert [await register(one) for one in range(4)] == [1, 2, 3, 4]
+            before = await door.ask("node-1", "GET", "/schemas")
+            for number in list(range(4)) * 8:
+                copied = Version(f"s{number}", 1, number + 1, Schema('"long"'))
+                key, value = removal(copied) if number % 2 else version_record(copied)
+                await engine.publish(SCHEMAS_TOPIC, value and value.encode(), key=key)
+            await asyncio.sleep(30)
+            assert await door.ask("node-2", "GET", "/schemas") == before
+            assert await register(4) == 5
+
+    with simulated(1) as world:
+        world.run(main())
