@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import random
+import signal
 import sys
 import tempfile
 import time
@@ -20,7 +21,7 @@ from aegis_cluster.cli.connection import cluster_status
 from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.node.local import LocalCluster
 from aegis_cluster.node.node_files import Wanted, bootstrap_of
-from chaos.decoders import DECODERS, try_one
+from chaos.decoders import DECODERS, SECONDS_MAX, try_one
 from chaos.fuzz_live import Siege
 from chaos.keys import about_keys, add_keys_option, has_keys, using_keys
 
@@ -40,19 +41,31 @@ def main() -> int:
     return decoders(seed, options.minutes * 60)
 
 
+class Endless(BaseException):
+    """A decoder does not end. No decoder catches this."""
+
+
+def _interrupt(*_: object) -> None:
+    raise Endless
+
+
 def decoders(seed: int, seconds: float) -> int:
     """Test all decoders in turn until the time is over. Each input has its own seed."""
     tried = 0
+    signal.signal(signal.SIGALRM, _interrupt)
     until = time.monotonic() + seconds
     number = seed
     while time.monotonic() < until:
         for name in DECODERS:
             try:
+                signal.alarm(2 * int(SECONDS_MAX))
                 try_one(name, random.Random(f"{name}/{number}"))
-            except Exception:  # noqa: BLE001 - any error is a finding
+            except (Exception, Endless):  # noqa: BLE001 - any error is a finding
                 traceback.print_exc()
                 print(f"FOUND in {name}: ./tools/fuzz --minutes 0.01 --seed {number}")
                 return 1
+            finally:
+                signal.alarm(0)
             tried += 1
         number += 1
     print(f"{tried} inputs for {len(DECODERS)} decoders, nothing found.")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tracemalloc
 import zlib
+from collections.abc import Sequence  # noqa: TC003 - the codec reads the annotations
 from contextlib import suppress
 from random import Random
 
@@ -11,7 +12,7 @@ import pytest
 
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.kafka.codec import NO_TAGS, decode, encode
-from aegis_cluster.kafka.messages.base import Api
+from aegis_cluster.kafka.messages.base import Api, Part
 from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest, MetadataRequest
 from aegis_cluster.kafka.messages.groups import (
     ConsumerGroupHeartbeatResponse,
@@ -27,8 +28,8 @@ from aegis_cluster.kafka.messages.records import (
     ProduceRequest,
     TopicProduceData,
 )
+from chaos.decoders.kafka_messages import REQUESTS, random_message
 from tests.kafka.encodings import ENCODINGS
-from tests.kafka.messages import REQUESTS, ManyEmpty, random_message
 
 MESSAGES = [kind for request in REQUESTS for kind in (request, request.response())]
 every_message = pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
@@ -98,6 +99,14 @@ def test_a_length_takes_no_memory_that_its_bytes_do_not_pay_for(version, count):
         decode(MetadataRequest, version, count + bytes(1_000))
     assert tracemalloc.get_traced_memory()[1] < 50_000
     tracemalloc.stop()
+
+
+class Empty(Part):
+    """A row that takes no bytes."""
+
+
+class ManyEmpty(Part):
+    items: Sequence[Empty] = ()
 
 
 def test_items_without_bytes_do_not_multiply():

@@ -21,7 +21,7 @@ from aegis_cluster.kafka.messages.cluster import (
     MetadataResponse,
 )
 from aegis_cluster.kafka.messages.records import ProduceRequest, ProduceResponse
-from tests.kafka.messages import REQUESTS, random_message
+from chaos.decoders.kafka_messages import REQUESTS, random_message
 from tests.kafka.wire import framed
 
 OFFERED = {

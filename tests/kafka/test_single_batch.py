@@ -16,7 +16,7 @@ from aegis_cluster.kafka.messages.records import (
     TopicProduceData,
     TopicProduceResponse,
 )
-from tests.kafka.messages import random_message
+from chaos.decoders.kafka_messages import random_message
 
 every_version = pytest.mark.parametrize("version", ProduceRequest.api.versions)
 with_batches = pytest.mark.parametrize("version", ProduceRequest.api.versions[3:])

@@ -1,35 +1,26 @@
-"""All decoders of the project, with valid sample inputs and the errors that they may raise.
-
-The idea: one table is used by hypothesis in `tests/chaos`, and for longer by `tools/fuzz`. Inputs
-are valid bytes that were changed: bits are flipped, parts are cut or inserted, numbers are replaced
-by extreme ones. If a checksum protects the content, half of the inputs have a correct one, so that
-the code behind the check is tested, too.
-
-The rule it protects: a decoder accepts its input or raises one of its listed errors, within limited
-time and memory.
-"""
+"""The decoders of our own protocols, logs and files."""
 
 from __future__ import annotations
 
 import contextlib
-import gzip
-import io
-import json
-import time
-from dataclasses import dataclass
-from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any, Final
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, Final, get_args
 
 import msgpack
 
+from aegis_cluster.broker.groups import commands as groups
 from aegis_cluster.broker.replica.snapshots import Package, decode_package, encode_package
-from aegis_cluster.cli.records import BadInput, Source, read_rows
+from aegis_cluster.broker.subscriptions import commands as subscriptions
+from aegis_cluster.broker.transactions import commands as transactions
 from aegis_cluster.cluster.metadata import decode_command
-from aegis_cluster.config import load_node_config, load_streaming_config, parse_duration, parse_size
 from aegis_cluster.errors import ConfigError, Corruption, PeerViolation, Refused
+from aegis_cluster.event import Event
+from aegis_cluster.event.codec import from_record, to_rows
 from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, RecordOffset, Term
+from aegis_cluster.network import zmtp
 from aegis_cluster.node.identity import IDENTITY_NAME, read_identity
+from aegis_cluster.node.view import frames as view_frames
 from aegis_cluster.raft.codec import message_from_fields, message_to_fields
 from aegis_cluster.raft.messages import AppendRequest, Heartbeat
 from aegis_cluster.raft.voters import Membership
@@ -43,6 +34,7 @@ from aegis_cluster.storage.journal.checkpoint import (
     encode_checkpoint,
 )
 from aegis_cluster.storage.journal.journal import decode_round_header, scan_journal
+from aegis_cluster.storage.layout import LAYOUT_KIND, read_layout
 from aegis_cluster.storage.log.segment import (
     decode_segment_header,
     encode_segment_header,
@@ -50,6 +42,7 @@ from aegis_cluster.storage.log.segment import (
 from aegis_cluster.storage.log.sparse_index import load_index
 from aegis_cluster.storage.types import LogPoint, SegmentHeader
 from aegis_cluster.testing.simulator.disk import SimulatedDisk
+from aegis_cluster.wire import event_frames, markers, values
 from aegis_cluster.wire.batch import check_client_batch, decode_batch, encode_batch
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.crc import crc32c
@@ -60,6 +53,7 @@ from aegis_cluster.wire.descriptions import (
 )
 from aegis_cluster.wire.frame import check_frame, decode_header, encode_data_frame, iter_frames
 from aegis_cluster.wire.hello import Hello
+from aegis_cluster.wire.messages import base
 from aegis_cluster.wire.payload import decode_key, decode_payload
 from aegis_cluster.wire.protocol import (
     PROTOCOL_VERSION,
@@ -71,91 +65,11 @@ from aegis_cluster.wire.protocol import (
     encode_reply,
     encode_request,
 )
+from chaos.decoders.inputs import Decoder, near, packed, spoil, value
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Callable, Sequence
-
-SECONDS_MAX: Final = 10.0
-"""The time limit for one input, on a busy machine."""
-NUMBERS: Final = (0, 1, 127, 128, 255, 2**15, 2**16 - 1, 2**31 - 1, 2**31, 2**32 - 1, 2**63 - 1)
-
-
-@dataclass(frozen=True)
-class Decoder:
-    decode: Callable[[bytes], Any]
-    may_raise: tuple[type[Exception], ...]
-    samples: Sequence[bytes]
-    forge: Callable[[random.Random], bytes] | None = None
-    """Makes input with correct checksums and random content."""
-
-
-def try_one(name: str, rng: random.Random) -> None:
-    """Give one input to one decoder. Raises any error that the decoder must not raise."""
-    decoder = DECODERS[name]
-    if decoder.forge is not None and rng.random() < 0.5:
-        data = decoder.forge(rng)
-    else:
-        data = spoil(rng, rng.choice(decoder.samples) if decoder.samples else b"")
-    began = time.monotonic()
-    with contextlib.suppress(*decoder.may_raise):
-        decoder.decode(data)
-    took = time.monotonic() - began
-    if took > SECONDS_MAX:
-        raise TimeoutError(f"{name} took {took:.1f} s for {len(data)} bytes: {data[:200]!r}")
-
-
-# ---- inputs
-
-
-def spoil(rng: random.Random, good: bytes) -> bytes:
-    """Make random changes to valid bytes."""
-    data = bytearray(good)
-    for _ in range(rng.choice((0, 1, 1, 2, 5))):
-        place = rng.randrange(len(data) + 1)
-        match rng.randrange(6):
-            case 0 if data:
-                data[place % len(data)] ^= 1 << rng.randrange(8)
-            case 1:
-                del data[place:]
-            case 2:
-                data[place:place] = rng.randbytes(rng.choice((1, 4, 100)))
-            case 3:
-                size = rng.choice((1, 2, 4, 8))
-                number = rng.choice(NUMBERS) % (1 << 8 * size)
-                data[place : place + size] = number.to_bytes(size, rng.choice(("big", "little")))
-            case 4:
-                data[place : place + rng.choice((1, 8))] = b""
-            case _:
-                data = bytearray(rng.randbytes(rng.choice((0, 1, 20, 300))))
-    return bytes(data)
-
-
-def value(rng: random.Random, depth: int = 4) -> Any:
-    """A random value that msgpack can encode."""
-    if depth and rng.random() < 0.35:
-        return [value(rng, depth - 1) for _ in range(rng.randrange(7))]
-    scalars: tuple[Any, ...] = (
-        None, True, False, -1, 0, 1, 2, 7, 2**31, 2**63 - 1, 2**64 - 1, -(2**63), 0.5, "t", "",
-        "../x", "x" * 300, b"", b"\0" * 8, b"\xff" * 40, {"a": 1}, {},
-    )  # fmt: skip
-    return rng.choice(scalars)
-
-
-def near(rng: random.Random, shape: Any) -> Any:
-    """A copy of `shape` in which some parts are replaced or missing."""
-    if rng.random() < 0.12:
-        return value(rng)
-    if isinstance(shape, (list, tuple)):
-        items = [near(rng, item) for item in shape]
-        return items[: rng.randrange(len(items) + 1)] if rng.random() < 0.06 else items
-    if isinstance(shape, dict):
-        return {key: near(rng, item) for key, item in shape.items() if rng.random() > 0.05}
-    return shape
-
-
-def packed(shape: Any) -> Callable[[random.Random], bytes]:
-    return lambda rng: bytes(msgpack.packb(near(rng, shape)))
+    from collections.abc import Callable
 
 
 def checked(kind: str, shape: Any, version: int = 1) -> Callable[[random.Random], bytes]:
@@ -171,12 +85,28 @@ def forged_batch(rng: random.Random) -> bytes:
     compression = rng.choice(("none", "gzip", "snappy", "lz4", "zstd"))
     size = rng.choice((1, 100, 10_000, 1 << 20))
     rows: list[Any] = [(1, b"key", bytes(size), [("h", b"v")])] * rng.choice((1, 3))
-    good = bytearray(encode_batch(rows, compression=compression))
-    good[21:] = spoil(rng, bytes(good[21:]))
+    good = encode_batch(rows, compression=compression)
+    return _sealed(good[:21] + spoil(rng, good[21:]))
+
+
+def _sealed(batch: bytes) -> bytes:
+    """A batch with the size and CRC of its content."""
+    good = bytearray(batch)
     if len(good) >= 61:
         good[17:21] = crc32c(bytes(good[21:])).to_bytes(4, "big")
         good[8:12] = (len(good) - 12).to_bytes(4, "big")
     return bytes(good)
+
+
+def _commands(union: Any) -> Callable[[random.Random], bytes]:
+    """Make commands of these kinds with random fields."""
+
+    def forge(rng: random.Random) -> bytes:
+        kind = rng.choice(get_args(union))
+        fields = [value(rng, 2) for _ in kind.__struct_fields__]
+        return bytes(msgpack.packb([1, kind.__struct_config__.tag, *fields]))
+
+    return forge
 
 
 # ---- decoders that need more than bytes
@@ -195,22 +125,8 @@ def _on_disk(name: str, read: Callable[[SimulatedDisk, str], Any]) -> Callable[[
     return decode
 
 
-def _toml(load: Callable[[Path], Any], prefix: str) -> Callable[[bytes], Any]:
-    def decode(data: bytes) -> Any:
-        with TemporaryDirectory() as name:
-            file = Path(name) / f"{prefix}.toml"
-            file.write_bytes(data)
-            return load(file)
-
-    return decode
-
-
 def _fields(read: Callable[[list[Any]], Any]) -> Callable[[bytes], Any]:
     return lambda data: read(decode_fields(data))
-
-
-def _rows(kind: str) -> Callable[[bytes], Any]:
-    return lambda data: list(read_rows(Source(io.BytesIO(data), "input", len(data)), kind))
 
 
 def _all_frames(data: bytes) -> None:
@@ -218,8 +134,26 @@ def _all_frames(data: bytes) -> None:
         check_frame(GroupId(1), data, position, previous_chain=None)
 
 
-def _text(parse: Callable[[object], Any]) -> Callable[[bytes], Any]:
-    return lambda data: parse(data.decode("latin-1"))
+def _zmtp(kind: bytes) -> Callable[[bytes], Any]:
+    def decode(data: bytes) -> None:
+        whole, cut = zmtp.Zmtp(kind, 1 << 20), zmtp.Zmtp(kind, 1 << 20)
+        step = 1 + len(data) // 23
+        pieces = [one for at in range(0, len(data), step) for one in cut.receive(data[at:][:step])]
+        assert whole.receive(data) == pieces, "it matters how the bytes are cut"
+
+    return decode
+
+
+def _message(data: bytes) -> None:
+    """Read fields as each kind of request and reply."""
+    fields = decode_fields(data)
+    for kind in MESSAGES:
+        with contextlib.suppress(PeerViolation):
+            base.read(kind, fields)
+
+
+def _kinds(parent: Any) -> list[Any]:
+    return [each for one in parent.__subclasses__() for each in (one, *_kinds(one))]
 
 
 MEMBER: Final = Member(NodeId(1), "one")
@@ -251,16 +185,18 @@ PACKAGE: Final = Package(
     RecordOffset(9),
     Membership((MEMBER,)),
 )
-NODE_TOML: Final = (
-    b'[node]\nname = "node-1"\nhost = "127.0.0.1"\nbase_port = 7100\ndata = "../data/node-1"\n'
-    b'shards = 1\npeers = ["127.0.0.1:7100"]\ndurability = "fsync"\ninsecure = false\n'
+MESSAGES: Final = [one for one in _kinds(base.Message) if one.__struct_fields__]
+ZMTP: Final = b"".join(
+    [
+        zmtp.GREETING,
+        zmtp.command(b"READY", b"\x0bSocket-Type\0\0\0\x06DEALER\x08Identity\0\0\0\x01a"),
+        *zmtp.encode([b"", b"short", bytes(300)])[0],
+        zmtp.PING,
+    ]
 )
-STREAMING_TOML: Final = (
-    b'[streaming]\nmax_message_size = "1MB"\ndefault_retention = "7d"\n'
-    b'[streaming.consumer]\nmax_poll_records = 500\nsession_timeout = "30s"\n'
-)
-CSV: Final = b'id,amount\na1,"5"\nb2,7\n"quo\nted",8\n'
-JSONL: Final = b'{"id": "a1", "amount": 5}\n{"id": [1, {"x": null}]}\n'
+MARKER: Final = markers.encode_marker(markers.Marker(7, 1, True, 2), 1)
+STATE: Final = [datetime(2024, 1, 2, tzinfo=UTC), Decimal("1.5"), {(1, 2): {3}}, 2**70]
+VIEW: Final = [view_frames.VERSION, "c", "node-1", 1, 1, {"type": "request_vote", "term": 1}]
 WIRE: Final = (PeerViolation,)
 FILE: Final = (Corruption,)
 
@@ -384,23 +320,36 @@ DECODERS: Final[dict[str, Decoder]] = {
             | {"first": [[1, "i", "h", 7000]], "release": 2},
         ),
     ),
-    "node file": Decoder(_toml(load_node_config, "node-1"), (ConfigError,), [NODE_TOML]),
-    "aegis.toml": Decoder(
-        _toml(lambda file: load_streaming_config(file, environ={}), "aegis"),
-        (ConfigError,),
-        [STREAMING_TOML],
+    "layout": Decoder(
+        _on_disk("layout", read_layout), (*FILE, ConfigError), [], checked(LAYOUT_KIND, 2)
     ),
-    "size": Decoder(_text(parse_size), (ConfigError, ValueError), [b"1MB", b"2.5 GB"]),
-    "duration": Decoder(_text(parse_duration), (ConfigError, ValueError), [b"7d", b"30s"]),
-    "csv": Decoder(
-        _rows("csv"), (BadInput,), [CSV, gzip.compress(CSV), CSV.decode().encode("utf-16")]
+    "ZMTP from a client": Decoder(
+        _zmtp(zmtp.ROUTER), (), [ZMTP, ZMTP + b"".join(zmtp.encode([bytes(70_000)])[0])]
     ),
-    "json lines": Decoder(
-        _rows("jsonl"),
-        (BadInput,),
-        [JSONL, gzip.compress(JSONL), b"[" * 100_000, json.dumps("x" * 1_000).encode()],
+    "ZMTP from a node": Decoder(_zmtp(zmtp.DEALER), (), [ZMTP]),
+    "messages": Decoder(_message, WIRE, [], lambda rng: bytes(msgpack.packb([value(rng)] * 3))),
+    "frame of the view": Decoder(
+        lambda data: view_frames.decode(data, "c"), WIRE, [msgpack.packb(VIEW)], packed(VIEW)
     ),
-    "lines": Decoder(
-        _rows("lines"), (BadInput,), [b"a\nb\r\n", gzip.compress(b"a\nb\n"), b"a\n\xff\n"]
+    "transaction marker": Decoder(markers.decode_marker, FILE, [MARKER], forged_batch),
+    "events of a frame": Decoder(
+        lambda data: (event_frames.decode_annotation(data), event_frames.decode_committed(data)),
+        FILE,
+        [event_frames.encode_annotation([event_frames.StreamEvents("s", 0, bytes(16))])],
+        packed({event_frames.EVENTS_KEY: [["s", 0, bytes(16)]], event_frames.COMMITTED_KEY: 1}),
     ),
+    "event": Decoder(
+        lambda data: [from_record("s", 0, 0, one) for one in decode_batch(_sealed(data))],
+        FILE,
+        [encode_batch(to_rows("s", [Event("Paid", {"a": 1}, metadata={"by": "x"})]))],
+    ),
+    "state": Decoder(values.unpack, FILE, [values.pack(STATE)]),
+    **{
+        f"command of {name}": Decoder(codec.decode, FILE, [], _commands(union))
+        for name, codec, union in (
+            ("groups", groups.CODEC, groups.GroupCommand),
+            ("subscriptions", subscriptions.CODEC, subscriptions.SubscriptionCommand),
+            ("transactions", transactions.CODEC, transactions.TransactionCommand),
+        )
+    },
 }

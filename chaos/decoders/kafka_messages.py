@@ -1,13 +1,16 @@
-"""Messages with random values, for tests that must hold for every one."""
+"""Messages with random values, for fuzzing, and for tests that must hold for every one."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from types import NoneType
-from typing import Annotated, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, get_args, get_origin, get_type_hints
 
 from aegis_cluster.kafka.messages import cluster, groups, records, security, topics, transactions
 from aegis_cluster.kafka.messages.base import Fixed, Part, Request, versions
+
+if TYPE_CHECKING:
+    from random import Random
 
 MODULES = (cluster, records, groups, transactions, topics, security)
 REQUESTS = sorted(
@@ -21,15 +24,7 @@ REQUESTS = sorted(
 )
 
 
-class Empty(Part):
-    """A row that takes no bytes."""
-
-
-class ManyEmpty(Part):
-    items: Sequence[Empty] = ()
-
-
-def random_message(kind, version, random):
+def random_message(kind: Any, version: int, random: Random) -> Any:
     """A message whose fields of this version have random values, and the others their defaults."""
     fields = {}
     for name, hint in get_type_hints(kind, include_extras=True).items():
@@ -38,13 +33,13 @@ def random_message(kind, version, random):
     return kind(**fields)
 
 
-def versions_of(hint):
+def versions_of(hint: Any) -> range:
     notes = get_args(hint)[1:] if get_origin(hint) is Annotated else ()
     return next((versions(note) for note in notes if isinstance(note, str)), versions("0+"))
 
 
-def random_value(hint, version, random):
-    notes = ()
+def random_value(hint: Any, version: int, random: Random) -> Any:
+    notes: list[Any] = []
     if get_origin(hint) is Annotated:
         hint, *notes = get_args(hint)
     choices = get_args(hint)

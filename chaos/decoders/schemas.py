@@ -1,0 +1,114 @@
+"""The parsers of the schema registry. Each schema is also compared with a valid one."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.http.schemas import decisions, formats
+from aegis_cluster.http.schemas.model import AVRO, JSON, PROTOBUF, InvalidSchema
+from aegis_cluster.http.schemas.questions import Question, Source
+from aegis_cluster.http.schemas.registry import Registry
+from chaos.decoders.inputs import Decoder, grafted, mixed, overwritten
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+AVRO_SCHEMA: Final = b"""{"type": "record", "name": "R", "namespace": "n", "aliases": ["Q"],
+"fields": [
+  {"name": "a", "type": ["null", "R"], "default": null, "aliases": ["z"]},
+  {"name": "b", "type": {"type": "enum", "name": "E", "symbols": ["X"], "default": "X"}},
+  {"name": "c", "type": {"type": "map", "values": {"type": "array", "items": "double"}},
+   "default": {"k": ["NaN", 1]}},
+  {"name": "d", "type": {"type": "fixed", "name": "m.F", "size": 4, "logicalType": "decimal",
+   "precision": 4, "scale": 2}}]}"""
+JSON_SCHEMAS: Final = [
+    b"""{"$schema": "https://json-schema.org/draft/2020-12/schema", "$id": "https://x.org/a",
+"type": ["object", "null"], "required": ["a"], "unevaluatedProperties": false,
+"properties": {"a": {"$ref": "#x", "maxLength": 3}, "b": {"$dynamicRef": "#d"}, "c": {"$ref": "b"}},
+"patternProperties": {"^x-": {"enum": [1, "a", [2.5]]}}, "dependentRequired": {"a": ["b"]},
+"if": {"properties": {"a": {"const": "a"}}}, "then": {"minProperties": 2}, "else": {"not": {}},
+"$defs": {"x": {"$anchor": "x", "pattern": "^a+$"}, "d": {"$dynamicAnchor": "d", "multipleOf": 0.1},
+  "b": {"$id": "b", "prefixItems": [true], "contains": {"minimum": 1},
+  "unevaluatedItems": false}}}""",
+    b"""{"oneOf": [{"items": [{"$ref": "#"}], "additionalItems": false, "uniqueItems": true},
+  {"allOf": [{"$ref": "#/definitions/n"}], "dependencies": {"a": {"propertyNames": {}}}}],
+"anyOf": [{"additionalProperties": {"$ref": "http://json-schema.org/draft-07/schema#"}}],
+"definitions": {"n": {"type": "integer", "maximum": 5, "exclusiveMaximum": true}}}""",
+]
+PROTO: Final = b"""syntax = "proto2"; package p; import "google/protobuf/descriptor.proto";
+option java_package = "a\\x41"; extend google.protobuf.FieldOptions { optional M.N o = 50000; }
+message M { reserved 9, 11 to 12; reserved "old"; extensions 100 to max; // a comment
+  required string a = 1 [default = "x", (o) = { n: -1.5 }]; map<int32, N> b = 2;
+  oneof c { E e = 3; bytes f = 0x4 [json_name = "F"]; } message N { optional double n = 1; }
+  enum E { option allow_alias = true; X = 0; Y = 0; Z = -1; } repeated .p.M g = 5; }
+service S { rpc Get (M) returns (stream M) { option deprecated = true; } }"""
+RECORDS: Final = [
+    b"""[[{"keytype": "SCHEMA", "subject": "a", "version": 1}, {"subject": "a", "version": 1,
+  "id": 1, "schema": "{}", "schemaType": "JSON", "metadata": {"properties": {}}, "deleted": true,
+  "references": [{"name": "b", "subject": "b", "version": -1}]}],
+[{"keytype": "CONFIG", "subject": "a"}, {"compatibilityLevel": "FULL"}],
+[{"keytype": "MODE"}, {"mode": "IMPORT"}], [{"keytype": "LAST_ID"}, {"id": 4, "forgotten": 2}],
+[{"keytype": "DELETE_SUBJECT", "subject": "a"}, {"version": 1}],
+[{"keytype": "SCHEMA", "subject": "a", "version": 1}, null]]"""
+]
+
+
+def _examine(kind: str, valid: bytes) -> Callable[[bytes], None]:
+    def decode(data: bytes) -> None:
+        new, old = (Source(kind, one.decode(errors="replace"), ()) for one in (data, valid))
+        formats.answer(Question("text", (new,))).result()
+        for question in (
+            Question("faults", (new,)),
+            Question("normal", (new,)),
+            Question("serialized", (new,)),
+            Question("problems", (new, old)),
+            Question("problems", (old, new)),
+        ):
+            json.dumps(formats.answer(question), ensure_ascii=False).encode()
+
+    return decode
+
+
+def _apply(data: bytes) -> None:
+    """Apply records, and ask what they could have spoiled."""
+    registry = Registry()
+    registry.apply(data, data)
+    pairs: list[tuple[bytes, bytes | None]] = []
+    with suppress(ValueError, TypeError):
+        for key, value in json.loads(data):
+            pairs.append((json.dumps(key).encode(), json.dumps(value).encode() if value else None))
+    for pair in pairs:
+        registry.apply(*pair)
+        for subject in ("a", *registry.subjects(deleted=True)):
+            decisions.level_of(registry, subject)
+            decisions.mode_of(registry, subject)
+            registry.next_number(subject)
+
+
+def _descriptor() -> bytes:
+    question = Question("serialized", (Source(PROTOBUF, PROTO.decode(), ()),))
+    return b64decode(formats.answer(question).result()[0])
+
+
+DESCRIPTOR: Final = _descriptor()
+INVALID: Final = (InvalidSchema,)
+DECODERS: Final = {
+    "Avro": Decoder(_examine(AVRO, AVRO_SCHEMA), INVALID, [AVRO_SCHEMA], grafted([AVRO_SCHEMA])),
+    **{
+        f"JSON Schema {number}": Decoder(
+            _examine(JSON, one), INVALID, [one], grafted([one] * 5 + JSON_SCHEMAS)
+        )
+        for number, one in enumerate(JSON_SCHEMAS, start=1)
+    },
+    ".proto": Decoder(_examine(PROTOBUF, PROTO), INVALID, [PROTO], mixed([PROTO])),
+    "descriptor": Decoder(
+        lambda data: _examine(PROTOBUF, PROTO)(b64encode(data)),
+        INVALID,
+        [DESCRIPTOR],
+        overwritten([DESCRIPTOR]),
+    ),
+    "records of _schemas": Decoder(_apply, (), RECORDS, grafted(RECORDS)),
+}

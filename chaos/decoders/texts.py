@@ -1,0 +1,94 @@
+"""The decoders of what people write: settings, arguments, and files of records."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.cdc.configuration import load_connector
+from aegis_cluster.cdc.mysql.connection import Address
+from aegis_cluster.cli.records import BadInput, Source, read_rows
+from aegis_cluster.config import load_node_config, load_streaming_config, parse_duration, parse_size
+from aegis_cluster.errors import ConfigError, Misuse
+from aegis_cluster.event.subscription import Position
+from aegis_cluster.node.toml_text import with_settings
+from aegis_cluster.security.keys import load_public
+from chaos.decoders.inputs import Decoder, mixed, of_text
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+NODE_TOML: Final = (
+    b'[node]\nname = "node-1"\nhost = "127.0.0.1"\nbase_port = 7100\ndata = "../data/node-1"\n'
+    b'shards = 1\npeers = ["127.0.0.1:7100"]\ndurability = "fsync"\ninsecure = false\n'
+)
+STREAMING_TOML: Final = (
+    b'[streaming]\nmax_message_size = "1MB"\ndefault_retention = "7d"\n'
+    b'[streaming.consumer]\nmax_poll_records = 500\nsession_timeout = "30s"\n'
+)
+CSV: Final = b'id,amount\na1,"5"\nb2,7\n"quo\nted",8\n'
+JSONL: Final = b'{"id": "a1", "amount": 5}\n{"id": [1, {"x": null}]}\n'
+JSON: Final = b'[\n{"id": "a\\u00e9", "at": [1.5e3, {"x": null}]},\n{"id": true}\n]\n'
+TSV: Final = b"id\tamount\na1\t5\n"
+CONNECTOR_TOML: Final = (
+    b'[cdc]\nsource = "sqlite:shop.db"\nname = "shop"\ntables = ["orders"]\n'
+    b'partitions = 2\n[cdc.table.orders]\nmasks = { mail = "*" }\n[cdc.debezium]\nschemas = true\n'
+)
+PUBLIC_KEY: Final = b'name = "node-1"\npublic = "' + b"a" * 40 + b'"\n'
+
+
+def _toml(load: Callable[[Path], Any], prefix: str) -> Callable[[bytes], Any]:
+    def decode(data: bytes) -> Any:
+        with TemporaryDirectory() as name:
+            file = Path(name) / f"{prefix}.toml"
+            file.write_bytes(data)
+            return load(file)
+
+    return decode
+
+
+def _rows(kind: str) -> Callable[[bytes], Any]:
+    return lambda data: list(read_rows(Source(io.BytesIO(data), "input", len(data)), kind))
+
+
+def _written(decode: Callable[[bytes], Any], error: type[Exception], *samples: bytes) -> Decoder:
+    return Decoder(decode, (error,), samples, mixed(samples))
+
+
+DECODERS: Final = {
+    "node file": _written(_toml(load_node_config, "node-1"), ConfigError, NODE_TOML),
+    "aegis.toml": _written(
+        _toml(lambda file: load_streaming_config(file, environ={}), "aegis"),
+        ConfigError,
+        STREAMING_TOML,
+    ),
+    "connector file": _written(_toml(load_connector, "cdc"), ConfigError, CONNECTOR_TOML),
+    "public key": _written(_toml(load_public, "key"), ConfigError, PUBLIC_KEY),
+    "changed node file": _written(
+        of_text(lambda text: with_settings(text, {"node.http": "h:1"})), ValueError, NODE_TOML
+    ),
+    "size": Decoder(of_text(parse_size), (ConfigError, ValueError), [b"1MB", b"2.5 GB"]),
+    "duration": Decoder(of_text(parse_duration), (ConfigError, ValueError), [b"7d", b"30s"]),
+    "position": _written(of_text(Position.parse), Misuse, b"0:17,1:4"),
+    "address of MySQL": _written(
+        of_text(Address.parse), ConfigError, b"mysql://ann:p%40ss@[::1]:3306/shop"
+    ),
+    "tsv": _written(_rows("tsv"), BadInput, TSV),
+    "json": _written(_rows("json"), BadInput, JSON, JSONL),
+    "records of any format": _written(_rows("auto"), BadInput, CSV, TSV, JSON, JSONL),
+    "csv": Decoder(
+        _rows("csv"), (BadInput,), [CSV, gzip.compress(CSV), CSV.decode().encode("utf-16")]
+    ),
+    "json lines": Decoder(
+        _rows("jsonl"),
+        (BadInput,),
+        [JSONL, gzip.compress(JSONL), b"[" * 100_000, json.dumps("x" * 1_000).encode()],
+    ),
+    "lines": Decoder(
+        _rows("lines"), (BadInput,), [b"a\nb\r\n", gzip.compress(b"a\nb\n"), b"a\n\xff\n"]
+    ),
+}
