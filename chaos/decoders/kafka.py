@@ -49,7 +49,7 @@ def _forged_request(rng: random.Random) -> bytes:
 
 def _receive(data: bytes) -> None:
     connection = Connection(HANDLERS, Peer())
-    connection.receive(struct.pack(">i", len(data)) + data + data)
+    connection.receive(struct.pack(">i", len(data)) + data)
     while (call := connection.next_call()) is not None:
         connection.answer(call, None)
         connection.take_output()
