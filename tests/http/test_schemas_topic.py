@@ -66,3 +66,23 @@ def test_neither_later_records_nor_time_remove_a_schema(shape, monkeypatch):
 
     with simulated(1) as world:
         world.run(main())
+
+
+def test_no_id_is_acknowledged_that_a_copied_record_has_taken_meanwhile():
+    async def copy(engine, schema_id, delay_s):
+        await asyncio.sleep(delay_s)
+        key, value = version_record(Version(f"copy{schema_id}", 1, schema_id, Schema('"long"')))
+        await engine.publish(SCHEMAS_TOPIC, value.encode(), key=key)
+
+    async def main():
+        given = await register(0)
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            for number in range(1, 12):
+                given, _ = await asyncio.gather(
+                    register(number), copy(engine, given + 1, number / 1e3)
+                )
+                answer = await door.ask("node-2", "GET", f"/schemas/ids/{given}")
+                assert f'"size":{number}' in answer["schema"]
+
+    with simulated(1) as world:
+        world.run(main())
