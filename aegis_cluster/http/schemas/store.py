@@ -56,6 +56,8 @@ TRANSACTION_MS: Final = 5_000
 PATIENCE: Final = 4
 """A door waits for another one this many times as long as its own attempt took. The other one may
 have died, or have found that there is nothing to change."""
+SENIORITY: Final = 0.025
+"""Then it pauses for this part of its wait so far, so the door that has waited longest wins."""
 LOOK_S: Final = 0.01
 IGNORED_LOGGED_MAX: Final = 1_000
 
@@ -157,6 +159,7 @@ class SchemaStore:
             self._session.cluster.now,
         )
         async with held(self._writing, deadline, late):
+            since = now()
             while True:
                 decided = decide(await self.current(deadline))
                 if not decided.records:
@@ -171,6 +174,7 @@ class SchemaStore:
                             f"The change was not stored in time: {error}"
                         ) from error
                 await self._give_way(max(now() - began, LOOK_S), deadline)
+                await asyncio.sleep(SENIORITY * (now() - since))
 
     async def _give_way(self, attempt_s: float, deadline: float) -> None:
         """Wait until the door that has taken over has stored its change."""
