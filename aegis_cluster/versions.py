@@ -221,6 +221,16 @@ HOME: Final = Addition(
 FORGOTTEN_IDS: Final = Addition(
     "`_schemas`", "up to which id the records of removed schemas may be lost", 3, True
 )
+GAPS: Final = Addition(
+    "frames of a log, and its segments",
+    "`GAP` frames in the place of what compaction has removed; segments that it has joined",
+    3,
+)
+SETTLED: Final = Addition(
+    "`POSITION` frames, snapshots, requests between nodes",
+    "how far all replicas are compacted, and since when; the log's clock in a snapshot's transfer",
+    3,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

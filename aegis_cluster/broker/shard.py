@@ -52,7 +52,7 @@ from aegis_cluster.broker.subscriptions.table import SubscriptionFold
 from aegis_cluster.broker.transactions.admission import Admission
 from aegis_cluster.broker.transactions.requests import TransactionRequests
 from aegis_cluster.broker.transactions.table import TransactionFold
-from aegis_cluster.broker.upkeep import compaction, disks, leadership, retention, scrub
+from aegis_cluster.broker.upkeep import compaction, disks, leadership, retention, scrub, settling
 from aegis_cluster.errors import AegisError, NotReady, StorageFailed
 from aegis_cluster.ids import (
     GROUPS_TOPIC,
@@ -187,6 +187,7 @@ class Shard:
             on_advance=self._advanced,
             on_opened=self._opened,
             offered=self._offered,
+            want_state=self._want_state,
             in_memory=context.in_memory,
         )
         self.clients = Clients(transport)
@@ -217,7 +218,8 @@ class Shard:
         self.events = EventRequests(env, self.clients, self.admission.admit)
         self.retention = retention.Retention(env)
         self.scrub = scrub.Scrub(env)
-        self.compaction = compaction.Compaction(env)
+        self.compaction = compaction.Compaction(env, self.events.removed)
+        self.settling = settling.Settling(env, self.compaction)
         self.disks = disks.Disks(env)
         self.leadership = leadership.Leadership(env, self.disks)
         self.client_api = self._client_listeners()
@@ -264,6 +266,7 @@ class Shard:
                 {
                     peers.CopyLog: partial(repair.copy_log, self.env, self.clients),
                     peers.CopySnapshot: self.snapshot_server.handle,
+                    peers.AskCompacted: self.settling.handle,
                     peers.DiskState: self.disks.heard,
                 }
             ),
@@ -302,6 +305,7 @@ class Shard:
             (elections.EVERY_MS, self.elections.tick),
             (SCRUB_EVERY_MS, self.scrub.tick),
             (compaction.EVERY_MS, self.compaction.tick),
+            (compaction.EVERY_MS, self.settling.tick),
         )
 
     # ---- startup
@@ -446,6 +450,9 @@ class Shard:
         else:
             return False
         return True
+
+    def _want_state(self, partition: Partition, leader: Member) -> None:
+        self.snapshot_copies.want_state(partition, leader)
 
     def _link_refused(self, key: PeerKey, error: AegisError) -> None:
         if self._refusals.get(key) != str(error):

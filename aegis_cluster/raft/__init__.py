@@ -44,7 +44,9 @@ the range to its byte budget but must not skip entries. (For recent entries the 
 and keeps to `append_bytes_max`; only members that are far behind get a long range.) If storage no
 longer has the range, the shell drops the request, and the core asks again. The receiver's shell
 reads the entries from the raw frames, checks them, stores the bytes by (index, term), and passes
-the request with its `entries` to `receive`. A request without entries is valid too.
+the request with its `entries` to `receive`. A request without entries is valid too. One entry may
+stand for a run of committed ones whose bytes are gone (`Entry.skipped`), and may then end after the
+range; the receiver's shell stores only the part that its log lacks.
 
 Links. Call `link_lost(member)` when the connection to its shard breaks or is silent for too long,
 after passing on the messages that it delivered. Quiet groups send nothing, so only the link shows

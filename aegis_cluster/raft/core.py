@@ -262,7 +262,10 @@ class Core:
     # -- log --------------------------------------------------------------------------------------
 
     def append_entry(self, entry: Entry) -> None:
-        self.log.append(entry.index, entry.term, entry.size)
+        if entry.skipped:
+            self.log.append_gap(entry.index, entry.term)
+        else:
+            self.log.append(entry.index, entry.term, entry.size)
         self._append.append(entry)
         if entry.membership is not None:
             self._history.append(entry.index, entry.membership)

@@ -129,6 +129,13 @@ class RaftLog:
         if len(ends) > 2 * TAIL_ENTRIES_MIN:
             self._trim_tail(TAIL_ENTRIES_MIN)
 
+    def append_gap(self, index: LogIndex, term: Term) -> None:
+        """Add entries of one term at the end, up to `index`. Their sizes are not known."""
+        invariant(index > self.last_index, "a gap leads forward", index=index)
+        self.append(LogIndex(self.last_index + 1), term, 0)
+        self.last_index = index
+        self._forget_tail()
+
     def _trim_tail(self, dropped: int) -> None:
         self._tail_base = self._ends[dropped - 1]
         del self._ends[:dropped]

@@ -32,6 +32,9 @@ class Entry(NamedTuple):
     """Bytes of the whole frame, for flow control. A wrong value costs speed, not safety."""
     membership: Membership | None = None
     """Set only in membership entries. It is in effect as soon as it is appended (thesis §4.1)."""
+    skipped: int = 0
+    """It also stands for this many entries before it, which the leader's shell no longer has. They
+    are committed, and have the same term."""
 
 
 class PreVoteRequest(NamedTuple):

@@ -443,22 +443,31 @@ class Replica(Core):
         """Return the last index committed here that the leader's log is known to contain."""
         if not self.config.may_lose_tail:
             return self.commit_index
-        return LogIndex(min(self.commit_index, request.prev_index + len(request.entries)))
+        return LogIndex(min(self.commit_index, _end_of(request)))
 
     def _accept(self, sender: Member, request: AppendRequest) -> None:
         self._store(request.entries)
-        matched = LogIndex(request.prev_index + len(request.entries))
+        matched = _end_of(request)
         self.commit(min(request.commit_index, matched))
         self._acknowledge(sender, matched)
 
     def _store(self, entries: tuple[Entry, ...]) -> None:
         """Append new entries. The log is truncated only at the first real conflict."""
         for entry in entries:
-            if entry.index <= self.log.last_index:
-                if self.log.term_at(entry.index) == entry.term:
+            if entry.index - entry.skipped <= self.log.last_index:
+                differs = self._first_lacking(entry)
+                if differs > entry.index:
                     continue
-                self._truncate_log(entry.index)
+                if differs <= self.log.last_index:
+                    self._truncate_log(differs)
             self.append_entry(entry)
+
+    def _first_lacking(self, entry: Entry) -> LogIndex:
+        """Return the first index of an entry at which this log has another one, or none."""
+        first = LogIndex(entry.index - entry.skipped)
+        if self.log.term_at(first) != entry.term:
+            return first
+        return LogIndex(self.log.last_with_term_at_most(entry.term, entry.index) + 1)
 
     def _acknowledge(self, sender: Member, matched: LogIndex) -> None:
         self._promise(sender, AppendReply(self.term, matched, self.commit_index))
@@ -641,12 +650,16 @@ class Replica(Core):
             self.leadership.ask_all()
 
 
+def _end_of(request: AppendRequest) -> LogIndex:
+    return request.entries[-1].index if request.entries else request.prev_index
+
+
 def _check_entries(request: AppendRequest) -> None:
     """Raise `PeerViolation` for entries that no correct leader sends."""
     want = request.prev_index
     term = request.prev_term
     for entry in request.entries:
-        want = LogIndex(want + 1)
+        want = LogIndex(want + 1 + entry.skipped)
         if entry.index != want or not term <= entry.term <= request.term:
             raise PeerViolation(
                 "append with impossible entries", have=(entry.index, entry.term), want=(want, term)

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.errors import Misuse, StorageFailed, invariant
 from aegis_cluster.ids import GroupId, LogIndex
-from aegis_cluster.storage.compaction.job import CompactionResult
 from aegis_cluster.storage.compaction.segments import compact, discard
 from aegis_cluster.storage.files.disk import make_dir_durable
 from aegis_cluster.storage.files.manifest import (
@@ -85,7 +84,7 @@ from aegis_cluster.storage.types import NO_HARD_STATE, HardState, LogPoint, Snap
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from aegis_cluster.storage.compaction.job import CompactionJob, Rewritten
+    from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, Rewritten
     from aegis_cluster.storage.files.disk import Disk
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.wire.frame import FrameHeader
@@ -559,28 +558,33 @@ class ShardStore:
     def compact(self, job: CompactionJob) -> CompactionResult:
         """Run one compaction without putting its files in place. Blocks. Raises `CorruptRecord`."""
         with self._guard(f"compaction of group {job.group}"):
-            try:
-                return compact(self._bare_disk, job)  # it takes nothing from the reserve
-            except FileNotFoundError:  # the group was removed, or its log replaced
-                return CompactionResult((), job.clean_to, 0)
+            return compact(self._bare_disk, job)  # it takes nothing from the reserve
 
     def installs(self, group: GroupId) -> int:
         """Return the number of times the group's log was replaced since the start."""
         return self._get(group).installs
 
-    def put_compacted(self, job: CompactionJob, old: Segment, found: Rewritten) -> bool:
-        """Replace the segment `old` by its compacted files. Returns False if the log has changed
-        since.
+    def roll(self, group: GroupId) -> None:
+        """End the last segment of a log, so that it can be compacted."""
+        found = self._get(group)
+        with self._guard(f"end a segment of group {group}"):
+            found.log.roll()
+        self._change(found)
+
+    def put_compacted(self, job: CompactionJob, olds: Sequence[Segment], found: Rewritten) -> bool:
+        """Replace consecutive segments by their compacted file. Returns False if the log has
+        changed since.
 
         Call `sync_compacted` before the next segment. Otherwise a power loss could keep the removal
         of a tombstone and lose that of the older values.
         """
         self._check()
         group = self._groups.get(job.group)
-        if group is None or old.header.compactions + 1 != found.header.compactions:
+        if group is None or olds[0].header.compactions + 1 != found.header.compactions:
             return False
+        self._change(group)
         with self._guard(f"compaction of group {job.group}"):
-            return group.log.put_compacted(old, found.aside(self._disk, job))
+            return group.log.put_compacted(olds, found.aside(self._disk, job))
 
     def discard_compacted(self, job: CompactionJob) -> None:
         """Delete the files of a compaction that were not put in place. Blocks."""
@@ -1018,7 +1022,7 @@ def _note_end(current: Round, group: GroupId, taken: list[LogOp], left: list[Log
 def _add(builder: RoundBuilder, group: GroupId, op: LogOp) -> None:
     match op:
         case FramesOp():
-            builder.add_frames(group, op.metas[0].at, op.frames)
+            builder.add_frames(group, op.metas[0].first, op.frames)
         case TruncateOp():
             builder.add_truncate(group, op.from_index)
         case ResetOp():

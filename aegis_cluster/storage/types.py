@@ -65,11 +65,15 @@ class Damage(NamedTuple):
 
 
 class ReadResult(NamedTuple):
-    """Whole consecutive frames. Both indexes are inclusive."""
+    """Whole consecutive frames. Both indexes are inclusive.
+
+    A gap is whole too, so it may begin before `first`, and end after the index that was asked for.
+    """
 
     data: bytes
     first: LogIndex
     last: LogIndex
+    may_have_gaps: bool = False
 
 
 class Snapshot(NamedTuple):

@@ -636,6 +636,7 @@ class Simulation:
         for group in self.operations.groups:
             compacted = group in self.watch.compacted
             found = check_logs(whole_logs(self.nodes, group, compacted=compacted))
+            found += self.watch.check_tables(self.nodes, group)
             self.report.check(found + check_folds(self.nodes, group))
         if self.event_writer is not None:
             self._check_events(self.event_writer)
@@ -658,13 +659,13 @@ class Simulation:
 
     def _check_events(self, writer: EventWriter) -> None:
         logs = whole_logs(self.nodes, self.events.groups[0])
-        end = max(map(len, logs.values()), default=0)
+        ends = {who: log[-1][0] if log else 0 for who, log in logs.items()}
         # On a disk that damages data, a log may end earlier, and no reader may have noticed yet.
         bad = {f"node {node.number}" for node in self.nodes if node.keeps_settled}
         stored = {
             who: stored_events(log)
             for who, log in logs.items()
-            if len(log) == end or who not in bad
+            if ends[who] == max(ends.values()) or who not in bad
         }
         self.report.counts["events"] = sum(len(stream.values) for stream in writer.streams)
         self.report.counts["events_stored"] = min(map(len, stored.values()), default=0)

@@ -51,6 +51,7 @@ _CRC: Final = struct.Struct("<I")
 _ORIGIN: Final = struct.Struct("<I4s")
 REWRITTEN: Final = 1
 """The flag of a frame whose batch lost records to compaction."""
+GAP_BYTES: Final = FRAME_HEADER_BYTES + 40
 _NO_BATCH_CRC: Final = bytes(4)
 _STAMP_OFFSET: Final = struct.Struct(">q")
 _STAMP_EPOCH: Final = struct.Struct(">i")
@@ -63,14 +64,16 @@ TERM_MAX: Final = 2**31 - 1
 
 
 class FrameKind(IntEnum):
-    """The content of a frame. Only DATA takes offsets."""
+    """The content of a frame. Only DATA takes new offsets."""
 
     DATA = 1
     NOOP = 2
     MEMBERSHIP = 3
     LOG_START = 4
     POSITION = 5
-    """Changes a feed's epoch or position without a record."""
+    """Changes the state without a record: a feed's position, or how far compaction is settled."""
+    GAP = 6
+    """Stands for frames that compaction has removed, and for their offsets; see `gap`."""
 
 
 _KINDS: Final = {kind.value: kind for kind in FrameKind}
@@ -230,6 +233,8 @@ def decode_header(buffer: Bytes, position: int = 0) -> FrameHeader:
     smallest = FRAME_HEADER_BYTES + annotation_size
     if kind is FrameKind.DATA:
         smallest += BATCH_HEADER_BYTES
+    elif kind is FrameKind.GAP and (annotation_size or size != GAP_BYTES):
+        raise CorruptRecord("impossible size of a gap", position=position, have=size)
     if flags and (kind is not FrameKind.DATA or annotation_size < _ORIGIN.size):
         raise CorruptRecord("no frame that was rewritten", position=position, kind=kind_number)
     if not smallest <= size <= limits.FRAME_BYTES_MAX:
@@ -239,7 +244,7 @@ def decode_header(buffer: Bytes, position: int = 0) -> FrameHeader:
     return FrameHeader(size, crc, kind, annotation_size, term, index, time_ms, chain, flags)
 
 
-def frame_index(frame: bytes) -> int:
+def frame_index(frame: Bytes) -> int:
     """Return the index of a frame that was checked before."""
     index: int = _INDEX.unpack_from(frame)[0]
     return index
@@ -267,7 +272,9 @@ def check_frame(
         )
     if is_data:
         _check_batch(buffer, payload_start, end, header.index)
-    if previous_chain is not None:
+    if header.kind is FrameKind.GAP:
+        _check_gap(header, previous_chain, bytes(buffer[payload_start:end]))
+    elif previous_chain is not None:
         origin = buffer[position + FRAME_HEADER_BYTES : payload_start]
         _check_chain(header, previous_chain, origin, buffer[payload_start:head_end])
     return header
@@ -298,6 +305,13 @@ def _check_batch(buffer: Bytes, start: int, end: int, index: LogIndex) -> None:
     have = crc32c(memoryview(buffer)[start + BATCH_UNCOVERED_BYTES : end])
     if have != want:
         raise CorruptRecord("batch checksum", index=index, have=have, want=want)
+
+
+def _check_gap(header: FrameHeader, previous_chain: bytes | None, payload: bytes) -> None:
+    """Check the chains before and after a gap, with which its payload begins."""
+    before, after = payload[:CHAIN_BYTES], payload[CHAIN_BYTES : 2 * CHAIN_BYTES]
+    if after != header.chain or previous_chain not in (None, before):
+        raise CorruptRecord("gap does not continue the log", index=header.index)
 
 
 def _check_chain(

@@ -69,6 +69,7 @@ class Api(IntEnum):
     COPY_SNAPSHOT = 15
     DISK_STATE = 16
     FINALIZE = 17
+    COMPACTED = 19
     USER_SET = 25
     USER_REMOVE = 26
     USER_LIST = 27

@@ -38,13 +38,5 @@ class Finding(NamedTuple):
         return next((fault for fault, says in KNOWN.items() if re.match(says, str(self))), None)
 
 
-_COMPACTED: Final = r"(prices|tally\.readings\.changelog|aegis\.cdc)"
-
-KNOWN: Final = {
-    "a compacted topic grows with every write": (
-        rf"(disk|files): node \d: (bytes of )?(segments|indexes) of {_COMPACTED} grow"
-        rf"|memory: node \d: log of {_COMPACTED}, "
-        r"(PartitionLog\.segments|Landmarks\.terms|Segment\.\w+|RaftLog\._run_(starts|terms)) grow"
-    ),
-}
+KNOWN: Final[dict[str, str]] = {}
 """Each known fault, with a pattern for the findings that show it."""

@@ -200,7 +200,7 @@ def test_a_segment_time_that_is_long_or_makes_no_sense_changes_nothing(text: str
 
 def test_the_number_of_short_segments_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "SHORT_SEGMENTS_MAX", 3)
-    cluster, group = slowly_written({"segment.ms": "100"})
+    cluster, group = slowly_written({"segment.ms": "100", "min.compaction.lag.ms": "60000"})
     assert [len(host.partition(group).log.segments) for host in cluster.alive] == [3] * 3
 
 

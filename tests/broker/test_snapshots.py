@@ -114,7 +114,7 @@ def test_many_small_messages_make_a_snapshot_due(monkeypatch: pytest.MonkeyPatch
     client = Client(cluster, host)
     for number in range(30):
         assert client.stored(group, batch(b"%d" % number)) == number
-    cluster.until(lambda: host.partition(group)._snapshot_index >= 20, "a snapshot")
+    cluster.until(lambda: host.partition(group).snapshot_index >= 20, "a snapshot")
 
 
 def test_malformed_slices_are_refused_and_change_nothing() -> None:
@@ -150,11 +150,11 @@ def test_a_snapshot_written_between_appends_is_complete(seed: int) -> None:
     cluster.tick(20)
     expected = list(cluster.elect(group).partition(group).state.slices())
     for host in cluster.alive:
-        assert host.partition(group)._snapshot_index > 0
+        assert host.partition(group).snapshot_index > 0
     for host in cluster.hosts.values():
         cluster.power_off(host, rng)
         host.start()
-        assert host.partition(group)._snapshot_index > 0, "the replica starts from its snapshot"
+        assert host.partition(group).snapshot_index > 0, "the replica starts from its snapshot"
     for host in cluster.alive:
         cluster.until(lambda host=host: holds_all(host, cluster, group), "it is back")  # type: ignore[misc]
         assert list(host.partition(group).state.slices()) == expected

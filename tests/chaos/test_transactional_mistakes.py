@@ -57,7 +57,8 @@ def is_found(seed: int, faults: dict[str, int], load: dict[str, Any]) -> bool:
     """Whether a promise is broken. Errors do not count, since the mistake itself may raise them."""
     plan = transactional(seed, faults, **{"repeated": 0.0, "restarts": False, **load})
     if load is FOLDED_AGAIN:
-        plan.snapshot_frames = 100_000  # a snapshot would replace the compacted log
+        # A snapshot would replace the compacted log, and release 0.3 makes one for each pass.
+        plan.snapshot_frames, plan.finalized = 100_000, 2
     return run_seed(seed, plan).verdict is Verdict.SAFETY
 
 

@@ -81,22 +81,22 @@ def sequences_are_lost_with_the_leader(patch: pytest.MonkeyPatch) -> None:
 
 def compaction_drops_markers(patch: pytest.MonkeyPatch) -> None:
     """A replica that rebuilds its state from the log finds finished transactions open."""
-    right_rewrite, right_end = segments._without_obsolete, PartitionState._end_transaction
+    right_left, right_end = segments._Rewriting._left_of, PartitionState._end_transaction
 
-    def without(job: Any, header: Any, frame: Any, rule: Any) -> Any:
+    def left_of(self: Any, header: Any, frame: Any, *, may_go: bool) -> Any:
         if header.kind is FrameKind.DATA:
             payload = frame_payload(frame, header)
             batch = batch_header(payload)
-            if batch.is_control and batch.count and batch.base_offset < rule.end:
+            if batch.is_control and batch.count:
                 emptied = with_records(bytes(payload), [])
                 assert emptied is not None
-                return rewrite_frame(job.group, bytes(frame), emptied), 1
-        return right_rewrite(job, header, frame, rule)
+                return rewrite_frame(self._job.group, bytes(frame), emptied), 1
+        return right_left(self, header, frame, may_go=may_go)
 
     def end_transaction(self: PartitionState, header: Any, batch: Any, payload: Any) -> Any:
         if batch.count:
             return right_end(self, header, batch, payload)
         return None
 
-    patch.setattr(segments, "_without_obsolete", without)
+    patch.setattr(segments._Rewriting, "_left_of", left_of)
     patch.setattr(PartitionState, "_end_transaction", end_transaction)

@@ -20,6 +20,7 @@ from aegis_cluster.storage.types import LogPoint, Snapshot, StoreLimits
 from aegis_cluster.testing.simulator.disk import SimulatedDisk
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.frame import FrameKind, decode_header, encode_data_frame, encode_frame
+from aegis_cluster.wire.gap import decode_gap
 from aegis_cluster.wire.layout import batch_header
 
 if TYPE_CHECKING:
@@ -97,6 +98,8 @@ def after(before: LogPoint, frame: bytes) -> LogPoint:
     if header.kind is FrameKind.DATA:
         found = batch_header(frame, 48 + header.annotation_size)
         offset = RecordOffset(offset + found.last_offset_delta + 1)
+    elif header.kind is FrameKind.GAP:
+        offset = decode_gap(frame, header).end_offset
     return LogPoint(header.index, header.term, header.chain, offset)
 
 

@@ -17,6 +17,7 @@ from aegis_cluster.ids import GroupId, RecordOffset
 from aegis_cluster.storage.compaction import segments as compaction
 from aegis_cluster.storage.compaction.job import (
     CompactionJob,
+    Shrinking,
     decode_job,
     decode_result,
     encode,
@@ -25,6 +26,7 @@ from aegis_cluster.storage.compaction.rules import Outcomes
 from aegis_cluster.storage.compaction.segments import segments_of
 from aegis_cluster.storage.inspect.segment import inspect_segment
 from aegis_cluster.testing.simulator.disk import SimulatedCrash, SimulatedDisk
+from aegis_cluster.testing.simulator.tables import aborted_in
 from aegis_cluster.wire.batch import Row, decode_batch, encode_batch
 from aegis_cluster.wire.frame import (
     FrameKind,
@@ -33,6 +35,7 @@ from aegis_cluster.wire.frame import (
     frame_payload,
     rewrite_frame,
 )
+from aegis_cluster.wire.gap import first_index
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT, batch_header
 from aegis_cluster.wire.markers import Marker, encode_marker
 from aegis_cluster.wire.rewrite import with_records
@@ -158,27 +161,42 @@ def written(seed: int, steps: int = 120) -> tuple[SimulatedDisk, ShardStore, Wri
     return disk, store, writer
 
 
+def stable_offset(log: PartitionLog) -> RecordOffset:
+    """Return the start of the first transaction without a marker, or the end of the log."""
+    begun: dict[int, int] = {}
+    for frame in read_all(log):
+        if (header := decode_header(frame)).kind is FrameKind.DATA:
+            batch = batch_header(frame_payload(frame, header))
+            if batch.is_control:
+                begun.pop(batch.producer_id, None)
+            elif batch.is_transactional:
+                begun.setdefault(batch.producer_id, batch.base_offset)
+    return RecordOffset(min(begun.values(), default=log.end_offset))
+
+
 def job_of(
     log: PartitionLog,
     *,
     clean_to: int = 0,
     keys_max: int = 1_000,
-    tombstones_before_ms: int | None = None,
+    tombstones_to: int = 0,
     room_bytes: int = 1_000_000,
+    shrinking: Shrinking | None = None,
 ) -> CompactionJob:
+    below = stable_offset(log)
     return CompactionJob(
         group=GROUP,
         directory=DIRECTORY,
         token="test",
-        segments=segments_of(log, log.durable_index),
-        committed=log.durable_index,
-        below=log.end_offset,
+        segments=segments_of(log, log.durable_index, below),
+        below=below,
+        aborted=tuple(aborted_in(read_all(log))),
         clean_to=RecordOffset(clean_to),
-        tombstones_before_ms=tombstones_before_ms,
-        tombstones_to=log.durable_index,
+        tombstones_to=RecordOffset(tombstones_to),
         keys_max=keys_max,
         index_interval_bytes=512,
         room_bytes=room_bytes,
+        shrinking=shrinking,
     )
 
 
@@ -189,7 +207,7 @@ def one_pass(store: ShardStore, job: CompactionJob) -> RecordOffset:
     result = store.compact(job)
     assert decode_result(encode(result)) == result
     for found in result.rewritten:
-        assert store.put_compacted(job, segments[found.header.base_index], found)
+        assert store.put_compacted(job, [segments[base] for base in found.replaces], found)
         store.sync_compacted(job)
     return result.clean_to
 
@@ -200,7 +218,7 @@ def visible(log: PartitionLog, aborted: set[int]) -> dict[int, Seen]:
     point = log.begin
     for frame in read_all(log):
         check_frame(GROUP, frame, previous_chain=point.chain)
-        assert decode_header(frame).index == point.index + 1
+        assert first_index(frame, decode_header(frame)) == point.index + 1
         following = after(point, frame)
         header = decode_header(frame)
         if header.kind is FrameKind.DATA:
@@ -268,7 +286,7 @@ def test_compaction_keeps_the_records_that_a_reader_needs_at_their_offsets(seed:
     assert log.end == end
     assert sum(one.end for one in log.segments) < old_bytes
     # Expired tombstones are removed, and older values do not reappear.
-    one_pass(store, job_of(log, tombstones_before_ms=10_000))
+    one_pass(store, job_of(log, tombstones_to=10_000))
     check_kept(before, visible(log, writer.aborted), all_tombstones=False)
     # The records are the same after a restart, with and without index files.
     stands = visible(log, writer.aborted)
@@ -293,13 +311,13 @@ def test_compaction_waits_for_the_end_of_an_open_transaction() -> None:
     commit_round(store)
     run_checkpoint(store)
     before = visible(log, writer.aborted)
-    one_pass(store, job_of(log, tombstones_before_ms=10_000))
+    one_pass(store, job_of(log, tombstones_to=10_000))
     writer.end(7, commit=False)
     before = {at: seen for at, seen in before.items() if at not in writer.aborted}
     check_kept(before, visible(log, writer.aborted), all_tombstones=False)
     commit_round(store)
     run_checkpoint(store)
-    one_pass(store, job_of(log, tombstones_before_ms=10_000))
+    one_pass(store, job_of(log, tombstones_to=10_000))
     check_kept(before, visible(log, writer.aborted), all_tombstones=False)
 
 
@@ -384,7 +402,7 @@ def test_a_crash_at_any_step_leaves_each_segment_old_or_new(*, power_loss: bool)
         before = visible(log, writer.aborted)
         crash_at(disk, step)
         try:
-            one_pass(store, job_of(log, tombstones_before_ms=10_000))
+            one_pass(store, job_of(log, tombstones_to=10_000))
             done = step > 40
         except SimulatedCrash:
             pass
@@ -397,7 +415,7 @@ def test_a_crash_at_any_step_leaves_each_segment_old_or_new(*, power_loss: bool)
         assert found[GROUP].log.damage is None, f"step {step}"
         check_kept(before, visible(found[GROUP].log, writer.aborted), all_tombstones=False)
         assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(".compact")]
-        one_pass(again, job_of(again.log(GROUP), tombstones_before_ms=10_000))
+        one_pass(again, job_of(again.log(GROUP), tombstones_to=10_000))
         check_kept(before, visible(again.log(GROUP), writer.aborted), all_tombstones=False)
 
 
@@ -440,9 +458,9 @@ def test_a_dropped_or_already_replaced_segment_is_not_replaced() -> None:
     result = store.compact(job)
     first, second = result.rewritten[:2]
     store.drop_before(GROUP, second.header.base_index)
-    assert not store.put_compacted(job, segments[first.header.base_index], first)
-    assert store.put_compacted(job, segments[second.header.base_index], second)
-    assert not store.put_compacted(job, segments[second.header.base_index], second)
+    assert not store.put_compacted(job, [segments[first.header.base_index]], first)
+    assert store.put_compacted(job, [segments[second.header.base_index]], second)
+    assert not store.put_compacted(job, [segments[second.header.base_index]], second)
     store.discard_compacted(job)
     assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(".compact")]
 
@@ -455,39 +473,25 @@ def believes_aborted_records(patch: pytest.MonkeyPatch) -> None:
 
 
 def drops_markers(patch: pytest.MonkeyPatch) -> None:
-    right = compaction._without_obsolete
+    right = compaction._Rewriting._left_of
 
-    def without(
-        job: CompactionJob, header: FrameHeader, frame: memoryview, *rest: Any
-    ) -> tuple[bytes, int] | None:
+    def left_of(self: Any, header: FrameHeader, frame: memoryview, **more: Any) -> Any:
         payload = frame_payload(frame, header)
         if header.kind is FrameKind.DATA and batch_header(payload).is_control:
             batch = with_records(bytes(payload), [])
             assert batch is not None
             return rewrite_frame(GROUP, bytes(frame), batch), 1
-        return right(job, header, frame, *rest)
+        return right(self, header, frame, **more)
 
-    patch.setattr(compaction, "_without_obsolete", without)
+    patch.setattr(compaction._Rewriting, "_left_of", left_of)
 
 
 def ignores_open_transactions(patch: pytest.MonkeyPatch) -> None:
-    right = compaction.read_outcomes
-
-    def read(disk: SimulatedDisk, job: CompactionJob) -> Outcomes:
-        found = right(disk, job)
-        found.open_from = None
-        return found
-
-    patch.setattr(compaction, "read_outcomes", read)
+    patch.setitem(globals(), "stable_offset", lambda log: log.end_offset)
 
 
 def drops_young_tombstones(patch: pytest.MonkeyPatch) -> None:
-    right = compaction._is_needed
-
-    def needed(record: object, latest: object, *, drops_tombstones: bool) -> bool:
-        return right(record, latest, drops_tombstones=True)  # type: ignore[arg-type]
-
-    patch.setattr(compaction, "_is_needed", needed)
+    patch.setattr(compaction._Compacting, "_has_expired", lambda *_: True)
 
 
 @pytest.mark.parametrize(

@@ -222,7 +222,7 @@ def counts_from_what_is_left(patch: pytest.MonkeyPatch) -> None:
         records: list[Record],
         annotation: Bytes,
     ) -> list[Record]:
-        moved = batch._replace(base_offset=records[0].offset)
+        moved = batch._replace(base_offset=records[0].offset) if records else batch
         return right(self, header, moved, records, annotation)
 
     patch.setattr(Scavenging, "kept", kept)

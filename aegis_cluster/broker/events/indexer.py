@@ -46,6 +46,8 @@ INDEX_BYTES: Final = 1 * MIB
 INDEX_EVERY_TICKS: Final = 20
 """Without a reader, new frames wait up to this long. A transaction of the index writes each of its
 pages once, so a few large ones cost less than many small ones."""
+REMOVED_STREAMS: Final = 1_000
+"""The streams whose removed events leave the index at once. Reads get their turn in between."""
 REBUILDS_MAX: Final = 2
 """The most rebuilds for one read. If a new index does not match either, another won't help."""
 
@@ -63,6 +65,8 @@ class Wanted(NamedTuple):
     backwards: bool
     bytes_max: int
     not_before_ms: int
+    gaps_to: int = 0
+    """If the stream has ever hidden events: the index up to which their frames may be gone."""
 
 
 class Found(NamedTuple):
@@ -98,6 +102,8 @@ class Indexer:
         """Partitions with new frames that the index may lack."""
         self._catching_up: set[GroupId] = set()
         """Partitions whose last piece ended before their last applied frame."""
+        self._starts: dict[GroupId, int] = {}
+        """The first frame of each log when the entries before it were last deleted."""
         self._ticks = 0
         self._running: set[GroupId] = set()
         self._waiting: defaultdict[GroupId, list[tuple[int, Callable[[AegisError | None], None]]]]
@@ -153,11 +159,34 @@ class Indexer:
         """Note that a partition has applied new frames, which `tick` indexes."""
         self._behind[partition.group] = partition
 
+    def removed(self, group: GroupId, events: Mapping[str, tuple[int, int]]) -> None:
+        """Delete the entries of frames that compaction has removed; see `CompactionResult`."""
+        self._remove(group, [(stream, first, frame) for stream, (first, frame) in events.items()])
+
+    def _remove(self, group: GroupId, rows: list[tuple[str, int, int]]) -> None:
+        some = rows[-REMOVED_STREAMS:]
+        del rows[-REMOVED_STREAMS:]
+        if some:
+            self._read_later(
+                lambda: _guarded(lambda: self._index.remove(group, some)),
+                lambda _: self._remove(group, rows),
+            )
+
+    def _follow_start(self, group: GroupId, log: PartitionLog) -> None:
+        """Delete the entries of frames that retention has deleted, once they are a fifth of all."""
+        first = log.first_index
+        if 4 * (first - self._starts.get(group, 1)) > log.last_index - first + 1:
+            self._starts[group] = first
+            self._read_later(
+                lambda: _guarded(lambda: self._index.remove_before(group, first)), _nothing
+            )
+
     def tick(self) -> None:
         """Index the logs that have grown, and remove partitions that no longer exist."""
         gone = [group for group in {*self._done, *self._waiting} if group not in self._partitions]
         for group in sorted(gone):
             self._done.pop(group, None)
+            self._starts.pop(group, None)
             self._answer(group, _gone())
             self._read_later(_forgetting(self._index, group), _nothing)
         self._ticks += 1
@@ -196,6 +225,7 @@ class Indexer:
         if group in self._running:
             return
         self._running.add(group)
+        self._follow_start(group, log)
         lost, applied = self._lost, partition.applied
 
         def work() -> int | _Trouble:
@@ -362,6 +392,8 @@ def _find(index: StreamIndex, log: PartitionLog, group: GroupId, wanted: Wanted)
             complete = False
             break
         frame = _frame_of(log, span)
+        if frame is None:
+            continue
         if decode_header(frame).time_ms < wanted.not_before_ms:
             break  # backwards: all that remains is older
         spans.append(span)
@@ -380,8 +412,10 @@ def _without_old(index: StreamIndex, log: PartitionLog, group: GroupId, wanted: 
     middle = low  # usually nothing is too old
     while low < high:
         found = list(index.spans(group, wanted.stream, middle, middle, backwards=False))
-        if not found and log.first_index > 1:
-            low = middle + 1  # deleted with the start of the log
+        if not found and (log.first_index > 1 or wanted.gaps_to):
+            low = middle + 1  # deleted with the start of the log, or by compaction
+        elif found and found[0].last < middle and found[0].frame < wanted.gaps_to:
+            low = middle + 1
         elif not found or not found[0].first <= middle <= found[0].last:
             raise IndexDamaged(f"version {middle} of {wanted.stream!r} is missing")
         elif _is_old(log, found[0], wanted.not_before_ms):
@@ -395,14 +429,15 @@ def _without_old(index: StreamIndex, log: PartitionLog, group: GroupId, wanted: 
 def _is_old(log: PartitionLog, span: Span, not_before_ms: int) -> bool:
     if span.frame < log.first_index:
         return True
-    return decode_header(_frame_of(log, span)).time_ms < not_before_ms
+    frame = _frame_of(log, span)
+    return frame is None or decode_header(frame).time_ms < not_before_ms
 
 
 def _check_next(spans: list[Span], span: Span, wanted: Wanted) -> None:
-    """Raise `IndexDamaged` if there is a gap between two spans."""
+    """Raise `IndexDamaged` if versions are missing between two spans."""
     if spans:
         gap = spans[-1].first - span.last if wanted.backwards else span.first - spans[-1].last
-        if gap != 1:
+        if gap != 1 and min(spans[-1].frame, span.frame) >= wanted.gaps_to:
             raise IndexDamaged(f"versions of {wanted.stream!r} at {span.first} are missing")
 
 
@@ -412,26 +447,32 @@ def _check_ends(spans: list[Span], log: PartitionLog, wanted: Wanted, *, complet
     Versions may be missing if the log has deleted them, if they are too old, or if the next answer
     has them.
     """
-    may_start_later = log.first_index > 1 or wanted.not_before_ms > 0
+    may_start_later = log.first_index > 1 or wanted.not_before_ms > 0 or wanted.gaps_to > 0
     may_end_early = not complete
     if not spans:
         fits = may_start_later or may_end_early
     else:
         low, high = min(spans[0].first, spans[-1].first), max(spans[0].last, spans[-1].last)
         left_low, left_high = (may_end_early, False) if wanted.backwards else (False, may_end_early)
-        fits = (high >= wanted.high or left_high) and (
+        is_removed = max(spans[0].frame, spans[-1].frame) < wanted.gaps_to
+        fits = (high >= wanted.high or left_high or is_removed) and (
             low <= wanted.low or may_start_later or left_low
         )
     if not fits:
         raise IndexDamaged(f"versions {wanted.low}-{wanted.high} of {wanted.stream!r} are missing")
 
 
-def _frame_of(log: PartitionLog, span: Span) -> bytes:
-    """Return the frame of a span. Raises `IndexDamaged` if its annotation does not match."""
+def _frame_of(log: PartitionLog, span: Span) -> bytes | None:
+    """Return the frame of a span, or None if compaction has removed it.
+
+    Raises `IndexDamaged` if its annotation does not match.
+    """
     try:
         data = log.read(LogIndex(span.frame), LogIndex(span.frame), 1).data
     except OffsetOutOfRange as error:
         raise IndexDamaged(f"there is no frame {span.frame}") from error
+    if decode_header(data).kind is FrameKind.GAP:
+        return None
     if span not in _spans_of(data):
         raise IndexDamaged(f"frame {span.frame} does not hold what it should of {span.stream!r}")
     return data

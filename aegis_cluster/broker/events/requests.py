@@ -75,6 +75,7 @@ class EventRequests:
         self._admit = admit
         self._indexer = Indexer(env.partitions, env.transport.read_later, env.context.event_index)
         self.advanced, self.tick = self._indexer.advanced, self._indexer.tick
+        self.removed = self._indexer.removed
         self.handlers = handlers({AppendEvents: self._append, ReadStream: self._read})
 
     def close(self) -> None:
@@ -219,7 +220,11 @@ class _Read:
         oldest = 0
         if settings.max_age_ms is not None:
             oldest = self.partition.time.ago(settings.max_age_ms)
-        wanted = Wanted(asked.stream, low, high, asked.backwards, asked.bytes_max, max(0, oldest))
+        hides = fold.stream(SETTINGS_PREFIX + asked.stream) is not None
+        gaps_to = self.partition.saved_index if hides else 0
+        wanted = Wanted(
+            asked.stream, low, high, asked.backwards, asked.bytes_max, max(0, oldest), gaps_to
+        )
         self.clients.set_aside(self.exchange.client, self.request.bytes_max)
         try:
             self.indexer.read(self.partition, wanted, index=state.index, answer=self._read_done)

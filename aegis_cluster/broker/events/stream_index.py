@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster import versions
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
     from aegis_cluster.ids import GroupId
 
@@ -97,6 +97,20 @@ class StreamIndex:
             )
             for row in rows:
                 yield Span(*row)
+
+    def remove(self, group: GroupId, removed: Sequence[tuple[str, int, int]]) -> None:
+        """Delete the oldest spans of streams, each up to the one with this version and frame."""
+        with self._guarded() as connection, connection:
+            connection.execute("BEGIN")
+            connection.executemany(
+                "DELETE FROM spans WHERE grp = ? AND stream = ? AND first <= ? AND frame <= ?",
+                [(group, *row) for row in removed],
+            )
+
+    def remove_before(self, group: GroupId, frame: int) -> None:
+        """Delete the spans in the frames below `frame`. This reads all spans of the partition."""
+        with self._guarded() as connection:
+            connection.execute("DELETE FROM spans WHERE grp = ? AND frame < ?", (group, frame))
 
     def forget(self, group: GroupId) -> None:
         """Delete the entries of a partition."""

@@ -10,6 +10,9 @@ on disk, it is reopened as a healthy one.
      ▲                      │
      └── leader lost, frames do not fit ──┘
 
+A new member of a compacted partition gets its log in the same way. If the leader compacts frames
+beyond the state that was fetched, the state is fetched again, and the copy goes on.
+
 Why the target is enough: the leader only captures its state after a majority without this replica
 has confirmed that it leads (read index), and after it has committed a no-op of its own term. So its
 log has everything that was ever committed with an acknowledgement from here, even if our own term
@@ -30,11 +33,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.reconcile.members import is_elsewhere
-from aegis_cluster.errors import AegisError, CorruptRecord
+from aegis_cluster.broker.replica.partition import JOINING
+from aegis_cluster.errors import AegisError, Corruption
 from aegis_cluster.ids import NO_INDEX, GroupId, LogIndex
 from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX
 from aegis_cluster.storage.types import HardState
-from aegis_cluster.wire.frame import check_frame, iter_frames
+from aegis_cluster.wire.frame import FrameKind, decode_header, iter_frames
+from aegis_cluster.wire.gap import check_received
 from aegis_cluster.wire.messages.peers import CopyLog
 from aegis_cluster.wire.protocol import Part, Reply, take_part
 
@@ -87,6 +92,7 @@ def copy_log(env: Environment, clients: Clients, exchange: Exchange, request: Co
 class Stage(Enum):
     ASK = "ask"
     COPY = "copy"
+    ASK_AGAIN = "ask again"
     FINISH = "finish"
 
 
@@ -146,8 +152,8 @@ class Repairs:
         for group, partition in sorted(self._env.partitions.items()):
             if partition.damage is None and not partition.replica.damaged:
                 continue
-            if is_elsewhere(self._env, group):
-                continue  # no longer needed here
+            if is_elsewhere(self._env, group) or partition.damage == JOINING:
+                continue  # no longer needed here, or not yet
             if partition.is_alone:
                 why = str(partition.unable())
             else:
@@ -192,7 +198,7 @@ class Repairs:
             return
         if self._copies.lacks_room(group):
             return
-        if repair.stage is Stage.ASK:
+        if repair.stage in (Stage.ASK, Stage.ASK_AGAIN):
             self._fetch(group, partition, repair, leader)
         elif partition.log.durable_index == partition.log.last_index:
             self._go_on(group, partition, repair)
@@ -233,6 +239,9 @@ class Repairs:
             repair.busy = False
             if isinstance(copied, AegisError):
                 log.debug("Group %s waits for its leader: %s", group, copied)
+            elif repair.stage is Stage.ASK_AGAIN:
+                repair.copied, repair.stage = copied, Stage.COPY
+                repair.target = copied.last_index
             elif self._is_current(group, repair):
                 self._write(group, repair, copied)
 
@@ -259,7 +268,8 @@ class Repairs:
     def _started(self, group: GroupId, repair: Repair, copied: Copied) -> None:
         partition = self._env.partitions[group]
         repair.copied, repair.target = copied, copied.last_index
-        log.warning("Rebuilding %s up to index %s from its leader.", partition.name, repair.target)
+        said = "Rebuilding %s up to index %s from its leader."
+        log.log(_level(partition), said, partition.name, repair.target)
         repair.stage = Stage.COPY
         self._replicas.wait_for_round(partition)
 
@@ -275,6 +285,9 @@ class Repairs:
             return
         if not frames:
             return  # the remaining frames are not committed yet
+        if repair.copied is None or _last_gap(frames) > repair.copied.package.folded:
+            repair.stage = Stage.ASK_AGAIN
+            return
         self._env.store.append(group, frames)
         self._env.store.note_commit(group, partition.log.last_index)
         self._replicas.wait_for_round(partition)
@@ -301,7 +314,16 @@ class Repairs:
         repair.stage = Stage.FINISH
         store, package = self._env.store, copied.package
         body = package.body(rebuilding=False).to_values()
-        ticket = store.begin_snapshot(group, package.index, body)
+        # With the clock's marks, the frames that the state includes need not be read again.
+        reads_all = package.marks is None or partition.is_internal
+        try:
+            ticket = store.begin_snapshot(
+                group, package.index if reads_all else package.folded, body
+            )
+        except Corruption as error:
+            log.info("Rebuilding %s starts over: %s", partition.name, error)
+            repair.stage = Stage.ASK
+            return
 
         def written(has_room: bool) -> None:
             repair.busy = False
@@ -315,7 +337,9 @@ class Repairs:
             if self._is_current(group, repair):
                 del self._repairs[group]
                 last = partition.log.last_index
-                log.warning("%s is whole again, up to index %s.", partition.name, last)
+                log.log(
+                    _level(partition), "%s is whole again, up to index %s.", partition.name, last
+                )
                 self._replicas.reopen(group)
 
         repair.busy = True
@@ -327,13 +351,19 @@ def _checked(partition: Partition, data: Part) -> list[bytes]:
     chain, index = partition.log.last_chain, partition.log.last_index
     frames = []
     for position, header in iter_frames(data):
-        check_frame(partition.group, data, position, previous_chain=chain)
-        index = LogIndex(index + 1)
-        if header.index != index:
-            raise CorruptRecord("the leader sent another frame", have=header.index, want=index)
-        chain = header.chain
+        check_received(partition.group, data, position, index + 1, chain)
+        index, chain = header.index, header.chain
         frames.append(bytes(data[position : position + header.size]))
     return frames
+
+
+def _last_gap(frames: list[bytes]) -> int:
+    headers = map(decode_header, frames)
+    return max((one.index for one in headers if one.kind is FrameKind.GAP), default=0)
+
+
+def _level(partition: Partition) -> int:
+    return logging.INFO if partition.damage == JOINING else logging.WARNING
 
 
 def _progress(partition: Partition, repair: Repair | None) -> str:

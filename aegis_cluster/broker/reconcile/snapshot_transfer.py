@@ -5,8 +5,9 @@ receiver checks each piece, loads it into a separate state, and uses nothing bef
 one. Each answer belongs to a request, so a lost piece is requested again. If the sender no longer
 has the capture, the receiver starts over.
 
-Snapshots are requested by followers to which their leader has offered one (Raft §7), by damaged
-replicas that are being rebuilt, and by shards that read `__cluster/0` and whose offset was deleted.
+Snapshots are requested by followers to which their leader has offered one (Raft §7), or has sent
+a gap, by damaged replicas that are being rebuilt, and by shards that read `__cluster/0` and whose
+offset was deleted.
 
 Piece 0 is a `Package`. The others are the slices of the state, each a block with a checksum.
 """
@@ -18,6 +19,7 @@ import zlib
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster import versions
 from aegis_cluster.broker.reconcile.members import has_left
 from aegis_cluster.broker.replica.snapshots import (
     Body,
@@ -129,6 +131,8 @@ class SnapshotServer:
     def begin(self, partition: Partition, exchange: Exchange) -> None:
         """Capture the current state, and send piece 0."""
         package, slices = partition.capture()
+        if not versions.may_write(versions.SETTLED, self._env.table.release):
+            package = package._replace(marks=None)
         self._count += 1
         self._captures[self._count] = _Capture(
             partition.group,
@@ -322,6 +326,24 @@ class SnapshotCopies:
 
         env.transport.read_later(lambda: env.store.write_snapshot(ticket, ()), written)
 
+    # ---- states for the gaps that a leader sends
+
+    def want_state(self, partition: Partition, leader: Member) -> None:
+        """Fetch the leader's state, and pass it to the replica."""
+        group = partition.group
+        if group in self._installing:
+            return
+        self._installing.add(group)
+
+        def done(copied: Copied | AegisError) -> None:
+            self._installing.discard(group)
+            if isinstance(copied, AegisError):
+                log.info("No snapshot of %s came: %s", partition.name, copied)
+            elif partition.stands:
+                partition.take_state(copied)
+
+        self.start(self._env.shard_of(leader.node, group), group, partition.state.loader(), done)
+
     # ---- snapshots that a leader offers to its follower
 
     def offered(self, partition: Partition, leader: Member, offer: InstallSnapshot) -> None:
@@ -336,10 +358,15 @@ class SnapshotCopies:
             if isinstance(copied, AegisError):
                 self._installing.discard(group)
                 log.info("No snapshot of %s came: %s", partition.name, copied)
-            elif partition.stands:  # otherwise a repair may be writing the same file
-                self._write(partition, leader, offer, copied)
-            else:
+            elif not partition.stands:  # a repair may be writing the same file
                 self._installing.discard(group)
+            elif copied.package.index < offer.index:  # the frames between them are compacted
+                self._installing.discard(group)
+                has_them = partition.replica.log.matches(offer.index, offer.index_term)
+                if partition.is_news(offer) and not has_them:
+                    partition.start_over()
+            else:
+                self._write(partition, leader, offer, copied)
 
         key = self._env.shard_of(leader.node, group)
         self.start(key, group, partition.state.loader(), done)

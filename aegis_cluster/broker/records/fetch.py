@@ -26,6 +26,7 @@ from aegis_cluster.limits import (
     FETCHES_PER_TURN,
     FRAME_BYTES_MAX,
 )
+from aegis_cluster.wire.gap import without_gaps
 from aegis_cluster.wire.protocol import Isolation, Part
 
 if TYPE_CHECKING:
@@ -74,6 +75,10 @@ class _Found(NamedTuple):
     first: LogIndex = LogIndex(0)
     last: LogIndex = LogIndex(0)
     bytes_max: int = 0
+
+
+def _for_clients(group: GroupId, read: ReadResult) -> ReadResult:
+    return read._replace(data=without_gaps(group, read.data)) if read.may_have_gaps else read
 
 
 class Fetches:
@@ -221,7 +226,9 @@ class Fetches:
         except Corruption as error:
             raise partition.unreadable(error) from error
         hot = partition.log.read_cached(first, last, bytes_max)
-        return _Found(fields, hot.data if hot else None, first, last, bytes_max)
+        return _Found(
+            fields, _for_clients(item.group, hot).data if hot else None, first, last, bytes_max
+        )
 
     def _makes_sure(self, call: FetchCall, item: FetchItem, partition: Partition) -> bool:
         """Whether the leader has to confirm its leadership before it denies an offset."""
@@ -264,6 +271,7 @@ class Fetches:
                     room = min(answer.bytes_max, left)
                     # `read_range` would read the next frame, too, and find that it has no room.
                     result = logs[slot].read(answer.first, answer.last, room)
+                    result = _for_clients(logs[slot].group, result)
                 except AegisError as error:
                     results[slot] = error
                 else:

@@ -65,7 +65,6 @@ from aegis_cluster.wire.batch import BatchHeader, batch_header
 from aegis_cluster.wire.frame import (
     FRAME_HEADER_BYTES,
     FrameKind,
-    check_frame,
     decode_header,
     encode_data_frame,
     encode_frame,
@@ -73,17 +72,20 @@ from aegis_cluster.wire.frame import (
     frame_payload,
     iter_frames,
 )
+from aegis_cluster.wire.gap import check_received, decode_gap, first_index
 from aegis_cluster.wire.protocol import decode_fields, encode_fields
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from aegis_cluster.broker.machine_clock import MachineClock
+    from aegis_cluster.broker.replica.settled import Settled
     from aegis_cluster.broker.replica.snapshots import Body, Copied
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.raft.effects import Effects, SnapshotInstall
     from aegis_cluster.raft.messages import Envelope
     from aegis_cluster.raft.messages import Message as RaftMessage
+    from aegis_cluster.raft.progress import Progress
     from aegis_cluster.raft.replica import Replica
     from aegis_cluster.raft.voters import Membership
     from aegis_cluster.storage.journal.rounds import SnapshotTicket
@@ -106,6 +108,8 @@ _NEED_ROOM: Final = frozenset({FrameKind.DATA, FrameKind.POSITION})
 """The frames of users' writes, which are not accepted while the disk is full."""
 SNAPSHOT_TICKS: Final = 100
 """A snapshot is offered again if its receiver has made no progress for this number of ticks."""
+JOINING: Final = "it joins a partition that was compacted without it"
+"""The damage text of a replica that copies its log anew, although nothing is wrong with it."""
 
 log_ = logging.getLogger(__name__)
 
@@ -136,6 +140,9 @@ class Rounds(Protocol):
 
     def offered(self, partition: Partition, leader: Member, offer: InstallSnapshot, /) -> bool:
         """Return whether the shard handles the offer. If not, the core answers it."""
+
+    def want_state(self, partition: Partition, leader: Member, /) -> None:
+        """Request the leader's state. `take_state` follows if it arrives."""
 
 
 class ReadLater(Protocol):
@@ -168,6 +175,10 @@ class _Framed:
 
     header: FrameHeader
     data: bytes
+
+    @property
+    def first(self) -> LogIndex:
+        return first_index(self.data, self.header)
 
 
 @dataclass(slots=True)
@@ -240,12 +251,15 @@ class Partition:
         self._closed = False
         self.snapshot_offset = RecordOffset(0)
         """The next offset after the durable snapshot."""
-        self._snapshot_index = LogIndex(0)
+        self.snapshot_index = LogIndex(0)
+        """The index of the durable snapshot."""
+        self.saved_index = LogIndex(0)
+        """The last index that the state in that snapshot includes. No gap ends after it."""
         self._snapshot_bytes = 0
         """The size of the state in that snapshot."""
         self._bytes_since_snapshot = 0
         self._folded = LogIndex(0)
-        """The last index that the state includes. Only an installed snapshot sets it above
+        """The last index that the state includes. Only another replica's state sets it above
         `applied`."""
         self._copied: tuple[Copied, SnapshotTicket] | None = None
         self._ticks = 0
@@ -280,6 +294,11 @@ class Partition:
         """The first undecided offset, where readers of committed records stop."""
         stable = self.state.producers.last_stable_offset(self.high_watermark)
         return max(stable, self.log_start_offset)
+
+    @property
+    def settled(self) -> Settled:
+        """How far all members are compacted."""
+        return self.state.settled.committed
 
     def readable_end(self, *, committed: bool) -> RecordOffset:
         """Return the offset where a client's read must end. All reads use this method."""
@@ -344,10 +363,12 @@ class Partition:
         loader.finish()
         self._state_loaded(index, body)
         self.replica.applied(index)
+        self._forget_terms()
 
     def _state_loaded(self, index: LogIndex, body: Body) -> None:
-        self.applied = self._snapshot_index = index
+        self.applied = self.snapshot_index = index
         self._folded = body.folded
+        self.saved_index = max(index, body.folded)
         self._applied_ms = body.time_ms
         self.time.begin(body.time_ms, body.marks or ())
         self._bytes_since_snapshot = 0
@@ -357,6 +378,16 @@ class Partition:
         if self.damage is None:
             self.damage = str(error)
             log_.error("The replica of %s on this node is damaged: %s", self.name, error)
+
+    def start_over(self) -> None:
+        """Give up this log and have it rebuilt, because compaction was settled without it.
+
+        The others may have removed tombstones and markers that its records need.
+        """
+        log_.info("%s was compacted without this replica, which copies it anew.", self.name)
+        self.damage = self.damage or JOINING
+        self.replica.mark_damaged()
+        self._rounds.due(self)
 
     def unreadable(self, error: Corruption) -> AegisError:
         """Record damage, and return the error for the reader.
@@ -381,7 +412,7 @@ class Partition:
             frames = None  # the log is rebuilt in another way; see `repair`
         elif isinstance(message, AppendRequest) and frames is not None:
             message = self._with_entries(message, frames)
-            if self._lacks_room_for(message):
+            if self._lacks_room_for(message) or self._lacks_state_for(sender, message):
                 self._received.clear()
                 return
         elif isinstance(message, InstallSnapshot) and self._rounds.offered(self, sender, message):
@@ -430,6 +461,52 @@ class Partition:
         is_needed = not self.is_internal and request.entries[0].index > request.commit_index
         return not (is_needed and self._store.takes_last_frames(size))
 
+    def _lacks_state_for(self, leader: Member, request: AppendRequest) -> bool:
+        """Whether a request has a gap that no snapshot here covers, and get one if so.
+
+        The frames of a gap can't be applied. A replica that has acknowledged them may be elected,
+        so their state must be on its disk before. The leader sends the request again.
+        """
+        for entry in request.entries:
+            if entry.kind != FrameKind.GAP or entry.index <= self.saved_index:
+                continue
+            has_it = entry.index <= self.replica.commit_index
+            if has_it or self.replica.log.matches(entry.index, entry.term):
+                continue
+            if entry.index > self._folded:
+                self._rounds.want_state(self, leader)
+            else:
+                self.want_snapshot()
+            return True
+        return False
+
+    def take_state(self, copied: Copied) -> None:
+        """Replace the state by a later one. The log stays, and gets its frames as usual."""
+        package, before = copied.package, self.settled
+        if self.leads or package.folded <= max(self.applied, self._folded):
+            return
+        copied.loader.finish()
+        self._folded = package.folded
+        self._applied_ms = package.time_ms
+        self.time.begin(package.time_ms, package.marks or ())
+        self._check_settled(before)
+        self.want_snapshot()
+
+    def _check_settled(self, before: Settled) -> None:
+        if self.settled.passes_over(self.replica.me.node, before) and not self.is_alone:
+            self.start_over()
+
+    def _forget_terms(self) -> None:
+        """Cut Raft's log where all members have it. A new one is then offered a snapshot."""
+        held, replica = self.settled.held, self.replica
+        if replica.log.first_index <= held <= min(self.applied, replica.commit_hint):
+            replica.compact(held)
+            self.log.forget_terms(held)
+
+    def want_snapshot(self) -> None:
+        """Request a snapshot of the current state; `snapshot_index` shows when it is durable."""
+        self._rounds.want_snapshot(self)
+
     def tick(self) -> None:
         """Run one tick of the shard's clock."""
         if self._proposals:
@@ -461,7 +538,7 @@ class Partition:
         return placed
 
     def append_position(self, payload: bytes) -> LogIndex:
-        """Append a frame without records to a feed's log. Raises the same errors as `append`."""
+        """Append a frame that changes the state without a record. Raises the errors of `append`."""
         self._check_room()
         entry = self._propose(FrameKind.POSITION, FRAME_HEADER_BYTES + len(payload))
         self._proposals[entry.index, entry.term] = payload
@@ -560,9 +637,9 @@ class Partition:
 
     def drop_before(self, index: LogIndex) -> None:
         """Delete whole segments below `index`, as far as the durable snapshot covers them."""
-        if self._snapshot_index < index - 1:
+        if self.snapshot_index < index - 1:
             self._rounds.want_snapshot(self)
-        upto = min(index, self._snapshot_index + 1, self.replica.commit_hint)
+        upto = min(index, self.snapshot_index + 1, self.replica.commit_hint)
         first = self._store.drop_before(self.group, LogIndex(upto))
         if first > self.replica.log.first_index:
             self.replica.compact(LogIndex(first - 1))
@@ -672,19 +749,19 @@ class Partition:
 
     def capture(self) -> tuple[Package, Iterator[bytes]]:
         """Return the start of this log and its current state, which later frames do not change."""
-        begin = self.log.begin
+        begin, folded = self.log.begin, LogIndex(max(self.applied, self._folded))
         package = Package(
             begin.index,
             begin.term,
             begin.chain,
             begin.offset,
-            LogIndex(max(self.applied, self._folded)),
+            folded,
             self._applied_ms,
             self.high_watermark,
             # The current membership is committed, but the one at the start of the log may be a
             # guess.
             self.replica.membership_at(LogIndex(max(self.applied, begin.index))),
-            self.time.marks_to(self.applied),
+            self.time.marks_to(folded),
         )
         return package, self.state.slices()
 
@@ -692,31 +769,35 @@ class Partition:
     def may_snapshot(self) -> bool:
         """Whether the current state can be saved: the log on our own disk must reach as far."""
         return (
-            0 < self.applied <= min(self.replica.durable_index, self.log.durable_index)
+            max(self.applied, self._folded) > 0
+            and self.applied <= min(self.replica.durable_index, self.log.durable_index)
             and self.applied >= self.log.begin.index
             and self.stands
             and not self.log.resetting
         )
 
-    def snapshot_saved(self, index: LogIndex, size_bytes: int) -> None:
-        """Record that a snapshot of the state after `index` is durable."""
+    def snapshot_saved(self, index: LogIndex, folded: LogIndex, size_bytes: int) -> None:
+        """Record that a snapshot at `index`, of the state after `folded`, is durable."""
         if not self.stands:
             return  # its log was removed or replaced in the meantime
         self._snapshot_bytes = size_bytes
-        if index > self._snapshot_index:
+        self.saved_index = max(self.saved_index, folded)
+        if index > self.snapshot_index:
             self.snapshot_offset = max(self.snapshot_offset, self.log.end_offset_at(index))
-            self._snapshot_index = index
+            self.snapshot_index = index
             self._bytes_since_snapshot = 0
 
     def _offer_snapshot(self, to: Member) -> None:
         """Offer a snapshot to a member that needs frames that were deleted here (Raft §7).
 
-        It then gets the remaining frames as usual.
+        It then gets the remaining frames as usual. If Raft's log starts later than the stored one,
+        the member is new to a compacted partition, and copies the frames before that by itself.
         """
         log_.info("Offering the snapshot of %s to node %s.", self.name, to.node)
-        begin = self.log.begin
-        membership = self.replica.membership_at(LogIndex(max(self.applied, begin.index)))
-        message = InstallSnapshot(self.replica.term, begin.index, begin.term, membership)
+        terms = self.replica.log
+        before = LogIndex(terms.first_index - 1)
+        membership = self.replica.membership_at(max(self.applied, before))
+        message = InstallSnapshot(self.replica.term, before, terms.previous_term, membership)
         self._snapshots_sent[to] = self._ticks
         self._send(self, to, message, None)
 
@@ -736,9 +817,14 @@ class Partition:
             progress = self.replica.progress.get(member)
             if progress is None or progress.state is not Following.SNAPSHOT:
                 del self._snapshots_sent[member]
-            elif self._ticks - sent_at >= SNAPSHOT_TICKS:
+            elif self._ticks - sent_at >= SNAPSHOT_TICKS or self._has_copied(progress):
                 del self._snapshots_sent[member]
                 self.replica.snapshot_failed(member)
+
+    def _has_copied(self, progress: Progress) -> bool:
+        """Whether a member that was offered a snapshot has since copied the compacted frames."""
+        held = self.settled.held
+        return self.log.begin.index < held <= progress.commit_known
 
     def _install(self, install: SnapshotInstall) -> None:
         """Replace the log and the state with a received snapshot."""
@@ -773,7 +859,7 @@ class Partition:
             return False
         while self._unapplied and self._unapplied[-1].header.index >= from_index:
             self._unapplied.pop()
-        self.time.cut(from_index)
+        self.time.cut(LogIndex(max(from_index, self._folded + 1)))
         self._chain = self.log.last_chain
         self._chain_is_unproved = True
         self._next_offset = self.log.end_offset
@@ -813,7 +899,7 @@ class Partition:
         """Check that the first new frame after a truncation continues the log's chain."""
         self._chain_is_unproved = False
         try:
-            check_frame(self.group, frame, previous_chain=self._chain)
+            check_received(self.group, frame, 0, self.log.last_index + 1, self._chain)
         except CorruptRecord as error:
             raise InvariantBroken("a leader's log left the chain of ours", why=str(error)) from None
 
@@ -856,26 +942,23 @@ class Partition:
         ends = (self.log.last_index, self.log.last_term)
         chain = self._chain if (message.prev_index, message.prev_term) == ends else None
         entries = []
+        reached = message.prev_index
         try:
             position = 0
             while position < len(frames):
-                header = check_frame(self.group, frames, position, previous_chain=chain)
+                header = check_received(self.group, frames, position, reached + 1, chain)
                 chain = header.chain
                 frame = _as_bytes(frames[position : position + header.size])
-                entry = entry_of(header, frame)
+                entry = entry_of(header, frame, header.index - reached - 1)
                 self._received[entry.index, entry.term] = _Framed(header, frame)
                 entries.append(entry)
                 position += header.size
+                reached = header.index
         except CorruptRecord as error:
             raise PeerViolation(f"A leader sent damaged frames for {self.name}: {error}") from error
-        expected = message.prev_index
-        for entry in entries:
-            expected = LogIndex(expected + 1)
-            if entry.index != expected:
-                raise PeerViolation(f"A leader sent frame {entry.index} as {expected}.")
         term, before, its_term, commit_index, acknowledged, _, _ = message
         return AppendRequest(
-            term, before, its_term, commit_index, acknowledged, expected, tuple(entries)
+            term, before, its_term, commit_index, acknowledged, reached, tuple(entries)
         )
 
     # ---- messages
@@ -957,8 +1040,11 @@ class Partition:
                 self.damage_met(error)
                 break
             index = framed.header.index
-            if index != self.applied + 1:
-                invariant(False, "apply left a gap", at=index, have=self.applied)
+            if index > commit_index:  # a gap, of which only a part is known to be committed
+                self._unapplied.appendleft(framed)
+                break
+            if index != self.applied + 1 and framed.header.kind is not FrameKind.GAP:
+                invariant(False, "apply left a frame out", at=index, have=self.applied)
             try:
                 self._apply(framed)
             except Exception as error:  # noqa: BLE001 - one bad log must not end the shard
@@ -970,6 +1056,7 @@ class Partition:
                     waiter.then()
         self.replica.applied(self.applied)
         self._store.note_commit(self.group, self.replica.commit_hint)
+        self._forget_terms()
         if self.snapshot_is_due:
             self._rounds.want_snapshot(self)
         self.on_advance(self)
@@ -986,8 +1073,9 @@ class Partition:
         while unapplied and unapplied[0].header.index <= self.applied:
             unapplied.popleft()
         first = LogIndex(self.applied + 1)
-        if not unapplied or unapplied[0].header.index > first:
-            last = unapplied[0].header.index - 1 if unapplied else commit_index
+        known = unapplied[0].first if unapplied else LogIndex(commit_index + 1)
+        if known > first:
+            last = known - 1
             data = self.log.read(first, LogIndex(last), APPLY_READ_BYTES).data
             found = [
                 _Framed(header, data[position : position + header.size])
@@ -1000,14 +1088,20 @@ class Partition:
 
     def _apply(self, framed: _Framed) -> None:
         header, frame = framed.header, framed.data
-        self._applied_ms = header.time_ms
+        self._applied_ms = max(self._applied_ms, header.time_ms)
         self._bytes_since_snapshot += header.size
         if header.kind is FrameKind.POSITION and header.index > self._folded:
+            settled = self.settled
             self.state.apply_annotation(header, None, frame_payload(frame, header))
+            self._check_settled(settled)
         if header.kind is not FrameKind.DATA:
             if header.kind is FrameKind.LOG_START and header.index > self._folded:
                 start = RecordOffset(unpack_body(bytes(frame_payload(frame, header))))
                 self.state.producers.forget_below(start)
+            elif header.kind is FrameKind.GAP:
+                if header.index > self._folded:
+                    raise CorruptLog("compaction has removed it, and the snapshot is missing")
+                self.high_watermark = decode_gap(frame, header).end_offset
             elif header.kind is FrameKind.MEMBERSHIP and self.leads:
                 before = self.replica.membership_at(LogIndex(header.index - 1))
                 now = self.replica.membership_at(header.index)
@@ -1024,7 +1118,7 @@ class Partition:
     @property
     def snapshot_is_due(self) -> bool:
         """Whether there are enough new frames since the last snapshot."""
-        frames = self.applied - self._snapshot_index
+        frames = self.applied - self.snapshot_index
         if frames >= SNAPSHOT_FRAMES or self._bytes_since_snapshot >= SNAPSHOT_BYTES:
             return True
         if self._bytes_since_snapshot < self._snapshot_bytes // 2:
@@ -1044,9 +1138,9 @@ def _as_bytes(view: memoryview) -> bytes:
     return whole if type(whole) is bytes and len(whole) == len(view) else bytes(view)
 
 
-def entry_of(header: FrameHeader, frame: bytes) -> Entry:
-    """Return the core's description of a frame."""
+def entry_of(header: FrameHeader, frame: bytes, skipped: int = 0) -> Entry:
+    """Return the core's description of a frame. skipped: see `Entry`."""
     membership = None
     if header.kind is FrameKind.MEMBERSHIP:
         membership = membership_from_fields(decode_fields(frame_payload(frame, header)))
-    return Entry(header.index, header.term, header.kind, header.size, membership)
+    return Entry(header.index, header.term, header.kind, header.size, membership, skipped)

@@ -307,10 +307,15 @@ class ProducerTable:
         nearest = heapq.nsmallest(ABORTED_PER_FETCH_MAX + 1, found, key=_FIRST)
         return nearest[:-1], max(nearest[-1].first, RecordOffset(offset + 1))
 
-    def forget_below(self, log_start: RecordOffset) -> None:
-        """Remove the aborted ranges below the start of the log."""
-        if self._aborted and self._aborted[0].last < log_start:
-            self._aborted = [one for one in self._aborted if one.last >= log_start]
+    @property
+    def aborted(self) -> tuple[Aborted, ...]:
+        """All aborted ranges of which some replica may still have records."""
+        return tuple(self._aborted)
+
+    def forget_below(self, offset: RecordOffset) -> None:
+        """Remove the aborted ranges below an offset, because their records are gone."""
+        if self._aborted and self._aborted[0].last < offset:
+            self._aborted = [one for one in self._aborted if one.last >= offset]
 
     # ---- snapshots
 

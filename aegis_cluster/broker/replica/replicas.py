@@ -62,7 +62,7 @@ class ReplicaManager:
 
     partitions: filled by this object.
     state_of: creates the empty state of a partition.
-    offered: see `Rounds`.
+    offered, want_state: see `Rounds`.
     """
 
     me: Member
@@ -77,6 +77,7 @@ class ReplicaManager:
     on_advance: Callable[[Partition], None]
     on_opened: Callable[[Partition], None]
     offered: Callable[[Partition, Member, InstallSnapshot], bool]
+    want_state: Callable[[Partition, Member], None]
     in_memory: bool = False
 
     def __post_init__(self) -> None:

@@ -34,6 +34,7 @@ class _Making:
 
     partition: Partition
     index: LogIndex
+    folded: LogIndex
     ticket: SnapshotTicket
     slices: Iterator[bytes]
     blocks: list[bytes] = field(default_factory=list)
@@ -76,7 +77,7 @@ class SnapshotMaker:
         except Corruption as error:
             partition.damage_met(error)
             return
-        self._making = _Making(partition, partition.applied, ticket, slices)
+        self._making = _Making(partition, partition.applied, package.folded, ticket, slices)
 
     def _encode(self, making: _Making, now_ms: int) -> None:
         data = next(making.slices, None)
@@ -103,4 +104,4 @@ class SnapshotMaker:
     def _saved(self, making: _Making) -> None:
         self._making = None
         size_bytes = sum(map(len, making.blocks))
-        making.partition.snapshot_saved(making.index, size_bytes)
+        making.partition.snapshot_saved(making.index, making.folded, size_bytes)

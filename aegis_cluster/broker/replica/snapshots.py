@@ -82,7 +82,7 @@ class Package(NamedTuple):
     """The sender's high watermark. A reader that has the state continues from there."""
     membership: Membership
     marks: list[Any] | None = None
-    """The clock's marks. They are not sent, because the frames that follow contain them."""
+    """The clock's marks. Releases without gaps send none, because their logs contain them."""
 
     @property
     def point(self) -> LogPoint:
@@ -108,13 +108,15 @@ class Copied:
 
 def encode_package(package: Package) -> bytes:
     """Encode the first piece of a transfer."""
-    return pack_body([*package[:7], membership_to_fields(package.membership)])
+    marks = [] if package.marks is None else [package.marks]
+    return pack_body([*package[:7], membership_to_fields(package.membership), *marks])
 
 
 def decode_package(data: bytes) -> Package:
     """Decode the first piece of a transfer. Raises `PeerViolation` if it is malformed."""
     try:
-        index, term, chain, offset, folded, time_ms, high_watermark, members = unpack_body(data)
+        values = unpack_body(data)
+        index, term, chain, offset, folded, time_ms, high_watermark, members, *later = values
         numbers = (index, term, offset, folded, time_ms, high_watermark)
         if not all(type(number) is int and number >= 0 for number in numbers):
             raise TypeError("its numbers are none")
@@ -129,9 +131,16 @@ def decode_package(data: bytes) -> Package:
             time_ms,
             RecordOffset(high_watermark),
             membership_from_fields(members),
+            [_mark_from(mark) for mark in later[0]] if later else None,
         )
-    except (TypeError, ValueError, CorruptLog) as error:
+    except (TypeError, ValueError, OverflowError, CorruptLog) as error:
         raise PeerViolation(f"A snapshot came malformed: {error}.") from error
+
+
+def _mark_from(values: Any) -> list[Any]:
+    at, time_ms, skipped_ms, clocks = values
+    known = {str(name): int(ms) for name, ms in dict(clocks).items()}
+    return [int(at), int(time_ms), int(skipped_ms), known]
 
 
 def recovered_membership(

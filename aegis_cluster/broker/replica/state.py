@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster import versions
 from aegis_cluster.broker.replica.producers import ProducerTable
+from aegis_cluster.broker.replica.settled import SETTLED, SettledFold
 from aegis_cluster.errors import CorruptLog, NotLeader, PeerViolation
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.storage.files.checked_file import pack_body, unpack_body
@@ -41,7 +42,8 @@ class PartitionState:
         noted: apply the annotations of frames, by their names in a snapshot."""
         self.producers = ProducerTable()
         self.fold = fold
-        self.noted: Mapping[str, Fold] = noted or {}
+        self.settled = SettledFold(self.producers)
+        self.noted: Mapping[str, Fold] = {**noted, SETTLED: self.settled} if noted else {}
         self._folds = {**self.noted, FOLD: fold} if fold is not None else self.noted
         """All state machines, in the order of a snapshot."""
 

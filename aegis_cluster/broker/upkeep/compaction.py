@@ -6,10 +6,9 @@ when half of the closed data was never compacted, when some has waited for an ho
 tombstones have expired; Kafka's configs can make it due sooner or later. The new segments replace
 the old ones from the oldest on, and each is durable before the next.
 
-The rules it protects: only data is compacted that is committed here and covered by a checkpoint. A
-tombstone is only removed while this replica leads and every member is known to have it. Otherwise,
-a member without the tombstone could bring an older value back. This is checked again before each
-file is replaced, because members can join at any time.
+The rules it protects: only data is compacted that is committed here and covered by a checkpoint.
+Frames only go if a durable snapshot has their effect on the state. What other replicas may still
+need only goes once it is settled (`settling.py`).
 """
 
 from __future__ import annotations
@@ -17,15 +16,17 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster import versions
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.replica.patrol import Patrol
+from aegis_cluster.broker.replica.settled import NOTHING_SETTLED, Settled
 from aegis_cluster.broker.upkeep.scavenging import Closed, hides_events, is_worth_a_pass
 from aegis_cluster.errors import CorruptRecord, OffsetOutOfRange
-from aegis_cluster.ids import NO_INDEX, SCHEMAS_TOPIC, LogIndex, RecordOffset
+from aegis_cluster.ids import SCHEMAS_TOPIC, LogIndex, RecordOffset
 from aegis_cluster.limits import COMPACTION_KEYS_MAX, INDEX_INTERVAL_BYTES
-from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, Rewritten
+from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, Shrinking
 from aegis_cluster.storage.compaction.segments import segments_of
 from aegis_cluster.storage.log.segment import HEADER_BYTES
 from aegis_cluster.wire.kafka_configs import (
@@ -37,11 +38,12 @@ from aegis_cluster.wire.kafka_configs import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import GroupId
+    from aegis_cluster.storage.compaction.job import Rewritten, SegmentSpec
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.wire.descriptions import TopicSettings
@@ -54,6 +56,13 @@ WAITED_MS: Final = 60 * 60_000
 SEGMENT_BYTES = 8 * 1024 * 1024
 """Segments of compacted topics are small, because only closed ones are compacted."""
 SEGMENT_MS: Final = 60 * 60_000
+QUIET_MS: Final = 10_000
+QUIET_BYTES: Final = 64 * 1024
+"""A segment of at least this size may end after this time without a record or a pass."""
+ROLLS_PER_RETENTION: Final = 4
+"""A segment spans at most the retention time divided by this."""
+UNSETTLED_SHARE: Final = 10
+"""Markers and gaps that were kept for other replicas get a pass if they are this part of a log."""
 
 log = logging.getLogger(__name__)
 
@@ -68,21 +77,42 @@ def compact_here(store: ShardStore, job: CompactionJob) -> CompactionResult | No
         return None
 
 
+class Passed(NamedTuple):
+    """What the last pass of a replica has left; see `CompactionResult`."""
+
+    clean_to: RecordOffset
+    last_tombstone: int | None
+    unsettled_bytes: int
+    settled: Settled
+    """What was settled when it began."""
+    last_index: LogIndex
+    """The end of the segments that it could rewrite."""
+    at_ms: int
+    """When it ended, on the shard's clock."""
+
+
 @dataclass(slots=True)
 class _State:
     """The state of one partition's compaction since this process started."""
 
     installs: int
     """The store's count of installed logs. A new log starts over."""
-    clean_to: RecordOffset = RecordOffset(0)  # noqa: RUF009 - a NewType call is a constant
+    clean_to: RecordOffset
+    since_ms: int
+    """When this process first checked the partition, on the shard's clock."""
+    shrinks: bool
+    """Whether frames could go at that time, or at the last pass."""
+    last: Passed | None = None
     hidden_events: int = 0
     """The number of hidden events in an event store at the last pass."""
-    since_ms: int = 0
-    """When this process first checked the partition, on the shard's clock."""
-    oldest_tombstone_ms: int | None = None
-    """The append time of the oldest tombstone that remained after the last pass."""
-    at_ms: int | None = None
-    """When the last pass ended, on the shard's clock."""
+    wanted_to: int = 0
+    """The offset up to which the leader has compacted."""
+    awaited: tuple[LogIndex, Settled] | None = None
+    """The index of the snapshot that a due pass waits for, and what is settled in it."""
+    own: Settled = NOTHING_SETTLED
+    """The times of tombstones by this process alone, while the log cannot have them."""
+    quiet: tuple[int, int] = (0, 0)
+    """The log's end, and since when it is there."""
     not_before_ms: int = 0
     passes: int = 0
     saved_bytes: int = 0
@@ -98,13 +128,17 @@ class _Pass:
     job: CompactionJob
     segments: dict[LogIndex, Segment]
     hidden_events: int
+    settled: Settled
 
 
 class Compaction:
-    """Runs the compaction of one shard."""
+    """Runs the compaction of one shard. on_removed: gets `CompactionResult.removed_events`."""
 
-    def __init__(self, env: Environment) -> None:
+    def __init__(
+        self, env: Environment, on_removed: Callable[[GroupId, Mapping[str, tuple[int, int]]], None]
+    ) -> None:
         self._env = env
+        self._on_removed = on_removed
         self._patrol = Patrol(env.partitions)
         self._states: dict[GroupId, _State] = {}
         self._busy = False
@@ -116,20 +150,49 @@ class Compaction:
             return
         for group in [one for one in self._states if one not in self._env.partitions]:
             del self._states[group]
-        for partition in self._patrol.due(also=self._states):
+        due = self._patrol.due(also=self._states)
+        # Those that have waited longest come first, so that a busy partition holds up no other.
+        for partition in sorted(due, key=self._passed_ms):
             settings = self._settings(partition)
             if settings is not None and self._begin(partition, settings):
                 return
+
+    def _passed_ms(self, partition: Partition) -> int:
+        last = self.last_pass(partition)
+        return -1 if last is None else last.at_ms
+
+    def last_pass(self, partition: Partition) -> Passed | None:
+        """Return the last pass of this process over the log that the replica has now."""
+        state = self._states.get(partition.group)
+        if state is None or state.installs != self._env.store.installs(partition.group):
+            return None
+        return state.last
+
+    def passed(self) -> Iterator[tuple[Partition, Passed]]:
+        """Yield the replicas that have had a pass, each with the last one."""
+        for group in self._states:
+            partition = self._env.partitions.get(group)
+            if partition is not None and (last := self.last_pass(partition)) is not None:
+                yield partition, last
+
+    def wanted(self, partition: Partition, offset: RecordOffset) -> RecordOffset:
+        """Make a pass up to `offset` due. Returns how far the replica is compacted already."""
+        last, log_ = self.last_pass(partition), partition.log
+        if not log_.resetting and offset <= partition.high_watermark:
+            self._state(partition).wanted_to = offset
+            if log_.segments[-1].header.before.offset < offset:
+                self._env.store.roll(partition.group)
+        return RecordOffset(0) if last is None else last.clean_to
 
     def report(self, partition: Partition) -> dict[str, Any] | None:
         """Return the work since this process started, for a status answer; None if there is
         none."""
         state = self._states.get(partition.group)
-        if state is None or state.at_ms is None:
+        if state is None or state.last is None:
             return None
         return {
             "passes": state.passes,
-            "last_s_ago": (self._env.now_ms - state.at_ms) // 1_000,
+            "last_s_ago": (self._env.now_ms - state.last.at_ms) // 1_000,
             "saved_bytes": state.saved_bytes,
             "records_dropped": state.dropped,
             "compacted_to": state.clean_to,
@@ -150,11 +213,15 @@ class Compaction:
             settings if settings.compacts or hides_events(partition.state.of(EventFold)) else None
         )
 
+    @property
+    def _shrinks(self) -> bool:
+        return versions.may_write(versions.GAPS, self._env.table.release)
+
     def _state(self, partition: Partition) -> _State:
         installs = self._env.store.installs(partition.group)
         state = self._states.get(partition.group)
         if state is None or state.installs != installs:
-            state = _State(installs, _clean_to(partition), since_ms=self._env.now_ms)
+            state = _State(installs, _clean_to(partition), self._env.now_ms, self._shrinks)
             if state.clean_to:  # an earlier process has compacted it
                 state.hidden_events = partition.state.of(EventFold).hidden_events
             self._states[partition.group] = state
@@ -162,101 +229,145 @@ class Compaction:
 
     def _begin(self, partition: Partition, settings: TopicSettings) -> bool:
         state = self._state(partition)
-        if self._env.now_ms < state.not_before_ms or not self._is_due(partition, state, settings):
+        if self._env.now_ms < state.not_before_ms or self._room() <= 0:
             return False
+        below = min(partition.last_stable_offset, _aged_to(partition, state, settings))
+        specs = segments_of(partition.log, partition.applied, below)
+        settled = partition.settled if self._shrinks else _settled_alone(partition, state, settings)
+        if not (specs and self._is_due(partition, state, settings, specs, settled)):
+            self._end_quiet_segment(partition, state, settings)
+            return False
+        if self._shrinks:
+            index, settled = state.awaited = state.awaited or (partition.applied, settled)
+            specs = segments_of(partition.log, partition.snapshot_index, below)
+            if partition.snapshot_index < index:
+                partition.want_snapshot()
+                return False
+            state.awaited = None
+        if specs:
+            self._start(partition, state, self._job(partition, settings, specs, settled), settled)
+        return bool(specs)
+
+    def _start(
+        self, partition: Partition, state: _State, job: CompactionJob, settled: Settled
+    ) -> None:
+        segments = {one.base_index: one for one in partition.log.segments}
+        hidden_events = partition.state.of(EventFold).hidden_events
+        under_way = _Pass(partition, state, job, segments, hidden_events, settled)
+        self._busy = True
+        self._env.transport.compact_later(job, lambda result: self._built(under_way, result))
+
+    def _job(
+        self,
+        partition: Partition,
+        settings: TopicSettings,
+        specs: tuple[SegmentSpec, ...],
+        settled: Settled,
+    ) -> CompactionJob:
         self._count += 1
-        events = partition.state.of(EventFold)
         scavenges = not settings.compacts
-        bound = NO_INDEX if scavenges else self._held_by_all(partition)
-        job = CompactionJob(
+        return CompactionJob(
             group=partition.group,
             directory=partition.log.directory,
             token=f"{self._env.context.boot_id[:8]}-{self._count}",
-            segments=segments_of(partition.log, partition.applied),
-            committed=partition.applied,
-            below=min(partition.last_stable_offset, _aged_to(partition, state, settings)),
-            clean_to=RecordOffset(0) if scavenges else state.clean_to,
-            tombstones_before_ms=partition.time.ago(settings.tombstone_retention_ms)
-            if bound > NO_INDEX
-            else None,
-            tombstones_to=bound,
+            segments=specs,
+            below=partition.last_stable_offset,
+            aborted=partition.state.producers.aborted,
+            clean_to=RecordOffset(0) if scavenges else self._state(partition).clean_to,
+            tombstones_to=settled.expired_to,
             keys_max=COMPACTION_KEYS_MAX,
             index_interval_bytes=INDEX_INTERVAL_BYTES,
             room_bytes=self._room(),
-            hidden=events.hidden(partition.time.ago) if scavenges else None,
+            hidden=partition.state.of(EventFold).hidden(partition.time.ago) if scavenges else None,
+            shrinking=self._shrinking(partition, settings, settled) if self._shrinks else None,
         )
-        segments = {one.base_index: one for one in partition.log.segments}
-        under_way = _Pass(partition, state, job, segments, events.hidden_events)
-        self._busy = True
-        self._env.transport.compact_later(job, lambda result: self._built(under_way, result))
-        return True
 
-    def _is_due(self, partition: Partition, state: _State, settings: TopicSettings) -> bool:
-        aged_to = _aged_to(partition, state, settings)
-        segments = segments_of(partition.log, partition.applied)
-        specs = [one for one in segments if one.closed and one.end_offset <= aged_to]
+    def _shrinking(
+        self, partition: Partition, settings: TopicSettings, settled: Settled
+    ) -> Shrinking:
+        most = self._env.store.limits.segment_bytes
+        kept_ms = settings.retention_ms if settings.deletes else None
+        return Shrinking(
+            settled.held,
+            min(most, partition.log.roll_bytes or most),
+            None if kept_ms is None else kept_ms // ROLLS_PER_RETENTION,
+        )
+
+    def _is_due(
+        self,
+        partition: Partition,
+        state: _State,
+        settings: TopicSettings,
+        specs: tuple[SegmentSpec, ...],
+        settled: Settled,
+    ) -> bool:
+        last = state.last
         total = sum(one.end for one in specs)
-        dirty = sum(one.end for one in specs if one.end_offset > state.clean_to)
-        if self._room() <= 0:
-            return False
+        dirty = sum(one.end for one in specs if self._is_dirty(state, one))
+        is_wanted = state.wanted_to > (0 if last is None else last.clean_to)
+        if state.shrinks != self._shrinks or (is_wanted and (dirty > 0 or last is None)):
+            return True
+        if last is not None and _frees_more(last, settled, total):
+            return True
+        waited_ms = self._env.now_ms - (state.since_ms if last is None else last.at_ms)
         if not settings.compacts:
             closed = Closed(total, dirty, partition.log.end_offset - partition.log_start_offset)
-            since_ms = state.since_ms if state.at_ms is None else state.at_ms
-            waited_ms = self._env.now_ms - since_ms
             return is_worth_a_pass(
                 partition.state.of(EventFold), closed, seen=state.hidden_events, waited_ms=waited_ms
             )
-        if dirty and dirty >= total * at_most(settings, DIRTY_RATIO, 0.5):
-            return True
-        if state.at_ms is None:
-            return dirty > 0
-        waited = self._env.now_ms - state.at_ms
-        if dirty > 0 and waited >= at_most(settings, COMPACTION_LAG_MS, WAITED_MS):
-            return True
-        oldest_ms, kept_ms = state.oldest_tombstone_ms, settings.tombstone_retention_ms
-        return (
-            oldest_ms is not None
-            and oldest_ms < partition.time.ago(kept_ms)
-            and waited >= max(kept_ms // 4, EVERY_MS)
-            and self._held_by_all(partition) > NO_INDEX
+        is_much = dirty >= total * at_most(settings, DIRTY_RATIO, 0.5)
+        is_late = waited_ms >= at_most(settings, COMPACTION_LAG_MS, WAITED_MS)
+        return last is None or (dirty > 0 and (is_much or is_late))
+
+    def _is_dirty(self, state: _State, spec: SegmentSpec) -> bool:
+        """Whether a segment has records or, if they could go, frames that no pass has seen."""
+        is_new = (
+            state.shrinks and state.last is not None and spec.after.index > state.last.last_index
         )
+        return is_new or spec.after.offset > state.clean_to
+
+    def _end_quiet_segment(
+        self, partition: Partition, state: _State, settings: TopicSettings
+    ) -> None:
+        """End the last segment if writes have stopped, and it is most of what readers have to read.
+
+        Retention knows the age of a segment only by a frame after it, so its logs are left alone.
+        """
+        now_ms, (*closed, growing) = self._env.now_ms, partition.log.segments
+        if state.quiet[0] != partition.log.end_offset:
+            state.quiet = (partition.log.end_offset, now_ms)
+        if state.last is None or not (state.shrinks and settings.compacts) or settings.deletes:
+            return
+        is_quiet = now_ms - max(state.quiet[1], state.last.at_ms) >= QUIET_MS
+        if is_quiet and growing.end >= max(QUIET_BYTES, sum(one.end for one in closed)):
+            self._env.store.roll(partition.group)
 
     def _room(self) -> int:
         """Return the number of bytes that a pass may write without filling the disk."""
         store = self._env.store
         return store.free_bytes - 2 * store.limits.reserve_bytes
 
-    def _held_by_all(self, partition: Partition) -> LogIndex:
-        """Return the last index that every member is known to have; 0 unless this replica leads."""
-        if not partition.serving:
-            return NO_INDEX
-        replica = partition.replica
-        held = [partition.log.durable_index]
-        for member in replica.membership.members:
-            if member != replica.me:
-                progress = replica.progress.get(member)
-                held.append(progress.matched if progress is not None else NO_INDEX)
-        return min(held)
-
     # ---- installing the result
 
     def _built(self, under_way: _Pass, result: CompactionResult | None) -> None:
-        state = under_way.state
-        if result is None or not result.has_room:
-            state.not_before_ms = self._env.now_ms + AGAIN_MS
-            self._busy = False
+        if result is not None and result.has_room and not result.is_void:
+            self._put(under_way, result, iter(result.rewritten))
             return
-        self._put(under_way, result, iter(result.rewritten))
+        partition, first = under_way.partition, next(iter(under_way.segments.values()))
+        was_cut = result is not None and result.is_void and first not in partition.log.segments
+        if not was_cut:
+            under_way.state.not_before_ms = self._env.now_ms + AGAIN_MS
+        self._busy = False
 
     def _put(self, under_way: _Pass, result: CompactionResult, left: Iterator[Rewritten]) -> None:
-        """Replace the next segment, and continue once that is durable."""
+        """Replace the next segments, and continue once that is durable."""
         store, job = self._env.store, under_way.job
         found = next(left, None)
         if found is None:
             self._end(under_way, result)
             return
-        old = under_way.segments[found.header.base_index]
-        if not self._still_stands(under_way) or not store.put_compacted(job, old, found):
+        olds = [under_way.segments[base] for base in found.replaces]
+        if not self._still_stands(under_way) or not store.put_compacted(job, olds, found):
             # The log has changed. The next pass starts with its current segments.
             self._env.transport.read_later(lambda: store.discard_compacted(job), self._idle)
             return
@@ -266,28 +377,34 @@ class Compaction:
             lambda: store.sync_compacted(job), lambda _: self._put(under_way, result, left)
         )
 
-    def _idle(self, _: None) -> None:
-        self._busy = False
-
     def _still_stands(self, under_way: _Pass) -> bool:
         partition, job = under_way.partition, under_way.job
         if not self._env.has(partition):
             return False
-        if job.tombstones_before_ms is None:
-            return True
-        return self._held_by_all(partition) >= job.tombstones_to
+        is_alone = job.shrinking is None and job.tombstones_to > 0
+        return not is_alone or _all_hold(partition, job.segments[-1].after.index)
+
+    def _idle(self, _: None) -> None:
+        self._busy = False
 
     def _end(self, under_way: _Pass, result: CompactionResult) -> None:
-        state = under_way.state
-        state.clean_to = result.clean_to
-        if under_way.job.hidden is not None:
-            ends = [one.end_offset for one in under_way.job.segments if one.closed]
-            if result.clean_to >= max(ends):
+        state, job, now_ms = under_way.state, under_way.job, self._env.now_ms
+        end = job.segments[-1].after
+        state.clean_to, state.shrinks = result.clean_to, job.shrinking is not None
+        if job.hidden is not None:
+            self._on_removed(job.group, result.removed_events)
+            if result.clean_to >= end.offset:
                 state.hidden_events = under_way.hidden_events
             else:  # another pass for the rest, by the same rule
-                state.not_before_ms = self._env.now_ms + AGAIN_MS
-        state.oldest_tombstone_ms = result.oldest_tombstone_ms
-        state.at_ms = self._env.now_ms
+                state.not_before_ms = now_ms + AGAIN_MS
+        state.last = Passed(
+            result.clean_to,
+            result.last_tombstone,
+            result.unsettled_bytes,
+            under_way.settled,
+            end.index,
+            now_ms,
+        )
         state.passes += 1
         self._busy = False
         log.info(
@@ -297,6 +414,35 @@ class Compaction:
             len(result.rewritten),
             result.keys,
         )
+
+
+def _settled_alone(partition: Partition, state: _State, settings: TopicSettings) -> Settled:
+    """Return the tombstones that may go in a cluster that is not finalized.
+
+    Only a leader removes them then, and only while every member has them. Otherwise, a member
+    without the tombstone could bring an older value back. A restart begins their time anew.
+    """
+    last = state.last
+    if last is None:
+        return NOTHING_SETTLED
+    state.own = state.own._replace(clean_to=last.clean_to).timed(
+        last.last_tombstone, partition.time, settings.tombstone_retention_ms
+    )
+    closed = partition.log.segments[-1].header.before.index
+    return state.own if _all_hold(partition, closed) else NOTHING_SETTLED
+
+
+def _all_hold(partition: Partition, index: LogIndex) -> bool:
+    """Whether this replica leads, and knows that every member has the frames up to `index`."""
+    others = partition.replica.progress.values()
+    return partition.serving and all(one.matched >= index for one in others)
+
+
+def _frees_more(last: Passed, settled: Settled, total: int) -> bool:
+    """Whether what was settled since the last pass is worth another one."""
+    if settled.expired_to > last.settled.expired_to and last.last_tombstone is not None:
+        return True
+    return settled.held > last.settled.held and last.unsettled_bytes * UNSETTLED_SHARE >= total
 
 
 def _aged_to(partition: Partition, state: _State, settings: TopicSettings) -> RecordOffset:

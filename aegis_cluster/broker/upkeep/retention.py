@@ -42,11 +42,9 @@ if TYPE_CHECKING:
 
 EVERY_MS: Final = 1_000
 CALL_MS: Final = 1_000
-ROLLS_PER_RETENTION: Final = 4
-"""A segment spans at most the retention time divided by this."""
 SHORT_SEGMENTS_MAX: Final = 500
-"""A log with so many segments ignores Kafka's configs for shorter ones. Compaction joins none, so
-they could otherwise add a file each second for ever."""
+"""A log with so many segments ignores Kafka's configs for shorter ones. They could otherwise
+add a file each second, for as long as nothing joins or deletes them."""
 
 
 class Retention:
@@ -195,7 +193,7 @@ def _set_rolls(partition: Partition, settings: TopicSettings) -> None:
         log.roll_bytes = log.roll_ms = None
     roll_ms: float = log.roll_ms or math.inf
     if settings.retention_ms is not None and not settings.compacts:
-        roll_ms = min(roll_ms, settings.retention_ms // ROLLS_PER_RETENTION)
+        roll_ms = min(roll_ms, settings.retention_ms // compaction.ROLLS_PER_RETENTION)
     if settings.kafka_configs and len(log.segments) < SHORT_SEGMENTS_MAX:
         roll_ms = kafka_configs.at_most(settings, kafka_configs.SEGMENT_MS, roll_ms)
         if settings.compacts:

@@ -6,14 +6,14 @@ this is noticed when the rewritten files are put in place.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from aegis_cluster.ids import GroupId, LogIndex, RecordOffset  # noqa: TC001 - msgspec reads types
 from aegis_cluster.storage.log.segment import ASIDE_SUFFIX, HandleCache, Segment
-from aegis_cluster.storage.types import SegmentHeader  # noqa: TC001 - msgspec reads types
+from aegis_cluster.storage.types import LogPoint, SegmentHeader  # noqa: TC001 - msgspec reads types
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
@@ -21,13 +21,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SegmentSpec:
-    """A segment's header, the end of its frames and the offset after them."""
+    """A segment's header, the end of its frames, and the state of the log after them."""
 
     header: SegmentHeader
     end: int
-    end_offset: RecordOffset
-    closed: bool
-    """Whether the segment may be rewritten. Others are only read for markers."""
+    after: LogPoint
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +38,18 @@ class Hidden:
     """Events that were appended before this time are hidden."""
 
 
+@dataclass(frozen=True, slots=True)
+class Shrinking:
+    """Lets frames and segments go, and not only records. A durable snapshot must cover them."""
+
+    held: LogIndex
+    """Every member has the frames up to this index, so their terms no longer matter."""
+    segment_bytes: int
+    """A file below half of this size is joined with the next segment."""
+    segment_ms: int | None = None
+    """If old segments are deleted: only segments that begin within this time are joined."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompactionJob:
     """Everything that one compaction needs to know."""
@@ -49,23 +59,23 @@ class CompactionJob:
     token: str
     """Part of the temporary file names, so that two compactions never write to the same file."""
     segments: tuple[SegmentSpec, ...]
-    """All segments of the log, oldest first, without a gap."""
-    committed: LogIndex
-    """Frames above this index are not read."""
+    """The oldest segments of the log, as far as they may be rewritten."""
     below: RecordOffset
-    """The last stable offset. Records from here on are not changed."""
+    """The last stable offset, which no segment exceeds."""
+    aborted: tuple[tuple[int, int, int], ...]
+    """The producer, the first offset and the marker's offset of each aborted transaction."""
     clean_to: RecordOffset
     """Records below this offset were already compacted."""
-    tombstones_before_ms: int | None
-    """Null values appended before this time are removed; None keeps all."""
-    tombstones_to: LogIndex
-    """Null values above this index are kept, because some replica may not have them yet."""
+    tombstones_to: RecordOffset
+    """Null values below this offset are removed."""
     keys_max: int
     index_interval_bytes: int
     room_bytes: int
     """The most bytes to write in one compaction. The next one continues."""
     hidden: Hidden | None = None
     """Set for an event store, where only these events are removed."""
+    shrinking: Shrinking | None = None
+    """None while the cluster may go back to a release that knows no gaps."""
 
     @property
     def suffix(self) -> str:
@@ -75,13 +85,15 @@ class CompactionJob:
 
 @dataclass(frozen=True, slots=True)
 class Rewritten:
-    """A rewritten segment, which replaces the one with this base index."""
+    """A rewritten segment."""
 
     header: SegmentHeader
     end: int
     max_time: int
     bytes_before: int
     records_dropped: int
+    replaces: tuple[LogIndex, ...]
+    """The base indexes of the segments that it replaces. The first is its own."""
 
     def aside(self, disk: Disk, job: CompactionJob) -> Segment:
         """Return the rewritten segment under its temporary name."""
@@ -98,10 +110,16 @@ class CompactionResult:
     clean_to: RecordOffset
     """The offset from which the next compaction continues."""
     keys: int
-    oldest_tombstone_ms: int | None = None
-    """The append time of the oldest null value that was kept for now."""
+    last_tombstone: int | None = None
+    """The offset of the newest null value that was kept for now."""
+    unsettled_bytes: int = 0
+    """The size of the markers and gaps that were kept for other replicas."""
+    removed_events: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """For each stream: the first version and the index of its newest frame that has gone."""
     has_room: bool = True
     """False if the disk was full. Then all new files were deleted."""
+    is_void: bool = False
+    """Whether a segment was deleted before it was read. Then all new files were deleted too."""
 
 
 encode: Final = msgspec.msgpack.encode

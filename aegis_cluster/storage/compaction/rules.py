@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from bisect import bisect_left
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -10,6 +10,8 @@ from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.wire.event_frames import decode_annotation
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from aegis_cluster.ids import RecordOffset
     from aegis_cluster.storage.compaction.job import Hidden
     from aegis_cluster.wire.frame import FrameHeader
@@ -17,20 +19,22 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.records import Record
 
 
-@dataclass(slots=True)
 class Outcomes:
-    """The records of aborted transactions, and the start of open transactions."""
+    """The aborted transactions of a log."""
 
-    aborted: dict[int, list[tuple[int, int]]] = field(default_factory=lambda: defaultdict(list))
-    """For each producer, the first offset and the marker's offset of each aborted transaction."""
-    open_from: int | None = None
+    def __init__(self, aborted: Iterable[tuple[int, int, int]]) -> None:
+        """aborted: the producer, the first offset and the marker's offset of each, in order."""
+        self._ranges: dict[int, list[tuple[int, int]]] = {}
+        for producer, first, marker in aborted:
+            self._ranges.setdefault(producer, []).append((marker, first))
 
     def is_aborted(self, batch: BatchHeader) -> bool:
-        """Whether the batch was aborted, so that readers of committed records never see it."""
+        """Whether the batch belongs to an aborted transaction, or is its marker."""
         if not batch.is_transactional:
             return False
-        spans = self.aborted.get(batch.producer_id, ())
-        return any(first <= batch.base_offset < marker for first, marker in spans)
+        ranges = self._ranges.get(batch.producer_id, [])
+        place = bisect_left(ranges, (batch.base_offset, 0))
+        return place < len(ranges) and ranges[place][1] <= batch.base_offset
 
 
 @dataclass(slots=True, kw_only=True)
@@ -39,14 +43,15 @@ class Rule:
 
     end: records from this offset on are not changed.
     last: the last offset of each key, by its hash.
-    oldest_tombstone_ms: the append time of the oldest null value that was kept for now.
+    last_tombstone, removed_events: see `CompactionResult`.
     leaves_some: a batch stays as it is, because it cannot be decoded or rewritten.
     """
 
     decided: Outcomes
     end: RecordOffset
     last: dict[bytes, int] = field(default_factory=dict)
-    oldest_tombstone_ms: int | None = None
+    last_tombstone: int | None = None
+    removed_events: dict[str, tuple[int, int]] = field(default_factory=dict)
     leaves_some: bool = False
 
     def kept(
@@ -60,9 +65,9 @@ class Rule:
 class Scavenging(Rule):
     """Removes events from an event store's log that its streams no longer show.
 
-    The idea: a frame's annotation has the stream and version of each record, and it stays even if
-    the records are removed. So the tables built from the log, including event ids, are the same
-    after a restart, and versions and offsets never change.
+    The idea: a frame's annotation has the stream and version of each record, and it stays as long
+    as the frame does. A frame only goes once a snapshot has the tables that are built from it. So
+    these, including event ids, are the same after a restart, and versions and offsets never change.
 
     The rules it protects: an event is removed only if a committed decision hides it or its
     transaction was aborted. Metadata of streams and snapshots of aggregates (`$$` streams) stay,
@@ -97,4 +102,8 @@ class Scavenging(Rule):
                 gone = min(count, max(0, below.get(one.stream, 0) - one.first))
                 found.update(range(offset, offset + gone))
             offset += count
+        if len(found) == batch.last_offset_delta + 1:
+            self.removed_events.update(
+                (one.stream, (one.first, header.index)) for one in placed if one.count
+            )
         return found

@@ -1,15 +1,15 @@
 """Compaction: rewrites closed segments so that only the latest record of each key is left.
 
-The idea: every frame keeps its index, term, offsets and chain. Only its batch loses records,
-possibly all of them. So Raft, recovery, followers and readers never find a gap. One compaction
-reads the closed segments twice: first to find the last offset of each key (by hash, up to a limit;
-the next compaction continues there), then to write changed segments under temporary names. The log
-itself puts them in place (`put_compacted`).
+The idea: a frame that stays keeps its index, term, offsets and chain, and only its batch loses
+records. A gap takes the place of each run of frames that nobody needs (`wire/gap.py`), and small
+segments are joined. One compaction reads the closed segments twice: first to find the last offset
+of each key (by hash, up to a limit; the next compaction continues there), then to write changed
+segments under temporary names. The log itself puts them in place (`put_compacted`).
 
 The rules it protects: an offset never changes. A record is removed only if a later one with its key
 is kept, its transaction was aborted, or it is an expired tombstone that hides no older record.
-Transaction markers, records without a key and batches that cannot be decoded stay. Records from the
-start of the first open transaction on are not changed.
+Records without a key and batches that cannot be decoded stay. Records from the start of the first
+open transaction on are not changed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import Corruption, CorruptRecord
 from aegis_cluster.ids import LogIndex, RecordOffset
-from aegis_cluster.limits import MIB
 from aegis_cluster.storage.compaction.job import (
     CompactionJob,
     CompactionResult,
@@ -30,13 +29,13 @@ from aegis_cluster.storage.compaction.job import (
     SegmentSpec,
 )
 from aegis_cluster.storage.compaction.rules import Outcomes, Rule, Scavenging
+from aegis_cluster.storage.compaction.writer import Writer, may_share_gap
 from aegis_cluster.storage.files.reserve import NO_ROOM
 from aegis_cluster.storage.log.scan import FrameScanner, segment_start
 from aegis_cluster.storage.log.segment import HEADER_BYTES, HandleCache, Segment
-from aegis_cluster.storage.log.tail_cache import read_meta
-from aegis_cluster.storage.types import SegmentHeader
 from aegis_cluster.wire.batch import decode_batch, decode_columns
 from aegis_cluster.wire.frame import (
+    GAP_BYTES,
     FrameKind,
     decode_header,
     frame_annotation,
@@ -44,11 +43,10 @@ from aegis_cluster.wire.frame import (
     rewrite_frame,
 )
 from aegis_cluster.wire.layout import batch_header
-from aegis_cluster.wire.markers import decode_marker
 from aegis_cluster.wire.rewrite import check_kept, with_records
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from aegis_cluster.storage.files.disk import Disk
     from aegis_cluster.storage.log.partition_log import PartitionLog
@@ -56,20 +54,19 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.layout import BatchHeader, Bytes
     from aegis_cluster.wire.records import Record
 
-WRITE_BYTES: Final = 1 * MIB
 _HASH_BYTES: Final = 16
+_ALWAYS_STAY: Final = (FrameKind.MEMBERSHIP, FrameKind.LOG_START)
+"""Replicas learn these from the log itself, and not from a snapshot."""
 
 
-def segments_of(log: PartitionLog, committed: LogIndex) -> tuple[SegmentSpec, ...]:
-    """Describe the segments of a log for a job. committed: the last committed index."""
+def segments_of(log: PartitionLog, upto: LogIndex, below: RecordOffset) -> tuple[SegmentSpec, ...]:
+    """Describe the closed segments of a log that end at this index and offset, or before."""
     specs: list[SegmentSpec] = []
-    closed = True
     for segment, following in pairwise(log.segments):
-        before = following.header.before
-        closed = closed and segment.settled and before.index <= committed
-        specs.append(SegmentSpec(segment.header, segment.end, before.offset, closed))
-    last = log.segments[-1]
-    specs.append(SegmentSpec(last.header, last.end, log.written.offset, closed=False))
+        after = following.header.before
+        if not segment.settled or after.index > upto or after.offset > below:
+            break
+        specs.append(SegmentSpec(segment.header, segment.end, after))
     return tuple(specs)
 
 
@@ -78,22 +75,17 @@ def compact(disk: Disk, job: CompactionJob) -> CompactionResult:
 
     Raises `CorruptRecord` if stored frames are damaged, and `OSError`.
     """
-    decided = read_outcomes(disk, job)
-    limit = job.below if decided.open_from is None else min(job.below, decided.open_from)
-    rule = _rule(disk, job, decided, RecordOffset(limit))
-    rewritten: list[Rewritten] = []
-    end, used = rule.end, 0
     try:
-        for spec in job.segments:
-            if not spec.closed or spec.header.before.offset >= end or spec.end_offset > limit:
-                break
-            if used + spec.end > job.room_bytes:
-                end = spec.header.before.offset  # the next compaction continues here
-                break
-            found = _rewrite(disk, job, spec, rule)
-            if found is not None:
-                rewritten.append(found)
-                used += found.end
+        return _compact(disk, job)
+    except FileNotFoundError:  # by retention, with its topic, or because the log was replaced
+        return CompactionResult((), job.clean_to, 0, is_void=True)
+
+
+def _compact(disk: Disk, job: CompactionJob) -> CompactionResult:
+    rule = _rule(disk, job)
+    rewriting = _Rewriting(disk, job, rule)
+    try:
+        end = rewriting.run()
     except (OSError, Corruption) as error:
         discard(disk, job)
         if not isinstance(error, OSError) or error.errno not in NO_ROOM:
@@ -103,19 +95,21 @@ def compact(disk: Disk, job: CompactionJob) -> CompactionResult:
         discard(disk, job)
         return CompactionResult((), job.clean_to, len(rule.last), has_room=False)
     return CompactionResult(
-        tuple(rewritten), end, len(rule.last), oldest_tombstone_ms=rule.oldest_tombstone_ms
+        tuple(rewriting.done),
+        end,
+        len(rule.last),
+        last_tombstone=rule.last_tombstone,
+        unsettled_bytes=rewriting.unsettled_bytes,
+        removed_events=rule.removed_events if job.shrinking else {},
     )
 
 
-def _rule(disk: Disk, job: CompactionJob, decided: Outcomes, limit: RecordOffset) -> Rule:
-    if job.hidden is not None:
-        return Scavenging(decided=decided, end=_end_of_closed(job, limit), hidden=job.hidden)
-    return _latest(disk, job, decided, limit)
-
-
-def _end_of_closed(job: CompactionJob, limit: RecordOffset) -> RecordOffset:
-    ends = [spec.end_offset for spec in job.segments if spec.closed and spec.end_offset <= limit]
-    return max(ends, default=job.clean_to)
+def _rule(disk: Disk, job: CompactionJob) -> Rule:
+    decided = Outcomes(job.aborted)
+    if job.hidden is None:
+        return _latest(disk, job, decided)
+    end = job.segments[-1].after.offset if job.segments else job.clean_to
+    return Scavenging(decided=decided, end=end, hidden=job.hidden)
 
 
 def discard(disk: Disk, job: CompactionJob) -> None:
@@ -126,29 +120,6 @@ def discard(disk: Disk, job: CompactionJob) -> None:
             aside.remove()
 
 
-# Outcomes of transactions
-
-
-def read_outcomes(disk: Disk, job: CompactionJob) -> Outcomes:
-    """Read the markers of all segments, because a marker may follow the compacted ones."""
-    found = Outcomes()
-    open_: dict[int, int] = {}
-    for spec in job.segments:
-        for _, header, frame in _frames(disk, job, spec):
-            if header.kind is not FrameKind.DATA:
-                continue
-            payload = frame_payload(frame, header)
-            batch = batch_header(payload)
-            if batch.is_control:
-                first = open_.pop(batch.producer_id, None)
-                if first is not None and not decode_marker(payload).committed:
-                    found.aborted[batch.producer_id].append((first, batch.base_offset))
-            elif batch.is_transactional:
-                open_.setdefault(batch.producer_id, batch.base_offset)
-    found.open_from = min(open_.values(), default=None)
-    return found
-
-
 # The latest offset of each key
 
 
@@ -156,15 +127,13 @@ def _hash(key: bytes) -> bytes:
     return blake2b(key, digest_size=_HASH_BYTES).digest()
 
 
-def _latest(disk: Disk, job: CompactionJob, decided: Outcomes, limit: RecordOffset) -> _Compacting:
+def _latest(disk: Disk, job: CompactionJob, decided: Outcomes) -> _Compacting:
     """Find the last offset of each key since the last compaction, up to the limit on keys."""
     found = _Compacting(decided=decided, end=job.clean_to, job=job)
     for spec in job.segments:
-        if not spec.closed or spec.end_offset > limit:
-            break
-        if spec.end_offset <= job.clean_to:
+        if spec.after.offset <= job.clean_to:
             continue
-        for _, header, frame in _frames(disk, job, spec):
+        for _, header, frame, _ in _frames(disk, job, spec):
             if header.kind is not FrameKind.DATA:
                 continue
             payload = frame_payload(frame, header)
@@ -176,7 +145,7 @@ def _latest(disk: Disk, job: CompactionJob, decided: Outcomes, limit: RecordOffs
             if not (batch.is_control or batch.count == 0 or decided.is_aborted(batch)):
                 _note_keys(found, payload)
             found.end = RecordOffset(batch.base_offset + batch.last_offset_delta + 1)
-        found.end = max(found.end, spec.end_offset)
+        found.end = max(found.end, spec.after.offset)
     return found
 
 
@@ -191,55 +160,6 @@ def _note_keys(found: _Compacting, payload: memoryview) -> None:
             found.last[_hash(key)] = offset
 
 
-# Writing new files
-
-
-def _rewrite(disk: Disk, job: CompactionJob, spec: SegmentSpec, rule: Rule) -> Rewritten | None:
-    """Write the segment without obsolete records. If it has none, write nothing and return None."""
-    writer: _Writer | None = None
-    for position, header, frame in _frames(disk, job, spec):
-        changed = _without_obsolete(job, header, frame, rule)
-        if changed is None:
-            if writer is not None:
-                writer.add(bytes(frame))
-            continue
-        if writer is None:
-            writer = _Writer(disk, job, spec)
-            writer.copy_before(position)
-        writer.add(changed[0])
-        writer.dropped += changed[1]
-    return writer.finish() if writer is not None else None
-
-
-def _without_obsolete(
-    job: CompactionJob, header: FrameHeader, frame: memoryview, rule: Rule
-) -> tuple[bytes, int] | None:
-    """Return the frame without obsolete records, and their number; None if it has none."""
-    if header.kind is not FrameKind.DATA:
-        return None
-    payload = frame_payload(frame, header)
-    batch = batch_header(payload)
-    if batch.is_control or batch.count == 0 or batch.base_offset >= rule.end:
-        return None
-    try:
-        records = decode_batch(payload)
-    except CorruptRecord:
-        rule.leaves_some = True
-        return None
-    kept: list[Record] = []
-    if not rule.decided.is_aborted(batch):
-        kept = rule.kept(header, batch, records, frame_annotation(frame, header))
-    if len(kept) == len(records):
-        return None
-    before = bytes(payload)
-    after = with_records(before, kept)
-    if after is None:
-        rule.leaves_some = True
-        return None
-    check_kept(before, after)
-    return rewrite_frame(job.group, bytes(frame), after), len(records) - len(kept)
-
-
 @dataclass(slots=True, kw_only=True)
 class _Compacting(Rule):
     """Keeps the latest record of each key; see the module's docstring."""
@@ -249,93 +169,191 @@ class _Compacting(Rule):
     def kept(
         self, header: FrameHeader, batch: BatchHeader, records: list[Record], _: Bytes
     ) -> list[Record]:
-        job = self.job
-        drops_tombstones = (
-            job.tombstones_before_ms is not None
-            and not self.leaves_some
-            and header.time_ms < job.tombstones_before_ms
-            and header.index <= job.tombstones_to
-        )
-        kept = [one for one in records if _is_needed(one, self, drops_tombstones=drops_tombstones)]
-        if any(one.value is None and one.key is not None for one in kept):
-            known, time_ms = self.oldest_tombstone_ms, header.time_ms
-            self.oldest_tombstone_ms = time_ms if known is None else min(known, time_ms)
+        kept = [one for one in records if self._is_needed(one)]
+        for record in kept:
+            if record.value is None and record.key is not None:
+                self.last_tombstone = record.offset
         return kept
 
+    def _is_needed(self, record: Record) -> bool:
+        if record.key is None or record.offset >= self.end:
+            return True
+        last = self.last.get(_hash(record.key))
+        if last is not None and last > record.offset:
+            return False
+        return record.value is not None or not self._has_expired(record.offset)
 
-def _is_needed(record: Record, rule: Rule, *, drops_tombstones: bool) -> bool:
-    if record.key is None or record.offset >= rule.end:
-        return True
-    last = rule.last.get(_hash(record.key))
-    if last is not None and last > record.offset:
-        return False
-    return not (drops_tombstones and record.value is None)
+    def _has_expired(self, offset: int) -> bool:
+        """Whether a tombstone may go. That at the end stays, since it leads readers there."""
+        job = self.job
+        return offset < min(job.tombstones_to, job.below - 1) and not self.leaves_some
 
 
-class _Writer:
-    """Writes a segment's file and index under temporary names."""
+# Writing new files
 
-    def __init__(self, disk: Disk, job: CompactionJob, spec: SegmentSpec) -> None:
-        before = spec.header
-        header = SegmentHeader(before.group, before.before, before.compactions + 1)
-        self.dropped = 0
-        self._spec = spec
-        self._interval = job.index_interval_bytes
-        self._point = before.before
-        self._segment = Segment(disk, job.directory, header, HandleCache(1), suffix=job.suffix)
-        self._segment.remove()  # an earlier compaction may have left files
-        self._segment.create()
-        self._waiting: list[bytes] = []
-        self._written = HEADER_BYTES
 
-    def copy_before(self, position: int) -> None:
-        """Copy the frames before the first one that changes."""
-        source = Segment(
-            self._segment.disk, self._segment.directory, self._spec.header, HandleCache(1)
-        )
-        scanner = FrameScanner(
-            self._spec.header.group, source.file, segment_start(source), position
-        )
-        while found := scanner.next():
-            self.add(bytes(found[1]))
+class _Rewriting:
+    """Goes through the segments from the oldest on, and writes those that change."""
 
-    def add(self, frame: bytes) -> None:
-        segment = self._segment
-        meta = read_meta(frame, self._point.offset)
-        segment.note_frame(segment.end, self._point, meta, self._interval)
-        self._waiting.append(frame)
-        segment.end += meta.size
-        self._point = meta.after
-        if segment.end - self._written >= WRITE_BYTES:
-            self._flush()
+    def __init__(self, disk: Disk, job: CompactionJob, rule: Rule) -> None:
+        self.done: list[Rewritten] = []
+        self.unsettled_bytes = 0
+        """The size of the markers and gaps that will go once all replicas are as far."""
+        self._disk, self._job, self._rule = disk, job, rule
+        self._writer: Writer | None = None
+        self._with_records: set[int] = set()
+        """The producers that keep records of the transaction that the pass is in."""
 
-    def _flush(self) -> None:
-        self._segment.file.pwritev(self._waiting, self._written)
-        self._waiting = []
-        self._written = self._segment.end
+    def run(self) -> RecordOffset:
+        """Write the files, and return the offset up to which the log is then compacted."""
+        job, end = self._job, self._rule.end
+        specs = [
+            one for one in job.segments if one.header.before.offset < end or one.after.offset == end
+        ]
+        used = 0
+        for place, spec in enumerate(specs):
+            if used + (self._writer.size if self._writer else 0) + spec.end > job.room_bytes:
+                end = spec.header.before.offset  # the next compaction continues here
+                break
+            following = specs[place + 1 : place + 2]
+            if self._writer is not None:
+                self._writer.specs.append(spec)
+            elif self._joins(spec, spec.end, following):
+                self._writer = Writer(self._disk, job, spec)
+            self._rewrite(spec)
+            writer = self._writer
+            if writer is not None and not self._joins(writer.specs[0], writer.size, following):
+                used += self._finish()
+        self._finish()
+        return end
 
-    def finish(self) -> Rewritten:
-        """Finish and sync both files."""
-        segment = self._segment
-        self._flush()
-        index = segment.seal(self._point)
-        segment.file.fdatasync()
-        if index is not None:
-            index.fdatasync()
-        return Rewritten(
-            segment.header, segment.end, segment.max_time, self._spec.end, self.dropped
-        )
+    def _finish(self) -> int:
+        writer, self._writer = self._writer, None
+        if writer is None:
+            return 0
+        self.done.append(writer.finish())
+        return writer.size
+
+    def _joins(self, first: SegmentSpec, size: int, following: Sequence[SegmentSpec]) -> bool:
+        """Whether the file of this size that begins with `first` takes the next segment too."""
+        shrinking = self._job.shrinking
+        if shrinking is None or not following or 2 * size >= shrinking.segment_bytes:
+            return False
+        if shrinking.segment_ms is None:
+            return True
+        times = [
+            _file_of(self._disk, self._job, one).first_append_ms() for one in (first, *following)
+        ]
+        return times[1] - times[0] < shrinking.segment_ms
+
+    def _rewrite(self, spec: SegmentSpec) -> None:
+        """Pass a segment's frames to the writer, which begins at the first change."""
+        job = self._job
+        gap: FrameHeader | None = None
+        for position, header, frame, end_offset in _frames(self._disk, job, spec):
+            left, dropped = self._left_of(header, frame, may_go=self._may_go(spec, position))
+            is_same = left is frame
+            if left is None and gap is not None and not may_share_gap(job, gap, header):
+                self.unsettled_bytes += GAP_BYTES
+            if header.kind is FrameKind.GAP:
+                is_same = gap is None or not may_share_gap(job, gap, header)
+            gap = header if left is None else None
+            if self._writer is None and is_same:
+                continue
+            writer = self._writer or self._begin(spec, position)
+            writer.dropped += dropped
+            if left is None:
+                writer.leave_out(header, end_offset)
+            else:
+                writer.add(bytes(left))
+
+    def _may_go(self, spec: SegmentSpec, position: int) -> bool:
+        """Whether a gap may stand for the frame at this position, if nobody needs it.
+
+        Retention takes a segment's age from its first frame, so that one must keep its time.
+        """
+        shrinking, writer = self._job.shrinking, self._writer
+        if shrinking is None or shrinking.segment_ms is None:
+            return shrinking is not None
+        return position > HEADER_BYTES or (writer is not None and writer.specs[0] is not spec)
+
+    def _begin(self, spec: SegmentSpec, position: int) -> Writer:
+        """Begin a file with the frames before the first one that changes."""
+        writer = self._writer = Writer(self._disk, self._job, spec)
+        for at, header, frame, end_offset in _frames(self._disk, self._job, spec):
+            if at >= position:
+                break
+            if header.kind is FrameKind.GAP:
+                writer.leave_out(header, end_offset)
+            else:
+                writer.add(bytes(frame))
+        return writer
+
+    def _left_of(
+        self, header: FrameHeader, frame: memoryview, *, may_go: bool
+    ) -> tuple[Bytes | None, int]:
+        """Return what is left of a frame, if anything, and the number of records that it loses."""
+        if header.kind is not FrameKind.DATA:
+            goes = header.kind is FrameKind.GAP or (may_go and header.kind not in _ALWAYS_STAY)
+            return None if goes else frame, 0
+        batch = batch_header(frame_payload(frame, header))
+        if batch.is_control:
+            return frame if self._keeps_marker(batch) or not may_go else None, 0
+        kept = self._kept(header, batch, frame)
+        if kept is None or kept:
+            if batch.is_transactional:
+                self._with_records.add(batch.producer_id)
+        elif may_go:
+            return None, batch.count
+        if kept is None or len(kept) == batch.count:
+            return frame, 0
+        before = bytes(frame_payload(frame, header))
+        after = with_records(before, kept)
+        if after is None:
+            self._rule.leaves_some = True
+            return frame, 0
+        check_kept(before, after)
+        return rewrite_frame(self._job.group, bytes(frame), after), batch.count - len(kept)
+
+    def _kept(
+        self, header: FrameHeader, batch: BatchHeader, frame: memoryview
+    ) -> list[Record] | None:
+        """Return the records of a batch that stay; None if it cannot be decoded."""
+        rule = self._rule
+        if rule.decided.is_aborted(batch):
+            return []
+        try:
+            records = decode_batch(frame_payload(frame, header))
+        except CorruptRecord:
+            rule.leaves_some = True
+            return None
+        return rule.kept(header, batch, records, frame_annotation(frame, header))
+
+    def _keeps_marker(self, marker: BatchHeader) -> bool:
+        """Whether a marker stays: with records of its transaction, on this replica or, if they are
+        aborted, on any. That at the end stays too, since it leads readers there."""
+        has_records = marker.producer_id in self._with_records
+        self._with_records.discard(marker.producer_id)
+        if self._rule.decided.is_aborted(marker):
+            self.unsettled_bytes += marker.size
+            return True
+        return has_records or marker.base_offset == self._job.below - 1
+
+
+def _file_of(disk: Disk, job: CompactionJob, spec: SegmentSpec) -> Segment:
+    return Segment(disk, job.directory, spec.header, HandleCache(1), end=spec.end)
 
 
 def _frames(
     disk: Disk, job: CompactionJob, spec: SegmentSpec
-) -> Iterator[tuple[int, FrameHeader, memoryview]]:
-    """Yield the committed frames of one segment, after checking each."""
-    segment = Segment(disk, job.directory, spec.header, HandleCache(1))
+) -> Iterator[tuple[int, FrameHeader, memoryview, RecordOffset]]:
+    """Yield each checked frame of a segment, with its position and the offset after it."""
+    segment = _file_of(disk, job, spec)
     scanner = FrameScanner(job.group, segment.file, segment_start(segment), spec.end)
-    while True:
-        position = scanner.place.position
-        found = scanner.next()
-        if found is None or found[0].at > job.committed:
-            return
-        yield position, decode_header(found[1]), found[1]
+    position = scanner.place.position
+    while found := scanner.next():
+        meta, frame = found
+        yield position, decode_header(frame), frame, meta.after.offset
+        position += meta.size
+    if scanner.place.before != spec.after:
+        raise CorruptRecord("the segment does not end where the next begins", at=spec.after.index)

@@ -13,8 +13,10 @@ from aegis_cluster.storage.files.manifest import (
 )
 from aegis_cluster.storage.inspect.segment import DISK, SegmentReport, inspect_segment
 from aegis_cluster.storage.inspect.shard import HANDLES, LIMITS
-from aegis_cluster.storage.log.segment import LogPlace, parse_segment_name
+from aegis_cluster.storage.log.segment import LogPlace, parse_segment_name, segment_name
+from aegis_cluster.storage.recovery.joined import replaced_segments
 from aegis_cluster.storage.recovery.judge import GroupFiles
+from aegis_cluster.wire.frame import frame_index
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.journal.checkpoint import GroupState
@@ -77,7 +79,9 @@ def segment_paths(replica: GroupFiles) -> list[str]:
     """Return the paths of its segments, in order."""
     directory = replica.place.directory
     names = DISK.list_dir(directory) if DISK.exists(directory) else []
-    return [f"{directory}/{name}" for name in names if parse_segment_name(name)]
+    bases = sorted(base for base in map(parse_segment_name, names) if base)
+    replaced = replaced_segments(replica.place, bases)
+    return [f"{directory}/{segment_name(base)}" for base in bases if base not in replaced]
 
 
 def inspect_replica(replica: GroupFiles, *, frames: bool = False) -> PartitionReport:
@@ -144,7 +148,7 @@ def _describe_replay(journal: GroupReplay) -> dict[str, Any]:
     return {
         "frames": len(journal.frames),
         "first_index": min(journal.frames, default=None),
-        "last_index": max(journal.frames, default=None),
+        "last_index": max(map(frame_index, journal.frames.values()), default=None),
         "term": journal.hard_state.term,
         "durable_index": journal.durable,
     }

@@ -18,6 +18,7 @@ from aegis_cluster.storage.inspect.frame_walk import Good, walk
 from aegis_cluster.storage.inspect.replica import segment_paths
 from aegis_cluster.storage.inspect.segment import DISK, SeenFrame, frames_of, read_segment
 from aegis_cluster.wire.frame import FrameHeader, FrameKind, check_frame, frame_payload
+from aegis_cluster.wire.gap import decode_gap
 from aegis_cluster.wire.layout import batch_header
 
 if TYPE_CHECKING:
@@ -65,20 +66,20 @@ def salvage(replica: GroupFiles) -> Iterator[SalvagedBatch | Loss]:
     offset: int | None = 0 if expected == 1 else None
     hole: Loss | None = None
     for index, place in places.items():
-        if index > expected:
+        begins, offsets, batch = _content(replica.entry.group, place)
+        if begins > expected:
             start = hole.start_offset if hole else offset
             first = hole.first_index if hole else expected
-            hole = Loss(first, index - 1, start, None)
+            hole = Loss(first, begins - 1, start, None)
         expected = index + 1
-        payload = _payload(replica.entry.group, place)
-        if payload is None:
+        if offsets is None:
             continue
-        header = batch_header(payload)
         if hole is not None:
-            yield hole._replace(end_offset=header.base_offset)
+            yield hole._replace(end_offset=offsets.start)
             hole = None
-        offset = header.base_offset + header.last_offset_delta + 1
-        yield SalvagedBatch(index, payload)
+        offset = offsets.stop
+        if batch is not None:
+            yield SalvagedBatch(index, batch)
     tail = _lost_tail(replica, hole, expected, offset)
     if tail is not None:
         yield tail
@@ -120,11 +121,11 @@ def _all_places(replica: GroupFiles) -> dict[int, _Place]:
     journal = replica.journal
     if journal.open_cut is not None:
         places = {index: place for index, place in places.items() if index < journal.open_cut}
-    for index, frame in journal.frames.items():
+    for frame in journal.frames.values():
         data = bytes(frame)
         header = _proved(group, data)
         if header is not None:
-            places[index] = _Place(header.term, "", 0, header.size, data)
+            places[header.index] = _Place(header.term, "", 0, header.size, data)
     for path in _put_aside(replica):
         file = DISK.open(path)
         for found in walk(group, file.pread(file.size(), 0), 0, None):
@@ -156,8 +157,15 @@ def _proved(group: GroupId, frame: bytes) -> FrameHeader | None:
         return None
 
 
-def _payload(group: GroupId, place: _Place) -> bytes | None:
-    """Return the batch of a data frame, or None for other kinds."""
+def _content(group: GroupId, place: _Place) -> tuple[int, range | None, bytes | None]:
+    """Return the first index that a frame stands for, and its offsets and batch if it has any."""
     data = place.data or DISK.open(place.path).pread(place.size, place.position)
     header = check_frame(group, data, previous_chain=None)
-    return bytes(frame_payload(data, header)) if header.kind is FrameKind.DATA else None
+    if header.kind is FrameKind.GAP:
+        gap = decode_gap(data, header)
+        return gap.first, range(gap.offset, gap.end_offset), None
+    if header.kind is not FrameKind.DATA:
+        return header.index, None, None
+    batch = bytes(frame_payload(data, header))
+    first, count = batch_header(batch).base_offset, batch_header(batch).last_offset_delta + 1
+    return header.index, range(first, first + count), batch

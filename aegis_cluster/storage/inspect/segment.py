@@ -23,6 +23,7 @@ from aegis_cluster.storage.log.segment import (
 )
 from aegis_cluster.storage.log.sparse_index import ENTRY_BYTES, load_index
 from aegis_cluster.wire.frame import FRAME_HEADER_BYTES, FrameHeader, FrameKind
+from aegis_cluster.wire.gap import decode_gap
 from aegis_cluster.wire.layout import BatchHeader, batch_header
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.ids import GroupId
     from aegis_cluster.storage.types import SegmentHeader
+    from aegis_cluster.wire.gap import Gap as Removed
 
 DISK: Final = ReadOnlyDisk()
 
@@ -41,6 +43,12 @@ class SeenFrame(NamedTuple):
     header: FrameHeader
     batch: BatchHeader | None
     """The header of its batch, for a data frame."""
+    removed: Removed | None = None
+    """What compaction has removed, for a frame of the kind `GAP`."""
+
+    @property
+    def first_index(self) -> int:
+        return self.header.index if self.removed is None else self.removed.first
 
     def describe(self) -> dict[str, Any]:
         """Return the frame's fields for a report."""
@@ -55,6 +63,9 @@ class SeenFrame(NamedTuple):
         }
         if header.is_rewritten:
             fields["rewritten"] = True
+        if self.removed is not None:
+            first, _, offset, end = self.removed
+            fields |= {"first_index": first, "base_offset": offset, "end_offset": end}
         if batch is not None:
             fields |= {
                 "base_offset": batch.base_offset,
@@ -110,7 +121,7 @@ class SegmentReport:
         header, batch = seen.header, seen.batch
         self.frames += 1
         self.rewritten += header.is_rewritten
-        self.first_index = header.index if self.first_index is None else self.first_index
+        self.first_index = seen.first_index if self.first_index is None else self.first_index
         self.last_index = header.index
         if header.term not in self.terms[-1:]:
             self.terms.append(header.term)
@@ -121,6 +132,8 @@ class SegmentReport:
         if batch is not None:
             self.records += batch.count
             self.end_offset = batch.base_offset + batch.last_offset_delta + 1
+        elif seen.removed is not None:
+            self.end_offset = seen.removed.end_offset
         if self.frame_list is not None:
             self.frame_list.append(seen.describe())
 
@@ -182,7 +195,8 @@ def frames_of(segment: Segment) -> Iterator[SeenFrame | Problem | int]:
                     yield len(data) - position
                     return
                 last_index, last_term, after_gap = frame.index, frame.term, False
-                yield SeenFrame(position, frame, _batch_of(frame, data, position))
+                removed = decode_gap(data, frame, position) if frame.kind is FrameKind.GAP else None
+                yield SeenFrame(position, frame, _batch_of(frame, data, position), removed)
 
 
 def _batch_of(frame: FrameHeader, data: bytes, position: int) -> BatchHeader | None:

@@ -22,7 +22,7 @@ from aegis_cluster.storage.journal.journal import (
     round_items,
 )
 from aegis_cluster.storage.types import NO_HARD_STATE, HardState, LogPoint
-from aegis_cluster.wire.frame import iter_frames
+from aegis_cluster.wire.frame import frame_index, iter_frames
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -101,7 +101,7 @@ class GroupReplay:
     open_cut: LogIndex | None = None
     """A truncation without later frames. Frames from here on in the segments were removed."""
     frames: dict[int, memoryview] = field(default_factory=dict)
-    """The frames that remain in the end, by index."""
+    """The frames that remain in the end, by their first index."""
 
     def restart(self, begin: LogPoint) -> None:
         """Replace the log by one that starts after `begin`."""
@@ -147,7 +147,7 @@ def _apply_frames(group: GroupReplay, item: Item, *, synced: bool) -> None:
         group.open_cut = None
     for position, header in iter_frames(item.data):
         group.frames[index] = item.data[position : position + header.size]
-        index += 1
+        index = header.index + 1
     if synced:
         group.durable = max(group.durable, LogIndex(index - 1))
 
@@ -161,8 +161,9 @@ def _apply_truncate(group: GroupReplay, from_index: LogIndex) -> None:
 
 
 def contiguous(frames: Mapping[int, memoryview], first: int) -> Sequence[memoryview]:
-    """Return the frames from `first` up to the first gap."""
+    """Return the frames from `first` on, as far as none is missing."""
     run: list[memoryview] = []
-    while (frame := frames.get(first + len(run))) is not None:
+    while (frame := frames.get(first)) is not None:
         run.append(frame)
+        first = frame_index(frame) + 1
     return run

@@ -56,6 +56,12 @@ class Landmarks:
         self.log_starts = [one for one in self.log_starts if one[0] < from_index]
         self.memberships = [one for one in self.memberships if one[0] < from_index]
 
+    def forget_terms(self, upto: LogIndex) -> None:
+        """Let all frames up to `upto` count as frames of its term."""
+        place = bisect_right(self.terms, upto, key=_index) - 1
+        if place > 0:
+            self.terms[: place + 1] = [(self.terms[0][0], self.terms[place][1])]
+
     def start_at(self, first: LogIndex) -> None:
         """Forget frames below `first`, except the newest membership, which stays in effect."""
         place = bisect_right(self.terms, first, key=_index) - 1

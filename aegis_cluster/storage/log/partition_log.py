@@ -34,7 +34,14 @@ from aegis_cluster.storage.log.scan import FrameScanner, Place, entry_place, seg
 from aegis_cluster.storage.log.segment import HEADER_BYTES, Segment
 from aegis_cluster.storage.log.tail_cache import FrameMeta, Tail, TailCache, read_meta
 from aegis_cluster.storage.types import LOG_BEGIN, Damage, LogPoint, ReadResult, SegmentHeader
-from aegis_cluster.wire.frame import FRAME_HEADER_BYTES, FrameKind, check_frame, decode_header
+from aegis_cluster.wire.frame import (
+    FRAME_HEADER_BYTES,
+    GAP_BYTES,
+    FrameKind,
+    check_frame,
+    decode_header,
+)
+from aegis_cluster.wire.gap import Gap, decode_gap, encode_gap, first_index
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -117,50 +124,59 @@ class ReadTicket:
             raise self.log.out_of_range(self.first, self.last) from None
 
     def _read(self) -> ReadResult:
-        position, chain = self._find_first()
+        position, index, chain = self._find_first()
         size = min(max(self.bytes_max, FRAME_HEADER_BYTES), self.end - position)
         data = self.file.pread(size, position)
         try:
             whole = decode_header(data).size
             if whole > len(data):
                 data = self.file.pread(whole, position)
-            length, last, chain = self._check(data, chain)
+            length, last, chain, has_gaps = self._check(data, index, chain)
         except CorruptRecord as error:
             raise self._damaged(position, error) from error
         self.log.note_read(self, LogIndex(last + 1), position + length, chain)
-        return ReadResult(data if length == len(data) else data[:length], self.first, last)
+        return ReadResult(
+            data if length == len(data) else data[:length], self.first, last, has_gaps
+        )
 
-    def _find_first(self) -> tuple[int, bytes]:
-        """Return the position of the first requested frame, and the chain before it."""
+    def _find_first(self) -> tuple[int, LogIndex, bytes]:
+        """Return the position of the first requested frame, its first index, and the chain before
+        it."""
         position, index, chain, step = self.position, self.start, self.chain, 64 * 1024
         data, data_start = b"", position
         while index < self.first:
-            if position + FRAME_HEADER_BYTES > data_start + len(data):
+            if position + GAP_BYTES > data_start + len(data):
                 data, data_start = self.file.pread(step, position), position
             try:
                 header = decode_header(data, position - data_start)
-                _require_index(header.index, index)
+                _require_index(first_index(data, header, position - data_start), index)
             except CorruptRecord as error:
                 raise self._damaged(position, error) from error
+            if header.index >= self.first:
+                break  # a gap that includes it
             position += header.size
-            index, chain = LogIndex(index + 1), header.chain
-        return position, chain
+            index, chain = LogIndex(header.index + 1), header.chain
+        return position, index, chain
 
-    def _check(self, data: bytes, chain: bytes) -> tuple[int, LogIndex, bytes]:
-        """Check the requested frames. Returns their size, the last index and the chain."""
-        position, index = 0, self.first
+    def _check(
+        self, data: bytes, index: LogIndex, chain: bytes
+    ) -> tuple[int, LogIndex, bytes, bool]:
+        """Check the requested frames. Returns their size, the last index, the chain, and whether
+        one is a gap."""
+        position, has_gaps = 0, False
         while index <= self.last and position + FRAME_HEADER_BYTES <= len(data):
             size = decode_header(data, position).size
             if position + size > len(data) or (position and position + size > self.bytes_max):
                 break
             header = check_frame(self.log.group, data, position, previous_chain=chain)
-            _require_index(header.index, index)
+            _require_index(first_index(data, header, position), index)
+            has_gaps = has_gaps or header.kind is FrameKind.GAP
             chain = header.chain
             position += size
-            index = LogIndex(index + 1)
+            index = LogIndex(header.index + 1)
         if position == 0:
             raise CorruptRecord("the log ends inside a frame", have=len(data))
-        return position, LogIndex(index - 1), chain
+        return position, LogIndex(index - 1), chain, has_gaps
 
     def _damaged(self, position: int, error: CorruptRecord) -> CorruptLog | OffsetOutOfRange:
         """Return the error for a failed check. A log that was cut meanwhile is not damaged."""
@@ -303,6 +319,10 @@ class PartitionLog:
         self._require_kept(index)
         return self._marks.term_at(index)
 
+    def forget_terms(self, upto: LogIndex) -> None:
+        """Forget the terms of frames before `upto`, which nobody will ask for again."""
+        self._marks.forget_terms(upto)
+
     def point_at(self, index: LogIndex) -> LogPoint:
         """Return the state of the log after a frame, which may need a short scan."""
         if index == self.end.index:
@@ -311,7 +331,7 @@ class PartitionLog:
             return self.begin
         self._require_kept(index)
         meta = self._tail.meta(index)
-        if meta is not None:
+        if meta is not None and meta.at == index:
             return meta.after
         return self._place_after(index, self._segment_of(index)).before
 
@@ -348,6 +368,7 @@ class PartitionLog:
         """
         found = self.read(first, last, bytes_max)
         parts, reached, left = [found.data], found.last, bytes_max - len(found.data)
+        has_gaps = found.may_have_gaps
         while reached < last and left > 0:
             try:
                 found = self.read(LogIndex(reached + 1), last, left)
@@ -357,8 +378,9 @@ class PartitionLog:
             if left < 0:
                 break  # a single frame that exceeds the remaining size
             parts.append(found.data)
-            reached = found.last
-        return ReadResult(parts[0] if len(parts) == 1 else b"".join(parts), first, reached)
+            reached, has_gaps = found.last, has_gaps or found.may_have_gaps
+        data = parts[0] if len(parts) == 1 else b"".join(parts)
+        return ReadResult(data, first, reached, has_gaps)
 
     def read_cached(self, first: LogIndex, last: LogIndex, bytes_max: int) -> ReadResult | None:
         """Return frames as `read` does, but only from memory; None if they are not there."""
@@ -428,6 +450,8 @@ class PartitionLog:
             scanner = FrameScanner(self.group, segment.file, place, segment.end)
             while scanner.place.before.index < index and scanner.next():
                 pass
+            if scanner.place.before.index > index:
+                raise CorruptRecord("a gap is where a frame should end", want=index)
         except CorruptRecord as error:
             raise self._unreadable(segment, index, error) from error
         invariant(scanner.place.before.index == index, "the walk arrives", want=index)
@@ -497,7 +521,7 @@ class PartitionLog:
         index = LogIndex(max(self._on_file + 1, self._tail.first))
         while (meta := self._tail.meta(index)) is not None:
             yield self.point_at(LogIndex(index - 1)), meta
-            index = LogIndex(index + 1)
+            index = LogIndex(meta.at + 1)
 
     # Staging: visible at once, on disk later
 
@@ -511,10 +535,14 @@ class PartitionLog:
         invariant(self.damage is None, "a damaged log takes no frames", group=self.group)
         metas: list[FrameMeta] = []
         point, size, is_plain = self.end, 0, True
+        staged = list(frames)
         for place, frame in enumerate(frames):
-            meta = read_meta(frame, point.offset, 0, headers[place] if headers else None)
+            header = headers[place] if headers else decode_header(frame)
+            if header.kind is FrameKind.GAP:
+                staged[place] = self._gap_after(point, frame, header)
+            meta = read_meta(staged[place], point.offset, 0, header)
             after = meta.after
-            if meta.size != len(frame) or after.index != point.index + 1 or after.term < point.term:
+            if meta.size != len(frame) or meta.first != point.index + 1 or after.term < point.term:
                 invariant(
                     False,
                     "whole frames follow the log's end",
@@ -530,10 +558,18 @@ class PartitionLog:
             for frame, meta in zip(frames, metas, strict=True):
                 self._marks.note(meta, frame)
         for meta in metas:
-            self._marks.note_term(meta.at, meta.after.term)
+            self._marks.note_term(meta.first, meta.after.term)
         self.end = point
-        self._cache.extend(self._tail, frames, metas)
-        return FramesOp(frames, metas, size)
+        self._cache.extend(self._tail, staged, metas)
+        return FramesOp(staged, metas, size)
+
+    def _gap_after(self, point: LogPoint, frame: bytes, header: FrameHeader) -> bytes:
+        """Return a gap without the part of it that the log has already."""
+        gap = decode_gap(frame, header)
+        if not gap.first <= point.index < header.index:
+            return frame
+        rest = Gap(LogIndex(point.index + 1), point.chain, point.offset, gap.end_offset)
+        return encode_gap(self.group, rest, header)
 
     def stage_truncate(self, from_index: LogIndex) -> TruncateOp:
         """Remove the frames at or above `from_index` in memory."""
@@ -725,30 +761,46 @@ class PartitionLog:
 
     # Compaction
 
-    def put_compacted(self, old: Segment, aside: Segment) -> bool:
-        """Replace a segment's files by its compacted ones. Returns False if the log has changed
-        since.
+    def roll(self) -> None:
+        """End the last segment now, so that it can be compacted."""
+        if not self._pending_cuts and self.damage is None and self.segments[-1].end > HEADER_BYTES:
+            self._roll(self.segments[-1], self.written)
+
+    def put_compacted(self, olds: Sequence[Segment], aside: Segment) -> bool:
+        """Replace consecutive segments by their compacted file. Returns False if the log has
+        changed since.
 
         The new names are durable once the directory is synced. Until then, a power loss leaves the
         old or the new version of each file; an index that does not match its segment is rebuilt.
-        Readers with the old file open continue to read it.
+        The files of all but the first segment are deleted by a checkpoint, which syncs the
+        directory before. Readers with an old file open continue to read it.
         """
-        if old not in self.segments or self.resetting or self.damage is not None:
+        first, *joined = olds
+        if first not in self.segments or self.resetting or self.damage is not None:
             return False
-        invariant(old.settled, "only what a checkpoint covers is compacted", at=old.base_index)
+        start = self.segments.index(first)
+        end = start + len(olds)
+        if self.segments[start:end] != tuple(olds):
+            return False
+        invariant(
+            olds[-1].settled, "only what a checkpoint covers is compacted", at=first.base_index
+        )
         # A reader of the old segment must not open the new file by its name.
-        self._handles.pin(old)
-        _ = (old.file, old.index)
-        self._handles.forget(old)
+        self._handles.pin(first)
+        _ = (first.file, first.index)
+        for old in olds:
+            self._handles.forget(old)
         new = Segment(self._disk, self.directory, aside.header, self._handles)
         new.end, new.max_time = aside.end, aside.max_time
         new.sealed = new.settled = True
         self._disk.rename(aside.index_path, new.index_path)
         self._disk.rename(aside.path, new.path)
-        self.segments = tuple(new if one is old else one for one in self.segments)
+        self.dirty.directory = True
+        self.dirty.doomed += joined
+        self._doomed += joined
+        self._cache.drop_upto(self._tail, self.segments[end].header.before.index)
+        self.segments = (*self.segments[:start], new, *self.segments[end:])
         self._read_hint = None
-        following = self.segments[self.segments.index(new) + 1]
-        self._cache.drop_upto(self._tail, following.header.before.index)
         return True
 
     def note_commit(self, index: LogIndex) -> None:

@@ -15,6 +15,7 @@ from aegis_cluster.storage.log.segment import HEADER_BYTES
 from aegis_cluster.storage.log.tail_cache import FrameMeta, read_meta
 from aegis_cluster.storage.types import NO_TIME, LogPoint
 from aegis_cluster.wire.frame import FRAME_HEADER_BYTES, check_frame, decode_header
+from aegis_cluster.wire.gap import first_index
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -97,7 +98,7 @@ class FrameScanner:
         start = self._window.at(position, size)
         data = self._window.data
         header = check_frame(self._group, data, start, previous_chain=before.chain)
-        if header.index != before.index + 1:
+        if first_index(data, header, start) != before.index + 1:
             raise CorruptRecord("frame index", have=header.index, want=before.index + 1)
         meta = read_meta(data, before.offset, start)
         self.place = advance(self.place, meta)

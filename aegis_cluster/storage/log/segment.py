@@ -227,7 +227,7 @@ class Segment:
         term = meta.after.term
         if position >= self.entry_due or term != before.term:
             self.index.add(
-                IndexEntry(meta.at, before.offset, self.max_time, position, term, before.chain)
+                IndexEntry(meta.first, before.offset, self.max_time, position, term, before.chain)
             )
             self.entry_due = position + interval
         if meta.time is not None and meta.time > self.max_time:

@@ -7,7 +7,7 @@ not yet in its segment stays, because it can only be read from memory.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -16,6 +16,7 @@ from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import NO_INDEX, LogIndex, RecordOffset
 from aegis_cluster.storage.types import LogPoint, ReadResult
 from aegis_cluster.wire.frame import FRAME_HEADER_BYTES, FrameKind, decode_header, frame_index
+from aegis_cluster.wire.gap import decode_gap, first_index
 from aegis_cluster.wire.layout import batch_header
 
 if TYPE_CHECKING:
@@ -40,6 +41,8 @@ class FrameMeta:
     kind: FrameKind
     appended_ms: int
     """The time of the append, by the leader's clock."""
+    first: LogIndex
+    """The first index that it stands for. Only in a gap, this may be below `at`."""
 
     @property
     def at(self) -> LogIndex:
@@ -57,7 +60,7 @@ def read_meta(
     """
     if header is None:
         header = decode_header(frame, position)
-    time = None
+    time, first = None, header.index
     if header.kind is FrameKind.DATA:
         batch = batch_header(frame, position + FRAME_HEADER_BYTES + header.annotation_size)
         if batch.base_offset != offset or batch.last_offset_delta < 0:
@@ -66,18 +69,23 @@ def read_meta(
             )
         offset = RecordOffset(offset + batch.last_offset_delta + 1)
         time = batch.max_timestamp
+    elif header.kind is FrameKind.GAP:
+        gap = decode_gap(frame, header, position)
+        if gap.offset != offset:
+            raise CorruptRecord("gap offset", index=header.index, have=gap.offset, want=offset)
+        offset, first = gap.end_offset, gap.first
     after = LogPoint(header.index, header.term, header.chain, offset)
-    return FrameMeta(after, header.size, time, header.kind, header.time_ms)
+    return FrameMeta(after, header.size, time, header.kind, header.time_ms, first)
 
 
 class Tail:
-    """The cached end of one log, without gaps up to its last index.
+    """The cached end of one log: consecutive frames up to its last one.
 
     Removed frames leave b"" in the list until it is compacted, so removing one does not move the
     others.
     """
 
-    __slots__ = ("_first", "_frames", "_head", "_metas", "pinned_above")
+    __slots__ = ("_first", "_frames", "_has_gaps", "_head", "_metas", "pinned_above")
 
     def __init__(self) -> None:
         self._frames: list[bytes] = []
@@ -85,18 +93,20 @@ class Tail:
         self._head = 0
         self._first = NO_INDEX
         """The index of the frame in slot 0."""
+        self._has_gaps = False
+        """Whether some slot may stand for several indexes, so that slots have to be searched."""
         self.pinned_above = NO_INDEX
         """Frames above this index are not in their segment yet."""
 
     @property
     def first(self) -> LogIndex:
         """The index of the oldest cached frame; `last` + 1 if there is none."""
-        return LogIndex(self._first + self._head)
+        return self._metas[self._head].first if self._metas else self._first
 
     @property
     def last(self) -> LogIndex:
         """The index of the newest cached frame."""
-        return LogIndex(self._first + len(self._frames) - 1)
+        return self._metas[-1].at if self._metas else LogIndex(self._first - 1)
 
     def __len__(self) -> int:
         return len(self._frames) - self._head
@@ -104,13 +114,20 @@ class Tail:
     def extend(self, frames: Sequence[bytes], metas: Sequence[FrameMeta]) -> None:
         """Add frames that follow the last one."""
         if not self._frames:
-            self._first = metas[0].at
+            self._first = metas[0].first
+        for meta in metas:
+            if meta.kind is FrameKind.GAP:
+                self._has_gaps = True
         self._frames += frames
         self._metas += metas
 
+    def _slot(self, index: LogIndex) -> int:
+        """Return where the frame with this index is, if it is cached."""
+        return bisect_left(self._metas, index, key=_at) if self._has_gaps else index - self._first
+
     def cut(self, from_index: LogIndex) -> list[int]:
         """Remove the frames at or above `from_index`. Returns the cost of each."""
-        keep = max(self._head, from_index - self._first) if self._frames else 0
+        keep = max(self._head, self._slot(from_index)) if self._frames else 0
         freed = [_cost(frame) for frame in self._frames[keep:]]
         del self._frames[keep:]
         del self._metas[keep:]
@@ -122,6 +139,7 @@ class Tail:
         self._frames.clear()
         self._metas.clear()
         self._head = 0
+        self._has_gaps = False
 
     def drop_oldest(self) -> int:
         """Remove the oldest frame. Returns the bytes that this freed."""
@@ -139,16 +157,17 @@ class Tail:
         head = self._head
         self._frames = self._frames[head:]
         self._metas = self._metas[head:]
-        self._first = LogIndex(self._first + head)
+        self._first = self._metas[0].first
         self._head = 0
+        self._has_gaps = self._has_gaps and any(one.kind is FrameKind.GAP for one in self._metas)
 
     def meta(self, index: LogIndex) -> FrameMeta | None:
-        """Return the description of a frame, or None if it is not cached."""
-        metas, place = self._metas, index - self._first
+        """Return the description of the frame with this index, or None if it is not cached."""
+        metas, place = self._metas, self._slot(index)
         if not 0 <= place < len(metas):
             return None
         meta = metas[place]
-        return meta if meta.at == index else None
+        return meta if meta.first <= index <= meta.at else None
 
     def by_offset(self, offset: RecordOffset) -> FrameMeta | None:
         """Return the frame with `offset`, or None if it may not be cached.
@@ -166,18 +185,28 @@ class Tail:
         A worker thread may call this while the loop removes frames, so the result depends on the
         bytes that were found and not on the counters.
         """
-        start = first - self._first
-        frames = self._frames[start : last - self._first + 1] if start >= 0 else []
+        has_gaps, start = self._has_gaps, self._slot(first)
+        frames = self._frames[start : self._slot(last) + 1] if start >= 0 else []
         taken, size = 0, 0
         for frame in frames:
             size += len(frame)
             if not frame or (taken and size > bytes_max):
                 break
             taken += 1
-        if taken == 0 or frame_index(frames[0]) != first:
+        if taken == 0 or not _holds(frames[0], first):
             return None
         data = frames[0] if taken == 1 else b"".join(frames[:taken])
-        return ReadResult(data, first, LogIndex(first + taken - 1))
+        reached = frame_index(frames[taken - 1]) if has_gaps else first + taken - 1
+        return ReadResult(data, first, LogIndex(reached), has_gaps)
+
+
+def _holds(frame: bytes, index: LogIndex) -> bool:
+    at = frame_index(frame)
+    return at == index or (at > index and first_index(frame, decode_header(frame)) <= index)
+
+
+def _at(meta: FrameMeta) -> LogIndex:
+    return meta.at
 
 
 def _cost(frame: bytes) -> int:

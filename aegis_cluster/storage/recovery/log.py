@@ -29,8 +29,9 @@ from aegis_cluster.storage.log.segment import (
     segment_name,
 )
 from aegis_cluster.storage.log.tail_cache import FrameMeta, read_meta
+from aegis_cluster.storage.recovery.joined import replaced_segments
 from aegis_cluster.storage.types import LOG_BEGIN, NO_TIME, Damage, LogPoint, SegmentHeader
-from aegis_cluster.wire.frame import check_frame
+from aegis_cluster.wire.frame import check_frame, frame_index
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -101,6 +102,8 @@ class LogRecovery:
         self._unsure: dict[Segment, int] = {}
         """The start of the frames in each segment that no known sync covers."""
         self._bases: list[LogIndex] = []
+        self._replaced: set[LogIndex] = set()
+        """Segments that compaction has joined to an earlier one."""
 
     # Deciding
 
@@ -129,6 +132,9 @@ class LogRecovery:
             self._bases = [base for base in bases if base >= first]
             self.extra = [segment_name(base) for base in bases if base < first]
             self.point = self._point_before(first)
+        self._replaced = replaced_segments(self._files, self._bases)
+        self._bases = [base for base in self._bases if base not in self._replaced]
+        self.extra += map(segment_name, sorted(self._replaced))
 
     def _find_reset(self, bases: Sequence[LogIndex], begin: LogPoint) -> None:
         """Keep segment files only if they already belong to the new log."""
@@ -304,7 +310,7 @@ class LogRecovery:
 
     def _note_frame(self, meta: FrameMeta, frame: memoryview) -> None:
         self.point = meta.after
-        self.marks.note_term(meta.at, meta.after.term)
+        self.marks.note_term(meta.first, meta.after.term)
         if meta.at > self._trusted:  # earlier ones are in the checkpoint
             self.marks.note(meta, frame)
         if self._ends_trust(meta.after.index):
@@ -401,7 +407,7 @@ class LogRecovery:
     @property
     def end_index(self) -> LogIndex:
         """The last index, including the journal's frames."""
-        return LogIndex(self.point.index + len(self.appended))
+        return LogIndex(frame_index(self.appended[-1])) if self.appended else self.point.index
 
     # Changing files
 
@@ -429,6 +435,8 @@ class LogRecovery:
 
     def _remove_extra(self, log: PartitionLog) -> None:
         disk, directory = self._files.disk, self._files.directory
+        if self._replaced:
+            disk.sync_dir(directory)  # the name of the joined file may not be durable yet
         for name in self.asides:
             disk.remove(f"{directory}/{name}")
         for name in self.extra:

@@ -17,6 +17,7 @@ from aegis_cluster.testing.load.projections import Projections
 from aegis_cluster.testing.load.schemas.workload import Schemas
 from aegis_cluster.testing.load.seeking import Seeking
 from aegis_cluster.testing.load.subscription import Subscription
+from aegis_cluster.testing.load.tables import Tables
 
 if TYPE_CHECKING:
     from aegis_cluster.testing.load.workload import Workload
@@ -38,5 +39,6 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     "projections": Projections,
     "seeking": Seeking,
     "subscription": Subscription,
+    "tables": Tables,
     **THROUGH_GATEWAYS,
 }

@@ -43,7 +43,7 @@ class Members:
         noted before."""
         replica, at = partition.replica, LogIndex(max(partition.applied, partition._folded))
         due = next((step for index, step in reversed(self._steps) if index <= at), None)
-        has_all = replica.log.last_index >= at  # after a snapshot, the log may be incomplete
+        has_all = replica.commit_index >= at  # the state may be ahead of the log
         if due is not None and has_all and replica.membership_at(at) != due:
             have, want = members_named(replica.membership_at(at)), members_named(due)
             yield f"uses members {have} at index {at}, not by {want}"

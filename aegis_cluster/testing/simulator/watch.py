@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from aegis_cluster.broker.replica.partition import JOINING
 from aegis_cluster.broker.replica.replicas import INTERRUPTED, LEFT
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GroupId, LogIndex
 from aegis_cluster.storage.log.landmarks import read_log_start
 from aegis_cluster.testing.simulator.members import Members
+from aegis_cluster.testing.simulator.tables import aborted_in, table_of
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.layout import batch_header
 
@@ -113,6 +115,8 @@ class ReplicaWatch:
         self.violations: list[str] = []
         self.compacted: set[GroupId] = set()
         """The groups whose frames may have lost records; only for lookups."""
+        self.tables: set[GroupId] = set()
+        """Those of them that keep the last value of each key for ever; only for lookups."""
         self.deleted: set[GroupId] = set()
         """The deleted groups, which are not checked. A node that starts with an older table may
         create an empty replica of one, until it learns of the deletion again. Only for lookups."""
@@ -187,6 +191,8 @@ class ReplicaWatch:
         found = shard.table.partition_of(group)
         if found is not None and (found[0].settings.compacts or found[0].settings.holds_events):
             self.compacted.add(group)
+            if found[0].settings.compacts and not found[0].settings.deletes:
+                self.tables.add(group)
 
     def _note_births(self, group: GroupId, partition: Partition) -> None:
         """Note the creation time of the frames that this leader has created in its last turn."""
@@ -202,7 +208,8 @@ class ReplicaWatch:
 
     def _check_damage(self, node: SimulatedNode, group: GroupId, partition: Partition) -> None:
         """Check that a replica is rebuilt only if its disk has damaged something."""
-        if partition.damage not in (None, LEFT, INTERRUPTED) and not node.keeps_settled:
+        is_damaged = partition.damage not in (None, LEFT, INTERRUPTED, JOINING)
+        if is_damaged and not node.keeps_settled:
             self._violated(group, f"node {node.number} has no damage, and says: {partition.damage}")
 
     def _check_promise(
@@ -329,9 +336,28 @@ class ReplicaWatch:
         records."""
         for position, header in iter_frames(frames):
             if header.index > known.last:
-                known.note_link(header, frames, position)
+                known.extend(frames[position : position + header.size])
             elif known.links[header.index] != (header.term, header.chain):
                 self._violated(group, f"node {node.number} applied another index {header.index}")
+
+    def check_tables(self, nodes: Iterable[SimulatedNode], group: GroupId) -> list[str]:
+        """Check that compaction has left the last value of each key on every replica, and no
+        other."""
+        known, wrong = self._groups[group], []
+        committed = [bytes(known.data)]
+        for node in nodes if group in self.tables else ():
+            partition = node.partition(group)
+            if partition is None or not partition.stands or node.keeps_settled:
+                continue  # a disk that damages data may hide the end of a log
+            if partition.applied != known.last or partition.log_start_offset:
+                continue
+            end = partition.last_stable_offset
+            stored = [data for _, data in _read(partition, 1, partition.applied)]
+            have = table_of(stored, partition.state.producers.aborted, end)
+            want = table_of(committed, aborted_in(committed), end)
+            if differences := sorted(map(str, have.items() ^ want.items())):
+                wrong.append(f"compaction: node {node.number} is wrong about {differences[0]}")
+        return wrong
 
     def _violated(self, group: GroupId, what: str) -> None:
         self.violations.append(f"state machine safety: group {group}: {what}")

@@ -4,7 +4,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from aegis_cluster.wire.messages.base import Log, Message, Nothing, Number, Request
+from aegis_cluster.wire.messages.base import Log, Message, Nothing, Number, Request, Text
 from aegis_cluster.wire.messages.records import Changed
 from aegis_cluster.wire.protocol import Api
 
@@ -76,6 +76,22 @@ class CopySnapshot(Request[SnapshotPiece]):
     capture: Number
     piece: Number
     confirm: bool
+
+
+class Compacted(Message):
+    """held: the last index that is applied and on disk. clean_to: the end of compacted records."""
+
+    held: Number
+    clean_to: Number
+
+
+class AskCompacted(Request[Compacted]):
+    """Ask the member with this incarnation how far it is. clean_to: how far its leader is."""
+
+    api = Api.COMPACTED
+    log: Log
+    incarnation: Text
+    clean_to: Number
 
 
 class DiskState(Request[Nothing]):

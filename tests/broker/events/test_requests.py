@@ -163,7 +163,7 @@ def test_a_snapshot_keeps_streams_and_event_ids(monkeypatch: pytest.MonkeyPatch)
     for number in range(30):
         store.append(["a", number - 1, ids(number)])
     host = store.client.host
-    store.cluster.until(lambda: host.partition(store.group)._snapshot_index >= 20, "a snapshot")
+    store.cluster.until(lambda: host.partition(store.group).snapshot_index >= 20, "a snapshot")
     store.cluster.kill(host)
     host.start()
     store.client = store.of(store.cluster.elect(store.group))
@@ -189,7 +189,7 @@ def test_an_index_survives_a_restart_from_a_snapshot(
     host.alive.events._indexer._index = Index(str(tmp_path / "streams.sqlite"))
     for number in range(30):
         store.append(["a", number - 1, ids(number)])
-    store.cluster.until(lambda: host.partition(store.group)._snapshot_index >= 20, "a snapshot")
+    store.cluster.until(lambda: host.partition(store.group).snapshot_index >= 20, "a snapshot")
     assert store.read("a")[0] == 29
     store.cluster.kill(host)
     host.start()

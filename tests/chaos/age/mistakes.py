@@ -6,6 +6,7 @@ import asyncio
 import itertools
 
 from aegis_cluster.broker.groups.forgetting import Forgetting
+from aegis_cluster.broker.replica.settled import Settled
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.transactions import coordinator
@@ -97,7 +98,11 @@ def expired_segments_stay_on_the_disk(patch):
 
 
 def tombstones_never_expire(patch):
-    patch.setattr(Compaction, "_held_by_all", lambda *_: 0)
+    patch.setattr(Settled, "timed", lambda self, *_: self)
+
+
+def a_compacted_topic_grows_with_every_write(patch):
+    patch.setattr(Compaction, "_shrinks", False)
 
 
 def the_files_of_deleted_topics_stay(patch):

@@ -80,6 +80,11 @@ MISTAKES = [
         Plan(nodes=1, residents=(residents.Table,)),
         "disk: cluster: records of prices",
     ),
+    (
+        planted.a_compacted_topic_grows_with_every_write,
+        Plan(nodes=1, residents=(residents.Table,)),
+        "disk: node 1: bytes of segments of prices",
+    ),
     (planted.the_files_of_deleted_topics_stay, TOPICS, "files: node 1: .*/removed/"),
     (planted.removed_segments_stay_open, READER, "descriptors: node 1: segments of news"),
     (planted.each_reader_leaves_a_connection, TOPICS, "descriptors: host: sockets"),

@@ -1,0 +1,121 @@
+"""How far all replicas of a partition are compacted, as its leader has written it into the log.
+
+The idea: each replica compacts its own files, at its own time. But a tombstone, the marker of an
+aborted transaction and the term of an old frame are needed as long as *any* replica has the records
+or lacks the frames that they are about. So they only go once such a frame says that none does;
+`upkeep/settling.py` writes it.
+
+The rule it protects: a replica that was not asked does not go on with the log that it has.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgpack
+
+from aegis_cluster.broker.replica.fold import FoldLoader
+from aegis_cluster.errors import CorruptLog
+from aegis_cluster.ids import LogIndex, RecordOffset
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from aegis_cluster.broker.replica.log_time import LogTime
+    from aegis_cluster.broker.replica.producers import ProducerTable
+    from aegis_cluster.wire.batch import BatchHeader
+    from aegis_cluster.wire.frame import FrameHeader
+    from aegis_cluster.wire.markers import Marker
+
+SETTLED: Final = "settled"
+"""The key in the payload of a POSITION frame, and the name in a snapshot."""
+STEPS: Final = 4
+"""Tombstones begin their time in groups, at most this many within it. Each group costs a pass."""
+
+
+class Settled(NamedTuple):
+    """What holds for every member of a partition.
+
+    held: each has applied the frames up to this index, and has them on disk.
+    clean_to: below this offset, none has a record that is aborted, or replaced by one below it.
+    nodes: the members that have said so.
+    waiting: offsets, each with the time since which the tombstones below it hide nothing.
+    expired_to: tombstones below this offset have stayed for their time.
+    """
+
+    held: LogIndex
+    clean_to: RecordOffset
+    nodes: tuple[int, ...]
+    waiting: tuple[tuple[RecordOffset, int], ...]
+    expired_to: RecordOffset
+
+    def encode(self) -> bytes:
+        """Return the payload of its frame."""
+        return bytes(msgpack.packb({SETTLED: self}))
+
+    def timed(self, last_tombstone: int | None, time: LogTime, kept_ms: int) -> Settled:
+        """Return it with the time of new tombstones begun, and that of old ones ended."""
+        waiting, expired_to = self.waiting, self.expired_to
+        while waiting and time.age(waiting[0][1]) >= kept_ms:
+            expired_to, waiting = waiting[0][0], waiting[1:]
+        counted_to = waiting[-1][0] if waiting else expired_to
+        has_new = last_tombstone is not None and counted_to <= last_tombstone
+        is_due = not waiting or time.age(waiting[-1][1]) >= kept_ms // STEPS
+        if has_new and is_due and counted_to < self.clean_to:
+            waiting = (*waiting, (self.clean_to, time.now()))
+        return self._replace(waiting=waiting, expired_to=expired_to)
+
+    def passes_over(self, node: int, before: Settled) -> bool:
+        """Whether it says more than `before` about the members, without having asked this one."""
+        is_news = self.held != before.held or self.clean_to != before.clean_to
+        return is_news and node not in self.nodes
+
+
+NOTHING_SETTLED: Final = Settled(LogIndex(0), RecordOffset(0), (), (), RecordOffset(0))
+
+
+class SettledFold:
+    """Keeps the newest of these frames; see `Fold`."""
+
+    def __init__(self, producers: ProducerTable) -> None:
+        self.committed = NOTHING_SETTLED
+        self._producers = producers
+
+    def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
+        values = msgpack.unpackb(data).get(SETTLED) if batch is None else None
+        if values is not None:
+            self.committed = _settled_from(values)
+            self._producers.forget_below(self.committed.clean_to)
+
+    def transaction_ended(self, header: FrameHeader, marker: Marker) -> None:
+        return
+
+    def leadership_lost(self) -> None:
+        return
+
+    def slices(self) -> Iterator[list[Any]]:
+        return iter([] if self.committed == NOTHING_SETTLED else [list(self.committed)])
+
+    def loader(self) -> FoldLoader:
+        loaded = [NOTHING_SETTLED]
+        return FoldLoader(
+            lambda piece: loaded.append(_settled_from(piece)), partial(self._replace, loaded)
+        )
+
+    def _replace(self, loaded: list[Settled]) -> None:
+        self.committed = loaded[-1]
+
+
+def _settled_from(values: Any) -> Settled:
+    try:
+        held, clean_to, nodes, waiting, expired_to = values
+        return Settled(
+            LogIndex(int(held)),
+            RecordOffset(int(clean_to)),
+            tuple(int(node) for node in nodes),
+            tuple((RecordOffset(int(offset)), int(time_ms)) for offset, time_ms in waiting),
+            RecordOffset(int(expired_to)),
+        )
+    except (TypeError, ValueError) as error:
+        raise CorruptLog(f"What compaction has settled is malformed: {error}.") from error

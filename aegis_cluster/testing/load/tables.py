@@ -1,0 +1,114 @@
+"""A compacted topic whose keys come and go, in transactions too, while readers begin anew.
+
+The rule it protects: a reader that gets from the start to the end within the tombstones' time has
+no key that was deleted before it began, and no aborted value. `simulator/tables.py` checks that the
+files of each replica give the same table as all that was ever committed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.broker.upkeep import compaction
+from aegis_cluster.client.message import Message, Offset
+from aegis_cluster.testing.load.workload import Workload
+from aegis_cluster.testing.simulator.scheduler import MS, SECOND
+
+if TYPE_CHECKING:
+    from aegis_cluster.engine import StreamingEngine
+
+TOPIC: Final = "table"
+TOMBSTONE_MS: Final = 1_500
+IN_TIME_US: Final = TOMBSTONE_MS * MS * 2 // 3
+"""The clock of a log may run faster than that of a reader."""
+ABORTED: Final = "aborted"
+PADDING: Final = "." * 100
+
+
+class _ChangedItsMindError(Exception):
+    """Aborts a transaction."""
+
+
+class Tables(Workload):
+    """A writer, a writer of transactions, and a slow reader."""
+
+    troubles = ("pause", "close")
+    longer_us = 2 * SECOND
+    knobs = ((compaction, "EVERY_MS", 150), (compaction, "SEGMENT_BYTES", 1_500))
+
+    async def prepare(self, engine: StreamingEngine) -> None:
+        await engine.create_topic(
+            TOPIC, cleanup="compact", tombstone_retention=f"{TOMBSTONE_MS}ms", partitions=1
+        )
+
+    def begin(self) -> None:
+        self._numbers = itertools.count()
+        self._deleted: set[str] = set()
+        """The keys whose only value and whose tombstone are both acknowledged."""
+        self._end = 0
+        self.counts["tables_read"] = 0
+        self.keep("writer", self._write)
+        self.keep("teller", self._tell)
+        self.keep("reader", self._read_again)
+
+    async def _write(self, engine: StreamingEngine) -> None:
+        passing: list[str] = []
+        while not self.is_calm:
+            number = next(self._numbers)
+            if passing and self.rng.random() < 0.25:
+                key = passing.pop(0)
+                stored = await engine.publish(TOPIC, None, key=key, timeout=3)
+                self._deleted.add(key)
+            else:
+                key = f"once-{number}" if self.rng.random() < 0.3 else f"price-{number % 3}"
+                stored = await engine.publish(TOPIC, f"{number}{PADDING}", key=key, timeout=3)
+                passing += [key] if key.startswith("once") else []
+            self._end = max(self._end, stored.offset + 1)
+            await asyncio.sleep(self.rng.random() / 25)
+
+    async def _tell(self, engine: StreamingEngine) -> None:
+        async with engine.producer(transactional_id="table", transaction_timeout="2s") as producer:
+            while not self.is_calm:
+                number, aborts = next(self._numbers), self.rng.random() < 0.4
+                with suppress(_ChangedItsMindError):
+                    async with producer.transaction() as block:
+                        for key in (f"account-{number % 2}", f"entry-{number % 20}"):
+                            value = ABORTED if aborts else str(number)
+                            await (await block.send(TOPIC, Message(key=key, payload=value)))
+                        if aborts:
+                            raise _ChangedItsMindError
+                await asyncio.sleep(self.rng.random() / 10)
+
+    async def _read_again(self, engine: StreamingEngine) -> None:
+        while not self.is_calm:
+            await self._read(engine, pause_s=self.rng.choice((0, 0.6)))
+            await asyncio.sleep(0.1)
+
+    async def _read(self, engine: StreamingEngine, pause_s: float) -> None:
+        """Read up to the present end. After a pause, go on with what the log has by then."""
+        began_us, deleted, end = self.now_us, set(self._deleted), self._end
+        table: dict[object, object] = {}
+        position, pause_at = 0, self.rng.randint(0, end)
+        async with engine.subscribe(TOPIC, start=Offset.EARLIEST) as reader:
+            while position < end:
+                for message in await reader.poll(5, timeout=0.2):
+                    if message.payload == ABORTED or message.offset < position:
+                        self.broken(
+                            f"a reader at {position} got {message.offset}: {message.payload}"
+                        )
+                    table[message.key], position = message.payload, message.offset + 1
+                if pause_s and position > pause_at:
+                    await asyncio.sleep(pause_s)
+                    await reader.seek(0, position)
+                    pause_s = 0
+                if self.now_us - began_us >= IN_TIME_US:
+                    return
+        self.counts["tables_read"] += 1
+        for key in sorted(key for key in deleted if table.get(key) is not None):
+            self.broken(f"a reader of the table has {key}, which was deleted before it began")
+
+    async def finish(self, engine: StreamingEngine) -> None:
+        await self.until(lambda: not self.under_way)

@@ -1,0 +1,202 @@
+"""A compacted partition is as small as its keys on every replica, whichever of them were away."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from aegis_cluster.broker.replica.partition import JOINING
+from aegis_cluster.broker.upkeep import compaction
+from aegis_cluster.storage.files.snapshot import snapshot_path
+from aegis_cluster.wire.batch import encode_batch
+from aegis_cluster.wire.frame import FrameKind, iter_frames
+from tests.broker.harness import SMALL, Client, Cluster
+from tests.broker.test_compaction import (
+    COMPACTED,
+    KEYS,
+    VALUE,
+    Feed,
+    all_have,
+    pass_time,
+    settled,
+    stored,
+    values,
+)
+from tests.broker.test_finalizing import finalize
+from tests.broker.test_repair import lead_with
+from tests.broker.test_retention import holds_there
+
+LIMITS = replace(SMALL, segment_bytes=40_000)
+
+
+@pytest.fixture
+def feed():
+    return new_feed()
+
+
+def new_feed(*, is_finalized=True):
+    cluster = Cluster(limits=LIMITS)
+    if is_finalized:
+        finalize(cluster)
+    return Feed(cluster, cluster.topic(settings=COMPACTED).partitions[0].group)
+
+
+def closed_kinds(host, group):
+    log = host.partition(group).log
+    end = log.segments[-1].header.before.index
+    return [one.kind for _, one in iter_frames(log.read_range(1, end, 10**7).data)] if end else []
+
+
+def is_small(host, group):
+    kinds = closed_kinds(host, group)
+    is_joined = len(host.partition(group).log.segments) == 2
+    return is_joined and FrameKind.GAP in kinds and kinds.count(FrameKind.DATA) <= KEYS + 1
+
+
+def shrink(feed):
+    feed.cluster.until(all_have(feed.cluster, feed.group, is_small), "all replicas shrink", 1_000)
+
+
+def settle(feed):
+    def is_settled(host, group):
+        partition = host.partition(group)
+        return partition.settled.clean_to >= partition.log.segments[-1].header.before.offset
+
+    shrink(feed)
+    feed.cluster.until(all_have(feed.cluster, feed.group, is_settled), "it is settled", 1_000)
+
+
+def test_a_topic_shrinks_after_finalize_without_another_write():
+    feed = new_feed(is_finalized=False)
+    cluster, group = feed.cluster, feed.group
+    feed.fill(60)
+    cluster.until(all_have(cluster, group), "all compact")
+    pass_time(cluster, 3 * compaction.EVERY_MS)
+    for host in cluster.alive:
+        assert set(closed_kinds(host, group)) == {FrameKind.NOOP, FrameKind.DATA}
+        assert len(host.partition(group).log.segments) > 4
+        assert not host.partition(group).settled.held
+    finalize(cluster)
+    shrink(feed)
+    assert [values(host, group) for host in cluster.alive] == [feed.wanted] * 3
+
+
+def test_a_replica_that_was_away_keeps_its_vote_and_knows_the_producers(feed):
+    cluster, group = feed.cluster, feed.group
+    feed.fill(7)
+    away = cluster.followers(group)[0]
+    cluster.kill(away)
+    once = encode_batch([(1, b"key-0", b"", [])], producer_id=8, producer_epoch=0, base_sequence=0)
+    offset = Client(cluster, cluster.elect(group)).stored(group, once)
+    for number in range(50):
+        data = encode_batch([(1, b"key-%d" % (number % KEYS), VALUE, [])])
+        Client(cluster, cluster.elect(group)).stored(group, data)
+        if number == 20:
+            lead_with(cluster, cluster.followers(group)[0], group)
+    shrink(feed)
+    assert offset not in stored(cluster.elect(group), group)
+    away.start()
+
+    def has_caught_up():
+        assert not away.partition(group).replica.damaged
+        return holds_there(away, cluster, group)
+
+    cluster.until(has_caught_up, "it catches up")
+    cluster.power_off(away, random.Random(1))
+    away.start()
+    cluster.until(has_caught_up, "it has the state on its disk")
+    lead_with(cluster, away, group)
+    assert Client(cluster, away).stored(group, once) == offset, "a repeat is known"
+
+
+def test_terms_are_forgotten_and_a_new_member_copies_what_is_left(feed):
+    cluster, group = feed.cluster, feed.group
+    for _ in range(6):
+        feed.fill(8)
+        lead_with(cluster, cluster.followers(group)[0], group)
+    feed.fill(20)
+    settle(feed)
+    for host in cluster.alive:
+        partition = host.partition(group)
+        assert len(partition.log.term_runs()) == len(partition.replica.log.term_runs) == 1
+    new = cluster.followers(group)[0]
+    cluster.wipe(new.key.node)
+    new.start()
+    states = set()
+
+    def has_joined():
+        if partition := new.alive.manager.partitions.get(group):
+            states.add(partition.damage)
+            assert not new.alive.repairs.report()
+        return partition and partition.replica.is_voter and holds_there(new, cluster, group)
+
+    cluster.until(has_joined, "a new member gets the rest", 1_000)
+    assert states == {None, JOINING}
+    lead_with(cluster, new, group)
+    feed.put(b"key-0", b"new")
+    assert values(new, group) == feed.wanted
+
+
+def test_a_replica_that_was_not_asked_copies_its_log_anew(feed):
+    """A former member may return with values whose tombstones are gone."""
+    cluster, group = feed.cluster, feed.group
+    feed.fill(30)
+    settle(feed)
+    leader, (other, former) = cluster.elect(group), cluster.followers(group)
+    partition = leader.partition(group)
+    nodes = (leader.key.node, other.key.node)
+    partition.append_position(
+        partition.settled._replace(held=partition.applied, nodes=nodes).encode()
+    )
+    cluster.until(lambda: former.partition(group).damage == JOINING, "it notices")
+    cluster.until(settled(cluster, group), "it is back", 1_000)
+    assert [host.store.installs(group) for host in (leader, other, former)] == [0, 0, 1]
+
+
+def test_a_replica_with_gaps_and_without_its_snapshot_is_rebuilt(feed):
+    cluster, group = feed.cluster, feed.group
+    feed.fill(30)
+    settle(feed)
+    host = cluster.followers(group)[0]
+    path = snapshot_path(host.partition(group).log.directory)
+    cluster.kill(host)
+    host.disk.remove(path)
+    host.start()
+    cluster.until(lambda: "snapshot is missing" in str(host.partition(group).damage), "it notices")
+    cluster.until(settled(cluster, group), "it is rebuilt", 1_000)
+
+
+@pytest.mark.parametrize("is_finalized", [True, False])
+def test_an_old_tombstone_stays_for_its_time_after_its_first_pass(is_finalized):
+    feed = new_feed(is_finalized=is_finalized)
+    cluster, group = feed.cluster, feed.group
+    feed.put(b"gone", b"value")
+    feed.put(b"gone", None)
+    cluster.now_ms += 3 * COMPACTED.tombstone_retention_ms
+    cluster.tick(20)
+    feed.fill(20)
+    cluster.until(lambda: all(0 not in stored(one, group) for one in cluster.alive), "a pass")
+    passed_ms = cluster.now_ms
+    pass_time(cluster, 3 * compaction.EVERY_MS)
+    for host in cluster.alive if is_finalized else ():
+        cluster.kill(host)
+        host.start()
+        cluster.until(settled(cluster, group), "it is back")
+        lead_with(cluster, host, group)
+    cluster.now_ms = passed_ms + COMPACTED.tombstone_retention_ms - 8_000
+    pass_time(cluster, 7_000)
+    assert all(1 in stored(host, group) for host in cluster.alive)
+    hosts = cluster.alive if is_finalized else [cluster.elect(group)]
+    cluster.until(lambda: all(1 not in stored(one, group) for one in hosts), "now it goes", 300)
+
+
+def test_a_large_last_segment_is_compacted_once_writes_have_stopped(feed, monkeypatch):
+    monkeypatch.setattr(compaction, "QUIET_BYTES", 1_000)
+    feed.fill(23)
+    feed.cluster.until(
+        all_have(feed.cluster, feed.group, lambda host, group: len(stored(host, group)) == KEYS),
+        "only the latest records are left",
+        1_000,
+    )
