@@ -52,6 +52,7 @@ from aegis_cluster.wire.descriptions import (
     topic_from_fields,
 )
 from aegis_cluster.wire.frame import check_frame, decode_header, encode_data_frame, iter_frames
+from aegis_cluster.wire.gap import Gap, encode_gap, without_gaps
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.messages import base
 from aegis_cluster.wire.payload import decode_key, decode_payload
@@ -239,7 +240,7 @@ DECODERS: Final[dict[str, Decoder]] = {
     "package": Decoder(
         decode_package,
         WIRE,
-        [encode_package(PACKAGE)],
+        [encode_package(PACKAGE), encode_package(PACKAGE._replace(marks=[[1, 2, 3, {"a": 4}]]))],
         packed([*PACKAGE[:7], [MEMBERS, []]]),
     ),
     "node": Decoder(_fields(node_from_fields), WIRE, [encode_fields(NODE)], packed(NODE)),
@@ -256,6 +257,17 @@ DECODERS: Final[dict[str, Decoder]] = {
     "batch": Decoder(decode_batch, FILE, BATCHES, forged_batch),
     "frame": Decoder(decode_header, FILE, [FRAME]),
     "frames": Decoder(_all_frames, FILE, [FRAME * 3]),
+    "gap": Decoder(
+        lambda data: without_gaps(GroupId(1), data),
+        FILE,
+        [
+            encode_gap(
+                GroupId(1),
+                Gap(LogIndex(1), bytes(8), RecordOffset(0), RecordOffset(9)),
+                decode_header(FRAME),
+            )
+        ],
+    ),
     "payload": Decoder(
         lambda data: decode_payload(data, [("aegis", b"j")]),
         FILE,

@@ -11,10 +11,12 @@ import json
 import sys
 from typing import TYPE_CHECKING
 
+from aegis_cluster.broker.replica.settled import Settled
 from aegis_cluster.errors import NotLeader
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.codes import error_to_reply
-from aegis_cluster.wire.frame import FrameKind
+from aegis_cluster.wire.frame import FrameKind, decode_header
+from aegis_cluster.wire.gap import Gap, encode_gap
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.partitioner import murmur2, partition_for
 from aegis_cluster.wire.payload import encode_key, encode_payload
@@ -36,6 +38,7 @@ GOLDEN_KINDS = [
     FrameKind.LOG_START,
     FrameKind.DATA,
 ]
+GOLDEN_SETTLED = Settled(90, 70, (1, 2, 3), ((60, 1_700_000_000_000),), 40)
 GOLDEN_HELLO = Hello(1, "peer", "c1f2", 2, "inc-7", "boot-9", 1, 2, "0.2.0")
 GOLDEN_PAYLOADS: list[Payload] = [
     None,
@@ -75,6 +78,9 @@ def messages() -> dict[str, list[Part]]:
 def golden_files() -> dict[str, bytes]:
     """Return the name and content of every golden file of the wire formats."""
     files = {"frames-v1.bin": b"".join(log_of(GOLDEN_GROUP, GOLDEN_KINDS))}
+    first, *_, last = map(decode_header, log_of(GOLDEN_GROUP, GOLDEN_KINDS))
+    files["gap-v1.bin"] = encode_gap(GOLDEN_GROUP, Gap(2, first.chain, 0, 77), last)
+    files["settled-v1.bin"] = GOLDEN_SETTLED.encode()
     for name in COMPRESSIONS:
         batch = encode_batch(
             ROWS, producer_id=77, producer_epoch=2, base_sequence=5, compression=name

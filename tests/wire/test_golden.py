@@ -7,11 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from aegis_cluster.broker.replica.producers import ProducerTable
+from aegis_cluster.broker.replica.settled import SettledFold
 from aegis_cluster.errors import NotLeader
 from aegis_cluster.ids import GroupId
 from aegis_cluster.wire.batch import batch_header, decode_batch
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.frame import CHAIN_START, check_frame, frame_annotation, iter_frames
+from aegis_cluster.wire.gap import check_received, decode_gap
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.payload import decode_key, decode_payload
 from aegis_cluster.wire.protocol import Api, decode_reply, decode_request
@@ -57,6 +60,16 @@ def test_golden_frames_can_be_read() -> None:
         kinds.append(header.kind)
         chain = header.chain
     assert kinds == golden.GOLDEN_KINDS
+
+
+def test_the_golden_frames_of_compaction_can_be_read() -> None:
+    first, *_, last = (one for _, one in iter_frames((GOLDEN / "frames-v1.bin").read_bytes()))
+    gap = (GOLDEN / "gap-v1.bin").read_bytes()
+    header = check_received(GroupId(golden.GOLDEN_GROUP), gap, 0, 2, first.chain)
+    assert (header.index, header.chain, decode_gap(gap, header).end_offset) == (5, last.chain, 77)
+    fold = SettledFold(ProducerTable())
+    fold.apply(header, None, memoryview((GOLDEN / "settled-v1.bin").read_bytes()))
+    assert fold.committed == golden.GOLDEN_SETTLED
 
 
 def parts_of(name: str) -> list[bytes]:

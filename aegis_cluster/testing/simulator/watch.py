@@ -353,7 +353,7 @@ class ReplicaWatch:
                 continue
             end = partition.last_stable_offset
             stored = [data for _, data in _read(partition, 1, partition.applied)]
-            have = table_of(stored, partition.state.producers.aborted, end)
+            have = table_of(stored, partition.state.producers._aborted, end)
             want = table_of(committed, aborted_in(committed), end)
             if differences := sorted(map(str, have.items() ^ want.items())):
                 wrong.append(f"compaction: node {node.number} is wrong about {differences[0]}")

@@ -13,7 +13,7 @@ from aegis_cluster.testing.simulation import Verdict
 from aegis_cluster.testing.simulator.scheduler import Scheduler
 from chaos import __main__ as command
 from chaos import soak
-from chaos.age.findings import Finding
+from chaos.age.findings import KNOWN, Finding
 from chaos.age.growth import growing, keeps_rising
 from chaos.age.memory import held
 from chaos.age.run import AgeReport
@@ -90,6 +90,7 @@ def test_the_command_names_known_faults_and_fails_on_others(monkeypatch, capsys)
         finally:
             logging.disable(logging.NOTSET)
 
+    monkeypatch.setitem(KNOWN, "a compacted topic grows with every write", "disk: .* of prices")
     monkeypatch.setattr(resource, "setrlimit", lambda *_: None)
     monkeypatch.setattr(soak.old_age, "run_seed", run_seed)
     code, said = run("2")

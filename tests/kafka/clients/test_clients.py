@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
+from aiokafka import AIOKafkaConsumer
 from confluent_kafka import Consumer, Producer, TopicPartition
 from kafka.net.inet import KafkaNetSocket
 
@@ -22,6 +24,7 @@ from tests.kafka.clients.programs import (
     Kcat,
     Record,
 )
+from tests.kafka.compacted import compacted_topic
 from tests.kafka.wire import Wire
 from tests.waiting import wait_until
 
@@ -170,6 +173,27 @@ def test_it_reads_only_what_is_committed(client, topic):
         send(producer, topic, flights(origin))
         (producer.abort_transaction if origin == "aborted" else producer.commit_transaction)(100)
     assert sorted(client.read(topic, topic, 40)) == sorted(flights("FRA") + flights("JFK"))
+
+
+@pytest.fixture(scope="module")
+def table(kafka_module):
+    """The rows of the topic `table`, which confluent-kafka has read all through its compaction."""
+    return sorted(compacted_topic(kafka_module.bootstrap_servers, "table").items())
+
+
+def test_it_reads_a_compacted_topic_to_its_end(client, topic, table):
+    assert sorted(one[:2] for one in client.read("table", topic, len(table))) == table
+
+
+@pytest.mark.clients
+def test_aiokafka_reads_a_compacted_topic_to_its_end(kafka_module, table):
+    async def read():
+        options = {"auto_offset_reset": "earliest", "isolation_level": "read_committed"}
+        address = kafka_module.bootstrap_servers
+        async with AIOKafkaConsumer("table", bootstrap_servers=address, **options) as consumer:
+            return [await consumer.getone() for _ in table]
+
+    assert sorted((one.key.decode(), one.value.decode()) for one in asyncio.run(read())) == table
 
 
 @pytest.mark.parametrize("client", each(KafkaPython, Kcat, FranzGo, Java), indirect=True)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.kafka.clients.programs import run
+from tests.kafka.compacted import compacted_topic
 from tests.kafka.pipelines.flink import JARS
 from tests.needs import needs
 
@@ -41,6 +42,25 @@ def test_a_framework_of_python_counts_late_flights(kafka, lines, tmp_path, progr
     (tmp_path / "flights.csv").write_text("\n".join(lines))
     said = run(FRAMEWORKS, HERE / program, kafka.bootstrap_servers, "flights.csv", cwd=tmp_path)
     assert json.loads(said) == late_by_carrier(lines)
+
+
+@pytest.fixture(scope="module")
+def table(kafka_module):
+    return compacted_topic(kafka_module.bootstrap_servers, "table")
+
+
+@needs("clients", "FastStream and Quix Streams", FRAMEWORKS.exists)
+@pytest.mark.parametrize("framework", ["faststream", "quix"])
+def test_a_framework_of_python_reads_a_compacted_topic(kafka_module, table, tmp_path, framework):
+    arguments = (framework, kafka_module.bootstrap_servers, "table", str(len(table)))
+    assert json.loads(run(FRAMEWORKS, HERE / "with_table.py", *arguments, cwd=tmp_path)) == table
+
+
+@needs("clients", "Flink", JARS.exists)
+def test_flink_reads_a_compacted_topic_to_its_end(kafka_module, table):
+    java = ("java", "-XX:TieredStopAtLevel=1", "-cp", f"{JARS}/*", HERE / "ReadTable.java")
+    said = run(*java, kafka_module.bootstrap_servers, "table")
+    assert sorted(said.split()) == sorted(table.values())
 
 
 @needs("clients", "Flink", JARS.exists)
