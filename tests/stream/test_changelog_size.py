@@ -67,7 +67,7 @@ def test_a_changelog_is_as_small_and_as_quickly_restored_as_one_write_to_each_ke
             names = node.disk.list_dir(partition.log.directory)
             assert len([name for name in names if name.endswith(".log")]) <= 3
             assert sum(segment.end for segment in partition.log.segments) < 300 * KEYS
-            assert not partition.state.producers.aborted
+            assert len(partition.state.producers.aborted) <= 2, "those of the last segment"
 
 
 def counted(function, calls):

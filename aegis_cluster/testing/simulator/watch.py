@@ -352,7 +352,7 @@ class ReplicaWatch:
             if partition.applied != known.last or partition.log_start_offset:
                 continue
             end = partition.last_stable_offset
-            stored = [data for _, data in _read(partition, 1, partition.applied)]
+            stored = [data for _, data in _read(partition, partition.log.first_index, known.last)]
             have = table_of(stored, partition.state.producers._aborted, end)
             want = table_of(committed, aborted_in(committed), end)
             if differences := sorted(map(str, have.items() ^ want.items())):
