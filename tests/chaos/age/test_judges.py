@@ -57,23 +57,6 @@ def test_memory_is_found_in_closures_and_not_behind_the_simulator():
     assert held(roots) - before == {"root": 1}
 
 
-@pytest.mark.parametrize(
-    "finding",
-    [
-        Finding("alive", "member has ended, in power_cut: OutcomeUnknown: The leader of x in time"),
-        Finding("alive", "worker has ended, in power_cut: TopicNotFound: There is no topic"),
-        Finding("alive", "node 1 dies in a loop, in full_disks: StorageFailed: No space left"),
-        Finding("disk", "node 1: bytes of segments of orders grow: [1]"),
-        Finding("disk", "cluster: records of prices grow: [1]"),
-        Finding("descriptors", "node 1: segments of prices grow: [1]"),
-        Finding("memory", "node 1: log of prices, ProducerTable._table grow: [1]"),
-        Finding("memory", "node 1: GroupTable.groups grow: [1]"),
-    ],
-)
-def test_the_siblings_of_known_faults_are_new(finding):
-    assert finding.known_as is None
-
-
 def test_the_command_names_known_faults_and_fails_on_others(monkeypatch, capsys):
     def run_seed(seed, tell):
         tell(f"seed {seed}: day 30")

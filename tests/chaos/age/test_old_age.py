@@ -15,10 +15,6 @@ from chaos.age.run import run_seed
 pytestmark = pytest.mark.simulation
 
 
-class StillThere(AssertionError):
-    """A known fault has shown."""
-
-
 @pytest.fixture(scope="module")
 def reports():
     logging.disable(logging.CRITICAL)
@@ -56,17 +52,9 @@ def test_nodes_gateways_and_clients_are_all_counted(reports):
         assert owners["tasks"] >= {"gateway", *clients}
 
 
-@pytest.mark.parametrize(
-    "fault",
-    [
-        pytest.param(fault, marks=pytest.mark.xfail(strict=True, raises=StillThere, reason=fault))
-        for fault in KNOWN
-    ],
-)
-def test_it_is_not_true_that(reports, fault):
-    shown = [str(one) for report in reports for one in report.findings if one.known_as == fault]
-    if shown:
-        raise StillThere(shown)
+def test_a_fault_that_no_longer_shows_is_not_listed_as_known(reports):
+    shown = {one.known_as for report in reports for one in report.findings}
+    assert shown - {None} == set(KNOWN)
 
 
 @pytest.mark.usefixtures("quiet")
