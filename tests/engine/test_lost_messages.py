@@ -163,6 +163,26 @@ def test_a_running_consumer_hears_of_a_loss_long_before_the_job_is_due(run):
     run(work)
 
 
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_lost_jobs_that_are_put_off_are_skipped_at_once(world, run, monkeypatch, fails_over):
+    """Until they are due, they would hold back their key, and take all room."""
+    monkeypatch.setattr(dispatcher, "SUBSCRIPTION_UNSETTLED_MAX", 2)
+
+    async def work(engine):
+        await engine.create_topic("jobs")
+        await engine.publish_many("jobs", ["later", "later", "now"], ["a", "b", "a"])
+        async with queue(engine, ordered=True) as jobs:
+            await jobs.nack([await anext(jobs), await anext(jobs)], delay=86_400)
+        await delete_records(engine, 2)
+        if fails_over:
+            await restart(world)
+        async with queue(engine, ordered=True, lost="skip") as jobs:
+            assert [job.payload for job in await jobs.poll(timeout=5)] == ["now"]
+        assert await counts(engine) == (2, 2, 1)
+
+    run(work)
+
+
 def test_settled_messages_among_lost_ones_do_not_count(world, run):
     async def work(engine):
         await fill(engine, *range(4))

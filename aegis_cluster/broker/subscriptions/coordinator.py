@@ -29,13 +29,14 @@ from aegis_cluster.broker.subscriptions.commands import (
     Replay,
     Reset,
     Rules,
+    Run,
     Settle,
     key_of,
 )
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.subscriptions.lanes import draw
 from aegis_cluster.broker.subscriptions.losses import Losses, losses_below
-from aegis_cluster.broker.subscriptions.settling import settle
+from aegis_cluster.broker.subscriptions.settling import add_runs, settle
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold, created
 from aegis_cluster.errors import (
     AegisError,
@@ -306,6 +307,11 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         partition = self._logs_of(key.topic).get(log)
         if partition is None:
             raise NotReady(f"No partition of {key.topic} known here has log {log} (yet).")
+        if request.lost and (gone := live.dispatcher.give_up_delayed(log, request.end)):
+            done: list[Run] = []
+            add_runs(done, log, gone)
+            self._append(live, [Settle(key, done=tuple(done), lost=len(gone))])
+            self._serve(live)
         has_room = live.dispatcher.ready < SUBSCRIPTION_READY_MAX
         if (
             request.end > request.first

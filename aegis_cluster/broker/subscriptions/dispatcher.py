@@ -368,6 +368,17 @@ class Dispatcher:
             if self.state.of(log).open[offset].at_ms
         ]
 
+    def give_up_delayed(self, log: GroupId, below: int) -> list[int]:
+        """Release the delayed messages below an offset, and return their offsets in order. The
+        command that settles them follows."""
+        gone = sorted(offset for _, one, offset in self._delayed if one == log and offset < below)
+        if gone:
+            self._delayed = [one for one in self._delayed if one[1] != log or one[2] >= below]
+            heapify(self._delayed)
+        for offset in gone:
+            self._ready.free(log, offset, self.state.of(log).open[offset].key)
+        return gone
+
     def shorten_delays(self, ms: int) -> None:
         """Count time that has passed while the coordinator's own clock stood still."""
         self._delayed = [(due_ms - ms, log, offset) for due_ms, log, offset in self._delayed]

@@ -49,7 +49,7 @@ def settle(
             case "ack":
                 for offset in held:
                     dispatcher.settled(log, offset)
-                _add_runs(found.done, log, held)
+                add_runs(found.done, log, held)
                 if mark.reason == LOST:
                     found.lost += len(held)
             case "extend":
@@ -76,7 +76,7 @@ def _forget_refusals_of_done(found: Outcome) -> None:
     refused, found.refused = found.refused, []
     for log, first, end in refused:
         left = [offset for offset in range(first, end) if (log, offset) not in done]
-        _add_runs(found.refused, log, left)
+        add_runs(found.refused, log, left)
 
 
 def _held(dispatcher: Dispatcher, mark: Mark, found: Outcome) -> list[int]:
@@ -87,11 +87,11 @@ def _held(dispatcher: Dispatcher, mark: Mark, found: Outcome) -> list[int]:
         held = [offset for offset in held if _may_say(dispatcher, mark.kind, log, offset)]
     if mark.kind == PARK:
         room = max(0, SUBSCRIPTION_PARKED_MAX - dispatcher.state.parked - len(found.parked))
-        _add_runs(found.crowded, log, held[room:])
+        add_runs(found.crowded, log, held[room:])
         del held[room:]
     if len(held) != end - first:
         kept = set(held)
-        _add_runs(found.refused, log, [o for o in range(first, end) if o not in kept])
+        add_runs(found.refused, log, [o for o in range(first, end) if o not in kept])
     return held
 
 
@@ -128,7 +128,8 @@ def _give_back(
         found.later.append(made)
 
 
-def _add_runs(runs: list[Run], log: GroupId, offsets: Sequence[int]) -> None:
+def add_runs(runs: list[Run], log: GroupId, offsets: Sequence[int]) -> None:
+    """Append rising offsets, and join neighbours."""
     for offset in offsets:
         last = runs[-1] if runs else None
         if last is not None and last.log == log and last.end == offset:

@@ -169,13 +169,16 @@ class Scout:
         if moved := dict(starts - self._starts):
             request = DescribeSubscription(*self._calls.key, tuple(sorted(moved.items())))
             progress = (await self._calls.ask(request, self._deadline())).progress
-            self._starts = {*(dict(self._starts) | moved).items()}
             for one in progress:
                 if one.lost_open:
+                    start = moved[one.partition]
                     what = f"{one.lost_open:,} of the delivered messages"
-                    self._notices.lost(one.partition, what, log_start=moved[one.partition])
+                    self._notices.lost(one.partition, what, log_start=start)
+                    if self._notices.skips_lost:
+                        await self._report(one.partition, start, start, [], b"", lost=True)
             if parked := sum(one.lost_parked for one in progress):
                 self._notices.lost_parked(parked)
+            self._starts = {*(dict(self._starts) | moved).items()}
 
     async def _report_batches(
         self, partition: int, end: int, batches: Sequence[RecordColumns]

@@ -189,7 +189,7 @@ class ReportMessages(SubscriptionRequest[Reported]):
     """Report which offsets in [first, end) of a log hold messages.
 
     keys: a hash of 4 bytes for each message's key, if the coordinator needs them. lost: retention
-    has removed these offsets, and the consumer skips them.
+    has removed all below `end`; skip these offsets, and earlier messages that are delayed.
     """
 
     api = Api.SUBSCRIPTION_REPORT
