@@ -35,7 +35,6 @@ from aegis_cluster.errors import (
     PeerViolation,
     Throttled,
     Unavailable,
-    WrongCluster,
 )
 from aegis_cluster.limits import (
     LEASE_HOLDER_SHARE,
@@ -200,8 +199,6 @@ class Leases:
                     unknown, failure = True, better(failure, error)
                 except (Unavailable, NotReady, Throttled) as error:
                     failure = better(failure, error)
-                except WrongCluster as error:  # another one has the address of a node that is down
-                    failure = better(failure, Unavailable(str(error)))
             await pause.wait()
         if unknown:
             raise OutcomeUnknown(f"No node could tell what became of the lease: {failure}")

@@ -33,12 +33,6 @@ def is_passing(error: BaseException) -> bool:
     return isinstance(error, OutcomeUnknown) or (isinstance(error, AegisError) and error.retriable)
 
 
-def is_away(error: AegisError) -> bool:
-    """Whether to ask another node, or this one again. While a node is down, one of another cluster
-    may have its address."""
-    return is_passing(error) or isinstance(error, WrongCluster)
-
-
 async def outlast(attempt: Callable[[], Awaitable[T]]) -> T:
     """Repeat an attempt for as long as its failures are passing ones."""
     while True:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster.client.connection.cluster import CONNECT_S, ClusterClient, Pause
-from aegis_cluster.client.connection.failures import better, is_away
+from aegis_cluster.client.connection.failures import better, is_passing
 from aegis_cluster.errors import (
     AegisError,
     NotLeader,
@@ -81,7 +81,7 @@ async def ask_leader(
         except AegisError as error:
             failure = error
             is_lost = isinstance(error, OutcomeUnknown)
-            if not is_away(error):
+            if not is_passing(error):
                 if is_unsure and not knows_repeats:
                     raise OutcomeUnknown(
                         f"The reply to an earlier try was lost, and now: {error}"

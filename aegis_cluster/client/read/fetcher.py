@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.seldom import Seldom
 from aegis_cluster.client.connection.cluster import CONNECT_S
-from aegis_cluster.client.connection.failures import is_away
+from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.link import reply_to
 from aegis_cluster.errors import (
     AegisError,
@@ -460,7 +460,7 @@ class Fetcher:
 
     def _failed(self, cursor: _Cursor, error: AegisError) -> None:
         """Handle the failure of a whole request. The leader may have died or changed."""
-        if not is_away(error):
+        if not is_passing(error):
             self._fail(error)
             return
         if isinstance(error, Throttled):

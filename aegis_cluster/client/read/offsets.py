@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import UNSET
 
 from aegis_cluster.client.connection.cluster import ClusterClient, Pause
-from aegis_cluster.client.connection.failures import better, is_away
+from aegis_cluster.client.connection.failures import better, is_passing
 from aegis_cluster.client.connection.leaders import why_no_leader
 from aegis_cluster.errors import (
     AegisError,
@@ -126,7 +126,7 @@ async def _ask(
     try:
         results = (await cluster.ask(leader.endpoint, request, until, connect_s=TRY_S)).results
     except AegisError as error:
-        if not is_away(error):
+        if not is_passing(error):
             raise
         for placed in partitions:
             metadata.forget_leader(placed.group)
