@@ -18,6 +18,7 @@ from aegis_cluster.client.connection.cluster import CONNECT_S, Pause
 from aegis_cluster.errors import AegisError, NotLeader, TopicNotFound, Unavailable
 from aegis_cluster.ids import GroupId, NodeId, is_internal_topic
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, read_only
+from aegis_cluster.kafka.rounds import Rounds
 from aegis_cluster.wire.descriptions import topic_from_fields
 from aegis_cluster.wire.messages.records import AskMetadata
 from aegis_cluster.wire.topic_rules import is_topic_name
@@ -33,7 +34,9 @@ if TYPE_CHECKING:
 ELECTION_S: Final = 0.3
 """The longest wait for partitions without a leader. A client that is told of none pauses longer."""
 ASK_S: Final = 0.25
-"""The longest wait for one shard's knowledge of leaders."""
+"""The longest wait for one shard's knowledge of leaders, for each `MANY_TOPICS`."""
+MANY_TOPICS: Final = 100
+"""Looks at so many topics are shared."""
 METADATA_S: Final = 5.0
 LANES: Final = 16
 """Links to each shard. It limits what it does for one link, and many clients share them."""
@@ -69,6 +72,7 @@ class Leaders:
         self._doubted: set[str] = set()
         """Topics to look at before their next request. They stay in the cluster's metadata, where
         absence means that there is no such topic."""
+        self._rounds = Rounds(gateway, self._look)
 
     async def topics(self, names: Sequence[str] | None) -> list[TopicInfo]:
         """Return those of the topics that exist now; None: all. Raises `Unavailable`."""
@@ -78,6 +82,15 @@ class Leaders:
         self, names: Sequence[str] | None, patience_s: float = ELECTION_S
     ) -> tuple[list[TopicInfo], dict[GroupId, Lead]]:
         """Return the topics as `topics` does, and the leaders of those partitions that have one."""
+        if names is not None and len(names) < MANY_TOPICS:
+            return await self._look(names, patience_s)
+        topics, leads = await self._rounds.join(names)
+        wanted = None if names is None else set(names)
+        return [info for info in topics if wanted is None or info.name in wanted], leads
+
+    async def _look(
+        self, names: Sequence[str] | None, patience_s: float = ELECTION_S
+    ) -> tuple[list[TopicInfo], dict[GroupId, Lead]]:
         deadline = self._cluster.now() + patience_s
         pause = Pause(deadline, first_s=0.005, longest_s=0.02)
         while True:
@@ -186,8 +199,10 @@ class Leaders:
 
     async def _ask(self, endpoint: str, names: Sequence[str] | None) -> Metadata | None:
         request = AskMetadata(self._cluster.metadata.index, None if names is None else list(names))
+        count = len(self._cluster.metadata.topics) if names is None else len(names)
+        wait_s = min(ASK_S * (1 + count // MANY_TOPICS), METADATA_S)
         with contextlib.suppress(AegisError):
-            return await self._cluster.ask(endpoint, request, self._cluster.now() + ASK_S)
+            return await self._cluster.ask(endpoint, request, self._cluster.now() + wait_s)
         return None
 
     def _learn(self, answer: Metadata) -> dict[GroupId, Lead]:

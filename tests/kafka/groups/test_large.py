@@ -7,11 +7,13 @@ from random import Random
 
 import pytest
 
+from aegis_cluster.broker.metadata.requests import MetadataRequests
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.groups import consumer_format
 from aegis_cluster.kafka.messages import groups as m
 from tests.kafka.groups.members import Member
 from tests.kafka.groups.test_requests import beat
+from tests.kafka.requests import metadata
 from tests.kafka.wire import ask_until, await_coordinators
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
@@ -82,3 +84,23 @@ def test_in_the_protocol_of_kip_848(broker, member):
     assert {one.member_id: one.subscribed_topic_names for one in found.members} == {
         one.name: sorted(subscription(number)) for number, one in enumerate(members)
     }
+
+
+def test_members_that_ask_for_their_topics_together_share_the_question(broker, member, monkeypatch):
+    asked, reply = [], MetadataRequests._reply
+
+    def noted(self, exchange, topics):
+        asked.extend([topics] if topics is None or len(topics) >= 100 else [])
+        reply(self, exchange, topics)
+
+    broker.engine.create_topic("refunds", partitions=1)
+    monkeypatch.setattr(MetadataRequests, "_reply", noted)
+    members = [member() for _ in range(20)]
+    requests = [metadata(("orders", "refunds")[n % 2], *NAMES[n : n + 100]) for n in range(20)]
+    for one, request in zip(members, requests, strict=True):
+        one.wire.send(request)
+    for one, request in zip(members, requests, strict=True):
+        found = one.wire.receive(request).topics
+        assert [topic.name for topic in found] == [topic.name for topic in request.topics]
+        assert [topic.name for topic in found if not topic.error_code] == [request.topics[0].name]
+    assert 1 <= len(asked) <= 5

@@ -1,0 +1,60 @@
+"""Lets requests about many topics share one question to the cluster.
+
+The idea: the members of a large group ask for the same topics at the same moment. One question for
+each would take longer than they wait, and they would all ask again. So one is under way at a time,
+and all who arrive meanwhile share the next.
+
+The rule it protects: nobody gets the answer to a question that was asked before they arrived.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from aegis_cluster.errors import AegisError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from aegis_cluster.kafka.gateway import Gateway
+
+T = TypeVar("T")
+
+NAMES_MAX: Final = 3_000
+"""More of the longest names would not fit a request, so all topics are asked for instead."""
+
+
+class Rounds(Generic[T]):
+    """ask: asks about these topics; None: about all."""
+
+    def __init__(
+        self, gateway: Gateway, ask: Callable[[Sequence[str] | None], Awaitable[T]]
+    ) -> None:
+        self._gateway = gateway
+        self._ask = ask
+        self._asking = asyncio.Lock()
+        self._next: asyncio.Task[T | AegisError] | None = None
+        self._names: set[str] | None = None
+        """The topics of the next round."""
+
+    async def join(self, names: Sequence[str] | None) -> T:
+        """Return an answer about at least these topics. Raises what `ask` does."""
+        if self._next is None:
+            self._next, self._names = self._gateway.start(self._run()), set()
+        if self._names is not None:
+            self._names.update(names or ())
+            if names is None or len(self._names) > NAMES_MAX:
+                self._names = None
+        answer = await asyncio.shield(self._next)
+        if isinstance(answer, AegisError):
+            raise answer
+        return answer
+
+    async def _run(self) -> T | AegisError:
+        async with self._asking:
+            names, self._next, self._names = self._names, None, None
+            try:
+                return await self._ask(None if names is None else sorted(names))
+            except AegisError as error:
+                return error
