@@ -30,6 +30,14 @@ def test_a_flood_of_violations_logs_a_few_lines_and_then_a_count(
     assert violations.count == 10_001
 
 
+def test_the_count_is_logged_at_a_stop(caplog: pytest.LogCaptureFixture) -> None:
+    violations = ViolationLog(logging.getLogger("test"), lambda: 0)
+    for _ in range(LINES_MAX + 2):
+        violations.say("odd")
+    violations.flush()
+    assert caplog.messages[-1].startswith("2 more messages")
+
+
 def test_a_few_violations_are_logged_as_they_are(caplog: pytest.LogCaptureFixture) -> None:
     now = [0]
     violations = ViolationLog(logging.getLogger("test"), lambda: now[0])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -99,7 +100,9 @@ def test_workers_run_until_one_fails(
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-def test_a_killed_worker_loses_and_repeats_no_record(module: str, tmp_path: Path) -> None:
+def test_a_killed_worker_loses_and_repeats_no_record(
+    module: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     with cluster(tmp_path, nodes=1) as nodes:
         started: list[subprocess.Popen[bytes]] = []
 
@@ -141,6 +144,8 @@ def test_a_killed_worker_loses_and_repeats_no_record(module: str, tmp_path: Path
             asyncio.run(check())
             started[1].send_signal(signal.SIGTERM)
             assert started[1].wait(30) == 0
+            totals = r"has stopped: [1-9][\d,]* read, [1-9][\d,]* written, 0 late, 0 skipped\."
+            assert re.search(totals, capfd.readouterr().err)
         finally:
             for process in started:
                 process.kill()

@@ -15,6 +15,7 @@ from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster import versions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.stream import Count, StreamProcessor, task
 from aegis_cluster.testing.load.workload import Workload
@@ -50,6 +51,10 @@ class Joins(Workload):
         for topic in (ROWS, ORDERS):
             await engine.create_topic(topic, partitions=self.rng.choice((1, 2)))
         await engine.create_topic(JOINED)
+        self._is_ordered = versions.may_write(
+            versions.HELD_RECORDS, engine.cluster.metadata.release
+        )
+        """False in a cluster that is not finalized yet: each order only has to be joined once."""
         self._counts_rows = self.rng.random() < 0.3
         """Whether the table is an aggregate, behind a repartition topic of its own."""
         self._commit_interval = self.rng.choice(("50ms", "300ms"))
@@ -119,7 +124,7 @@ class Joins(Workload):
         numbers = Counter(number for number, _ in results)
         if numbers != Counter(order.value["number"] for order in orders):
             self.broken(f"orders were not joined once each: {numbers}")
-        else:
+        elif self._is_ordered:
             self._check(dict(results), rows, orders)
         self.counts["orders"] = len(orders)
 
