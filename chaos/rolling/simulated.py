@@ -209,7 +209,8 @@ def _place_replicas(table: Any, **wanted: Any) -> Any:
 def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
     """Replace the same constants in the older program."""
     wanted: list[tuple[ModuleType, str, Any]] = [(operations, "place_replicas", _place_replicas)]
-    for place, name, value in knobs(plan):
+    # Those of workloads are for clients and gateways, which always run today's program here.
+    for place, name, value in knobs(replace(plan, workloads=())):
         old = module(OLD, place.__name__.removeprefix("aegis_cluster."))
         wanted.append((old, name, _old_config(plan) if name == "new_config" else value))
     return replaced(wanted)
