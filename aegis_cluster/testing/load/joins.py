@@ -23,8 +23,8 @@ from aegis_cluster.testing.load.workload import Workload
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
 
-ROWS: Final = "rows"
-ORDERS: Final = "orders"
+ROWS: Final = "customers"
+ORDERS: Final = "purchases"
 JOINED: Final = "joined"
 CUSTOMERS: Final = tuple("abcde")
 BACKLOG: Final = 20
