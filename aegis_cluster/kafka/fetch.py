@@ -327,10 +327,11 @@ async def _by_name(
 
 
 async def _by_id(gateway: Gateway, caller: Caller, request: FetchRequest) -> list[FetchedById]:
-    """So a consumer never reads a topic that was created again at its offsets in the old one."""
     asked, code = request.topics_by_id, ErrorCode.UNKNOWN_TOPIC_ID
     try:
-        names = await gateway.state(TopicNames).of(one.topic_id for one in asked)
+        names = await gateway.state(TopicNames).of(
+            caller.connection, [one.topic_id for one in asked]
+        )
     except AegisError as error:
         names, code = {}, fetch_code_of(error)
     known = [one for one in asked if one.topic_id in names]

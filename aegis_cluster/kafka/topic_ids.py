@@ -8,19 +8,24 @@ deleted and created again gets another id.
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
+from weakref import WeakKeyDictionary
 
 from aegis_cluster.ids import GROUPS_TOPIC
 from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, visible
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Sequence
 
-    from aegis_cluster.kafka.gateway import Gateway
+    from aegis_cluster.kafka.gateway import Gateway, Peer
     from aegis_cluster.wire.descriptions import TopicInfo
 
 _PREFIX: Final = b"aegis-id"
 """Fills the first half, so that no id is zero, which means none."""
+SUCCESSOR_S: Final = 3.0
+"""Three heartbeats of a member."""
+_DELETED_MAX: Final = 100
+"""Deleted topics that are remembered for one connection."""
 
 
 def topic_id(info: TopicInfo) -> bytes:
@@ -29,23 +34,38 @@ def topic_id(info: TopicInfo) -> bytes:
 
 
 class TopicNames:
-    """The names of topics by their ids."""
+    """The names of topics by their ids, for fetches.
+
+    librdkafka takes the id of a topic that was created again from any metadata, and goes on at its
+    old offsets. So a connection that has read the old topic gets the new one only after a pause, in
+    which a group of KIP-848 takes the old partitions away.
+    """
 
     def __init__(self, gateway: Gateway) -> None:
         self._leaders = gateway.state(Leaders)
+        self._cluster = gateway.cluster
         self._metadata = gateway.cluster.metadata
         self._names: dict[bytes, str] = {}
         self._index = -1
+        self._read: WeakKeyDictionary[Peer, dict[str, tuple[bytes, float]]] = WeakKeyDictionary()
+        """By name, the id that a connection has asked for last, and from when it is served."""
 
-    async def of(self, ids: Iterable[bytes]) -> Mapping[bytes, str]:
-        """Return the names of at least those of these topics that exist. Raises `Unavailable`."""
+    async def of(self, peer: Peer, ids: Sequence[bytes]) -> dict[bytes, str]:
+        """Return the names of those of these topics that the client gets. Raises `Unavailable`."""
         if not all(map(self._is_current, ids)):
             await self._leaders.topics([])  # tells the index, and takes few bytes
             if self._index != self._metadata.index:
                 topics = visible(await self._leaders.topics(None))
                 self._names = {topic_id(info): info.name for info in topics}
                 self._index = self._metadata.index
-        return self._names
+        read, now = self._read.setdefault(peer, {}), self._cluster.now()
+        if len(read) > len(self._names) + _DELETED_MAX:
+            read.clear()
+        names = {one: self._names[one] for one in ids if one in self._names}
+        for wanted, name in names.items():
+            if read.setdefault(name, (wanted, now))[0] != wanted:
+                read[name] = wanted, now + SUCCESSOR_S
+        return {wanted: name for wanted, name in names.items() if read[name][1] <= now}
 
     def _is_current(self, wanted: bytes) -> bool:
         name = self._names.get(wanted, "")

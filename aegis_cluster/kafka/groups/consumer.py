@@ -193,6 +193,11 @@ class ConsumerGroup(Group[ConsumerMember]):
             return member.epoch
         raise Refusal(ErrorCode.ILLEGAL_GENERATION if within else ErrorCode.STALE_MEMBER_EPOCH)
 
+    def outdated(self, name: str, topics: Topics) -> set[str]:
+        member = self.members[name]
+        held = {name_in(key): id_in(key) for key in (*member.assigned, *member.revoking)}
+        return {topic for topic, old in held.items() if topic in topics and topics[topic][0] != old}
+
     def check_fetch(self, name: str, epoch: int) -> None:
         """Raise `Refusal` unless a member that asks for offsets is at this epoch."""
         if not JOINS < epoch == self._member(name, None).epoch:

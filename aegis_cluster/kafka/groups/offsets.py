@@ -67,6 +67,7 @@ ROW_BYTES: Final = 64
 PLACES_AT_ONCE: Final = 500
 """The coordinator's reply has room for so many offsets with the longest notes."""
 TRIES_MAX: Final = 3
+_DELETED: Final = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 _OVERTAKEN: Final = ErrorCode.STALE_MEMBER_EPOCH
 """For an offset whose member had another epoch when the coordinator got it."""
 
@@ -153,7 +154,9 @@ async def _commit_as(
     try:
         await _renew_topics(gateway)
         for _ in range(TRIES_MAX):
-            commit = await _admit(gateway, group, sender, offsets, within)
+            commit, outdated = await _admit(gateway, group, sender, offsets, within)
+            codes |= {at: _DELETED for at in offsets if at.topic in outdated}
+            offsets = {at: one for at, one in offsets.items() if at.topic not in outdated}
             codes |= await _commit(gateway, commit, offsets)
             offsets = {at: offsets[at] for at in offsets if codes[at] == _OVERTAKEN}
             if not offsets:
@@ -177,8 +180,12 @@ async def _admit(
     sender: Sender,
     places: Iterable[TopicPartition],
     within: Within | None,
-) -> CommitHosted:
-    """Return a commit of this sender, without offsets. Raises `Refusal`."""
+) -> tuple[CommitHosted, set[str]]:
+    """Return a commit of this sender, without offsets. Raises `Refusal`.
+
+    Also returns the topics that were created again since it got them. Its offsets in the old ones
+    would skip records of the new.
+    """
     known, hosts = gateway.state(Topics).known, gateway.state(Hosts)
     keys = (
         TopicPartition(topic_key(name, known[name][0]), number)
@@ -187,18 +194,19 @@ async def _admit(
     )
     commit = CommitHosted(group, "", "", 0, 0, (), *within or ())
 
-    def check(host: Host, _: object) -> CommitHosted:
+    def check(host: Host, _: object) -> tuple[CommitHosted, set[str]]:
         if sender.epoch < 0 and not host.group.members:
-            return commit  # a client of KIP-848 has a name before it joins
+            return commit, set()  # a client of KIP-848 has a name before it joins
         epoch = host.group.check_commit(sender, keys, host.now_ms, within=within is not None)
         number = next(host.numbers)
-        return replace(commit, host=host.token, member=sender.name, epoch=epoch, number=number)
+        admitted = replace(commit, host=host.token, member=sender.name, epoch=epoch, number=number)
+        return admitted, host.group.outdated(sender.name, known)
 
     check_name(group, may_be_empty=True)
     if sender.name or sender.epoch >= 0:
         return await hosts.ask(group, check, is_fenced_later=True)
     await hosts.check_release(group)
-    return commit
+    return commit, set()
 
 
 async def _commit(

@@ -12,7 +12,7 @@ from aegis_cluster.limits import GROUP_MEMBERS_MAX, KAFKA_NAME_BYTES_MAX
 from aegis_cluster.wire.messages.rosters import Heading
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.messages.rosters import Guest
@@ -118,6 +118,10 @@ class Group(Generic[M]):
         places: by `consumer.topic_key`. within: the commit is a part of a transaction.
         """
         raise NotImplementedError
+
+    def outdated(self, name: str, topics: Mapping[str, tuple[bytes, int]]) -> set[str]:
+        """Return the names of topics that a member holds, and that have another id by now."""
+        return set()
 
     def heading(self) -> Heading:
         summary = self.summary()

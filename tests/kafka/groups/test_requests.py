@@ -365,3 +365,16 @@ def test_a_real_producer_commits_for_a_member_only_in_its_generation(real_engine
         assert refused.value.args[0].code() == KafkaError.ILLEGAL_GENERATION
         producer.abort_transaction(60)
     assert real_engine.group(topic).positions() == {(topic, 0): 1}
+
+
+def test_offsets_in_a_deleted_topic_are_not_committed_for_its_successor(member, engine):
+    one = member()
+    one.name = "a"
+    (old,) = beat(one).assignment.topic_partitions
+    engine.delete_topic("orders")
+    engine.create_topic("orders", partitions=4)
+    assert one.commit("orders", 5) == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    assert beat(one, 1, topic_partitions=[old]).assignment.topic_partitions == []
+    assert [one.commit(topic, 5) for topic in ("orders", "refunds")] == [3, 0]
+    assert beat(one, 1, topic_partitions=[]).assignment.topic_partitions
+    assert one.commit("orders", 1) == 0

@@ -14,6 +14,7 @@ from aegis_cluster.kafka.configs import SET
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages.records import FetchById, FetchPartition, FetchRequest
 from aegis_cluster.kafka.offsets import NEWEST_TIME, Search
+from aegis_cluster.kafka.topic_ids import SUCCESSOR_S
 from aegis_cluster.wire.batch import decode_batch
 from aegis_cluster.wire.layout import batch_header
 from tests.kafka.batches import around, record
@@ -130,4 +131,6 @@ def test_a_fetch_by_id_never_gets_records_of_a_topic_that_was_created_again(brok
     broker.engine.publish("t", b"new")
     assert read(old)[0] in (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.UNKNOWN_TOPIC_ID)
     new = wire.ask(metadata("t")).topics[0].topic_id
+    assert read(new) == [ErrorCode.UNKNOWN_TOPIC_ID]
+    broker.call(asyncio.sleep, SUCCESSOR_S)
     assert read(old, new, bytes(16)) == [ErrorCode.UNKNOWN_TOPIC_ID, [b"new"], 100]
