@@ -1,16 +1,18 @@
-"""Parked messages are printed as they arrive."""
+"""Parked messages are printed as they arrive, and a description has losses and limits."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 import pytest
 
 from aegis_cluster import ParkedMessage
-from aegis_cluster.cli.subscription_commands import print_parked
+from aegis_cluster.cli.subscription_commands import _as_json, _show, print_parked
+from tests.explain.test_subscriptions import FOUND
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -50,3 +52,13 @@ def test_no_parked_messages_are_an_empty_json_list(capsys: pytest.CaptureFixture
 
     asyncio.run(print_parked(found(), as_json=True))
     assert capsys.readouterr().out == "[]\n"
+
+
+def test_a_description_has_losses_and_limits(capsys: pytest.CaptureFixture[str]) -> None:
+    found = replace(FOUND, lost=3, skipped=1, limits=("unsettled",))
+    shown = json.loads(json.dumps(_as_json(found)))
+    assert (shown["lost"], shown["skipped"], shown["limits"]) == (3, 1, ["unsettled"])
+    _show(found)
+    text = capsys.readouterr().out
+    assert "Lost to retention: 3 messages, 1 skipped." in text
+    assert "which is the limit" in text
