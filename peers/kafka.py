@@ -57,11 +57,12 @@ CONSUMER: Final = {
 def prepare() -> str:
     """Install the servers, and return the versions. Raises `ConfigError` if that is impossible."""
     install.require("java")
-    _libraries()
+    libraries()
     return f"Kafka {VERSION}, confluent-kafka {confluent_kafka.version()}"
 
 
-def _libraries() -> Path:
+def libraries() -> Path:
+    """The directory with the jars of the server and its tools."""
     names = ("kafka_2.13", "kafka-tools")
     return install.jars(f"kafka-{VERSION}", *(f"org.apache.kafka:{one}:{VERSION}" for one in names))
 
@@ -95,7 +96,7 @@ async def running(place: Path, *, synced: bool, encrypted: bool = False) -> Asyn
         files[node] = place / f"kafka-{node}.properties"
         lines = "".join(f"{name}={value}\n" for name, value in settings.items())
         files[node].write_text(lines, encoding="utf-8")
-    java = [*_JAVA, "-cp", f"{_libraries()}/*"]
+    java = [*_JAVA, "-cp", f"{libraries()}/*"]
     voters = ",".join(f"{node}@{controllers[node]}:{_id(node)}" for node in nodes)
     tool = [*java, "kafka.tools.StorageTool", "format", "--cluster-id", _id(0)]
     for file in files.values():
