@@ -99,7 +99,7 @@ class ClassicGroup(Group[ClassicMember]):
         known = (
             self._static(member.instance) if is_new else self._member(member.name, member.instance)
         )
-        self._check_protocols(member, known)
+        self.check_protocols(member, known)
         if known is None:
             self._check_room()
         else:
@@ -216,7 +216,8 @@ class ClassicGroup(Group[ClassicMember]):
             raise Refusal(ErrorCode.ILLEGAL_GENERATION)
         return member
 
-    def _check_protocols(self, member: ClassicMember, known: ClassicMember | None) -> None:
+    def check_protocols(self, member: ClassicMember, known: ClassicMember | None) -> None:
+        """Raise `Refusal` unless it has a protocol in common with all others."""
         others = [one for one in self.members.values() if one is not known]
         fits = all(one.protocol_type == member.protocol_type for one in others)
         if not (member.protocol_type and fits and _shared([member, *others])):

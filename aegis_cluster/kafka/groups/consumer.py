@@ -105,8 +105,8 @@ def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
     epoch, topics = request.member_epoch, request.subscribed_topic_names
     names = request.member_id, request.instance_id, request.rack_id
     why = ""
-    if not request.member_id or request.instance_id == "":
-        why = "A member id or an instance id cannot be empty."
+    if "" in (request.group_id, request.member_id, request.instance_id):
+        why = "The id of a group, member or instance cannot be empty."
     elif not all(map(fits, names)):
         why = f"The id of a member, instance or rack has at most {KAFKA_NAME_BYTES_MAX} bytes."
     elif len(topics or ()) > KAFKA_GROUP_TOPICS_MAX:

@@ -70,12 +70,17 @@ async def join_group(
 ) -> JoinGroupResponse:
     group, names = request.group_id, gateway.state(NewNames)
 
+    def refused(code: ErrorCode, name: str) -> JoinGroupResponse:
+        protocol = None if caller.version >= 7 else ""
+        return JoinGroupResponse(error_code=code, protocol_name=protocol, member_id=name)
+
     def join(host: Host, ticket: object) -> JoinGroupResponse | None:
         found = host.speaking(ClassicGroup, ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         member = _member_of(caller, request)
         if not request.member_id and member.instance is None and caller.version >= 4:
+            found.check_protocols(member, None)
             names.give(group, member.name)
-            return JoinGroupResponse(error_code=ErrorCode.MEMBER_ID_REQUIRED, member_id=member.name)
+            return refused(ErrorCode.MEMBER_ID_REQUIRED, member.name)
         return found.join(
             ticket,
             member,
@@ -90,7 +95,7 @@ async def join_group(
         return await gateway.state(Hosts).ask(group, join)
     except Refusal as refusal:
         name = "" if refusal.code == ErrorCode.UNKNOWN_MEMBER_ID else request.member_id
-        return JoinGroupResponse(error_code=refusal.code, member_id=name)
+        return refused(refusal.code, name)
 
 
 async def sync_group(gateway: Gateway, _: Caller, request: SyncGroupRequest) -> SyncGroupResponse:
@@ -194,8 +199,8 @@ async def consumer_group_heartbeat(
         return group.heartbeat(request, _client_of(caller), topics.known, host.now_ms)
 
     try:
-        check_name(request.group_id)
         check_heartbeat(request)
+        check_name(request.group_id)
         await topics.renew(gateway.cluster.now() + ASK_S, now=joins)
         return await gateway.state(Hosts).ask(request.group_id, beat)
     except (Refusal, AegisError) as error:

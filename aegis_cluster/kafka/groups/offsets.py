@@ -70,6 +70,13 @@ TRIES_MAX: Final = 3
 _DELETED: Final = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 _OVERTAKEN: Final = ErrorCode.STALE_MEMBER_EPOCH
 """For an offset whose member had another epoch when the coordinator got it."""
+_OF_MEMBERS: Final = (
+    ErrorCode.ILLEGAL_GENERATION,
+    ErrorCode.UNKNOWN_MEMBER_ID,
+    ErrorCode.REBALANCE_IN_PROGRESS,
+    ErrorCode.FENCED_INSTANCE_ID,
+    ErrorCode.STALE_MEMBER_EPOCH,
+)
 
 
 class Offset(NamedTuple):
@@ -163,7 +170,16 @@ async def _commit_as(
                 break
         return codes | dict.fromkeys(offsets, ErrorCode.NOT_COORDINATOR)
     except Refusal as refusal:
-        return codes | dict.fromkeys(offsets, refusal.code)
+        return codes | dict.fromkeys(offsets, refusal.code) | _unknown(gateway, offsets, refusal)
+
+
+def _unknown(gateway: Gateway, places: Iterable[TopicPartition], refusal: Refusal) -> Codes:
+    """Kafka looks at the partitions before it looks at the member."""
+    if refusal.code not in _OF_MEMBERS:
+        return {}
+    topics = gateway.state(Topics)
+    codes = {place: _check_offset(topics, place, Offset()) for place in places}
+    return {place: code for place, code in codes.items() if code}
 
 
 async def _renew_topics(gateway: Gateway) -> None:
@@ -305,8 +321,9 @@ async def _delete(gateway: Gateway, group: str, places: list[TopicPartition]) ->
         raise Refusal(ErrorCode.NON_EMPTY_GROUP)
     read = {name for one in roster.guests for name in (*one.topics, *one.assigned, *one.target)}
     sender = CommitHosted(group, roster.host if roster.guests else "", "", 0, 0, ())
-    unread = {place: Offset() for place in places if place.topic not in read}
     await _renew_topics(gateway)
+    log_of = gateway.state(Topics).log_of
+    unread = {at: Offset() for at in places if at.topic not in read or log_of(at) is None}
     codes = await _commit(gateway, sender, unread)
     if ErrorCode.NOT_COORDINATOR in codes.values():
         raise Refusal(ErrorCode.NOT_COORDINATOR)

@@ -33,6 +33,11 @@ class Client(NamedTuple):
     def __str__(self) -> str:
         return f"{self.name}@{self.host}"
 
+    @property
+    def described(self) -> tuple[str, str]:
+        """Kafka puts a slash before the address, and tools cut off the first character."""
+        return self.name, f"/{self.host}"
+
 
 class Sender(NamedTuple):
     """The member that a commit names, and the epoch at which it believes to be."""

@@ -129,15 +129,15 @@ async def _describe(gateway: Gateway, name: str, deadline: float) -> DescribedGr
 
 
 def _classic(member: ClassicMember, protocol: str | None) -> DescribedGroupMember:
-    """protocol: None during a rebalance, when Kafka shows no data of members."""
-    data = () if protocol is None else (member.protocols[protocol], member.assignment)
-    return DescribedGroupMember(member.name, member.instance, *member.client, *data)
+    """protocol: None during a rebalance, when Kafka shows no subscriptions."""
+    data = b"" if protocol is None else member.protocols[protocol], member.assignment
+    return DescribedGroupMember(member.name, member.instance, *member.client.described, *data)
 
 
 def _consumer_as_classic(guest: Guest) -> DescribedGroupMember:
     member = ConsumerMember.read(guest)
     data = _as_consumer(member.topics, guest.assigned)
-    return DescribedGroupMember(member.name, member.instance, *member.client, *data)
+    return DescribedGroupMember(member.name, member.instance, *member.client.described, *data)
 
 
 def _native(member: native.MemberState) -> DescribedGroupMember:
@@ -188,9 +188,9 @@ def _consumer(member: ConsumerMember) -> ConsumerGroupMember:
         member.instance,
         member.rack,
         member.epoch,
-        *member.client,
+        *member.client.described,
         member.topics,
-        member.regex or None,
+        member.regex or "",
         _assignment(member.assigned),
         _assignment(member.target),
         CONSUMER_MEMBER,
