@@ -8,6 +8,8 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from aegis_cluster.basics import system
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
@@ -49,6 +51,9 @@ async def in_thread(work: Callable[[], object]) -> None:
 
 class _Loop(asyncio.SelectorEventLoop):
     """An event loop that watches sockets on every system, and outlives the main thread."""
+
+    def time(self) -> float:
+        return system.monotonic_ns() / 1e9
 
     def run_in_executor(  # type: ignore[override]  # the same, with simpler types
         self, executor: Any, func: Callable[..., T], *args: Any

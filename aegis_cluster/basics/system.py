@@ -245,6 +245,10 @@ def _as_count(limit: int) -> int:
 _TIMEX_BYTES: Final = 512
 """The structure `timex` needs 208 bytes."""
 _TIME_ERROR: Final = 5
+_MONOTONIC: Final[int | None] = getattr(
+    time, "CLOCK_UPTIME_RAW", getattr(time, "CLOCK_MONOTONIC", None)
+)
+"""The first one is what Python uses on macOS."""
 
 
 def steady_ns() -> int:
@@ -255,6 +259,14 @@ def steady_ns() -> int:
     if clock is None or not hasattr(time, "clock_gettime_ns"):
         return time.monotonic_ns()
     return time.clock_gettime_ns(clock)
+
+
+def monotonic_ns() -> int:
+    """The clock of `time.monotonic_ns`, by a call that freezegun and its like leave alone. For
+    our own threads in a program whose tests freeze the time."""
+    if _MONOTONIC is None or not hasattr(time, "clock_gettime_ns"):
+        return time.monotonic_ns()
+    return time.clock_gettime_ns(_MONOTONIC)
 
 
 def boot_id() -> str:

@@ -14,6 +14,7 @@ import logging
 import time
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from aegis_cluster.basics import system
 from aegis_cluster.broker.machine_clock import this_machines_clock
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.shard import Shard
@@ -53,7 +54,7 @@ log = logging.getLogger(__name__)
 
 
 def monotonic_ms() -> int:
-    return time.monotonic_ns() // 1_000_000
+    return system.monotonic_ns() // 1_000_000
 
 
 class ShardLoop:

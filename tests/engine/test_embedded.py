@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from freezegun import freeze_time
 
-from aegis_cluster import Message, Offset, StreamingEngine, TopicConfig
+from aegis_cluster import Message, Offset, StreamingEngine, TopicConfig, sync
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.session import Session
@@ -495,3 +496,16 @@ def test_a_tilde_in_the_path_is_the_home_directory(
     (tmp_path / "here" / "~" / "events").mkdir(parents=True)  # as release 0.1.0 made it
     run(made)
     assert (tmp_path / "here" / "~" / "events" / "identity").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("day", ["1980-01-01", "2099-01-01"])
+def test_a_blocking_engine_goes_on_while_a_test_freezes_the_clock(tmp_path: Path, day: str) -> None:
+    with sync.StreamingEngine.open(tmp_path, durability="memory") as engine:
+        engine.create_topic("before", partitions=1)
+        with freeze_time(day):
+            engine.create_topic("orders", partitions=1)
+            with engine.producer(linger="5ms") as producer:
+                producer.send("orders", 1).result()
+        engine.publish("orders", 2)
+        assert sorted(message.payload for message in engine.history("orders", 9)) == [1, 2]
