@@ -27,6 +27,7 @@ class Member:
     name: str
     instance: str | None = None
     ids: dict[Broker, str] = field(default_factory=dict)
+    has_generation: bool = False
 
     def at(self, broker: Broker) -> str:
         return self.ids.get(broker, "")
@@ -55,9 +56,10 @@ class Group:
     def _anybody(self) -> tuple[str, Member, int]:
         """Draw a member and a generation, which may be wrong."""
         draw = self._pair.random
-        choices = [("a member", member, self._generation) for member in self._members] * 3
-        choices += [("a member that is behind", m, self._generation - 1) for m in self._members]
-        choices += [("a member that is ahead", m, self._generation + 1) for m in self._members]
+        members = [member for member in self._members if member.has_generation]
+        choices = [("a member", member, self._generation) for member in members] * 3
+        choices += [("a member that is behind", member, self._generation - 1) for member in members]
+        choices += [("a member that is ahead", member, self._generation + 1) for member in members]
         choices += [("a former member", member, self._generation) for member in self._gone[-2:]]
         return draw.choice([*choices, ("a tool", Member("tool"), -1)])
 
@@ -91,7 +93,8 @@ class Group:
         leaders: dict[Broker, Member] = {}
         joined = pair.change("all members join", partial(self._joined, leaders))
         self._generation = joined[0]["generation_id"]
-        pair.random.choice((self.heartbeat, self.commit, self.describe))()
+        self._members[-1].has_generation = True
+        pair.random.choice((self.heartbeat, self.commit))()
         version = pair.version(wire.SyncGroupRequest, 3)
         pair.change("all members sync", lambda broker: self._sync(broker, leaders[broker], version))
 

@@ -28,8 +28,10 @@ def commit(
     topic = draw.choice([pair.name] * 7 + [f"{pair.name}-missing"])
     partition, text = draw.choice((0, 0, 1, 1, 99)), draw.choice(("", None, "note", "x" * 5_000))
     offset = wire.OffsetCommitRequestPartition(
-        partition, draw.choice((0, 5, 10**12, -1)), draw.choice((-1, 0)), text
+        partition, draw.choice((0, 5, 10**12)), draw.choice((-1, 0)), text
     )
+    if not text and draw.random() < 0.1:
+        offset = wire.OffsetCommitRequestPartition(partition, -1)
     topics = [wire.OffsetCommitRequestTopic(topic, [offset])]
     version = pair.version(wire.OffsetCommitRequest, least, 9)
 

@@ -24,8 +24,9 @@ _TRANSACTIONS: Final = 1
 class Producer:
     """One transactional id. Each broker chooses its producer id and its epochs."""
 
-    def __init__(self, pair: Pair, name: str) -> None:
-        self._pair, self._name = pair, f"{pair.name}-{name}"
+    def __init__(self, pair: Pair, number: int) -> None:
+        """number: also the partition whose offsets it commits."""
+        self._pair, self._number, self._name = pair, number, f"{pair.name}-{number}"
         self._is_second = pair.random.random() < 0.5
         """Whether it speaks the second protocol (KIP-890)."""
         self._own: dict[Broker, tuple[int, int]] = {}
@@ -108,9 +109,11 @@ class Producer:
 
     def _send_offsets(self, who: str, ids: dict[Broker, tuple[int, int]]) -> None:
         pair = self._pair
-        offset = wire.TxnOffsetCommitRequestPartition(*pair.random.choice(((0, 3), (1, 4), (0, 5))))
+        offset = wire.TxnOffsetCommitRequestPartition(self._number, pair.random.randrange(100))
         sent = [wire.TxnOffsetCommitRequestTopic(pair.name, [offset])]
         version = self._version(wire.TxnOffsetCommitRequest, (0, 3), 5)
+
+        where = f"{offset.committed_offset} for {offset.partition_index}"
 
         def add(broker: Broker) -> Any:
             request = wire.AddOffsetsToTxnRequest(self._name, *ids[broker], pair.name)
@@ -122,7 +125,7 @@ class Producer:
 
         if not self._is_second:
             self._change(f"add offsets as {who}, version {version}", add)
-        self._change(f"commit {offset} as {who}, version {version}", commit)
+        self._change(f"commit {where} as {who}, version {version}", commit)
 
     def send_offsets(self) -> None:
         self._send_offsets("itself", self._own)
@@ -166,7 +169,7 @@ class Producer:
 def producers_of(pair: Pair, count: int) -> list[Producer]:
     offsets.find_coordinator(pair)
     offsets.find_coordinator(pair, _TRANSACTIONS)
-    return [Producer(pair, name) for name in "abc"[:count]]
+    return [Producer(pair, number) for number in range(count)]
 
 
 def play(pair: Pair) -> None:
