@@ -147,7 +147,8 @@ def checked(name: str, text: str) -> str:
     if config.type is Type.BOOLEAN:
         text = text.lower()
     elif config.type is Type.LIST:
-        text = ",".join(items_of(text))
+        is_set = name == "cleanup.policy"  # Kafka leaves repeats in other lists
+        text = ",".join(items_of(text) if is_set else filter(None, map(str.strip, text.split(","))))
     pattern, wanted = _NUMBERS.get(config.type, config.form)
     if not re.fullmatch(pattern, text):
         raise ConfigError(f"{name} is {text[:TEXT_CHARS_MAX]!r}; give {wanted}.")

@@ -20,7 +20,233 @@ class Difference(NamedTuple):
     parts: bool = False
 
 
-DIFFERENCES: Final[dict[str, tuple[Difference, ...]]] = {}
+def _code(step: str, ours: str, kafkas: str) -> str:
+    """A pattern for a step whose error codes differ."""
+    return rf"({step}): \S* is ({ours}) here, ({kafkas}) in Kafka"
+
+
+def _any(*patterns: str) -> str:
+    return "|".join(f"(?:{pattern})" for pattern in patterns)
+
+
+_STORED = r"/(base_offset|has_append_time) is \w+ here, absent in Kafka"
+_CONFIGURE = r"(set|append|subtract|replace all by|create \S+ with \S+ partitions and) (\{')?"
+
+NOT_OFFERED: Final = (
+    "ACLs and quotas. Calls about ACLs answer `SECURITY_DISABLED`. Users are changed by"
+    " `aegis user`, not by Kafka's tools.",
+    "Share groups, Kafka Streams' `group.protocol=streams`, configs of groups, fetch sessions, and"
+    " reading from followers.",
+    "Moving partitions, electing leaders, and changing a broker's configs.",
+    "Delegation tokens, telemetry, and records in the formats before Kafka 0.11.",
+    "Tiered storage, and so `kafka-get-offsets --time earliest-local`.",
+    "`kafka-metadata-quorum`, `kafka-transactions abort` (use `aegis txn`) and its"
+    " `--transactional-id-pattern`.",
+    "Versions of requests that Kafka 4 has dropped, such as CreateTopics 1 of Faust with aiokafka"
+    " 0.12. The client sees only a closed connection; the node's log has the reason.",
+)
+
+_RECORDS: Final = (
+    Difference(
+        "`acks=1`",
+        "Waits for a majority of the replicas, like every write. So no leader ever lacks a record"
+        " that was acknowledged.",
+        "Waits for the leader alone.",
+    ),
+    Difference(
+        "records that cannot be decoded",
+        "`INVALID_RECORD`.",
+        "Often `UNKNOWN_SERVER_ERROR`.",
+        _code(r"produce a batch with .*", "INVALID_RECORD", "UNKNOWN_SERVER_ERROR"),
+    ),
+    Difference(
+        "records that some clients cannot read, such as a header whose name is not UTF-8",
+        "Refused.",
+        "Stored.",
+    ),
+    Difference(
+        "a client's batch that is marked as having append times",
+        "Stored without the mark.",
+        "Sometimes `INVALID_TIMESTAMP`.",
+        _code(r"produce a batch with the bit of append times.*", "NONE", "INVALID_TIMESTAMP"),
+        parts=True,
+    ),
+    Difference(
+        "an idempotent producer repeats a batch",
+        "Also older ones than its last five are recognised. The answer has an append time only with"
+        " `LogAppendTime`.",
+        "Only the last five. The answer has the batch's largest timestamp.",
+        _any(
+            r"produce a repeat .*: /has_append_time is False here, True in Kafka",
+            _code(r"produce a repeat from ([5-9]|\d\d) .*", "NONE", "OUT_OF_ORDER_SEQUENCE_NUMBER"),
+            rf"produce a repeat from ([5-9]|\d\d) .*: {_STORED}",
+        ),
+    ),
+    Difference(
+        "the last stable offset in a fetch with `read_uncommitted`",
+        "The high watermark. ListOffsets and fetches with `read_committed` have the real one.",
+        "The real one.",
+        r"(fetch .*'committed': False.*|wait for compaction): /stable is \d+ here, \d+ in Kafka",
+    ),
+    Difference(
+        "batches that compaction has emptied",
+        "Never sent.",
+        "The last one of each producer is sent.",
+        r".*: /answers_of_empty_batches is 0 here, \d+ in Kafka",
+    ),
+    Difference(
+        "the offset for a time",
+        "Always that of a record.",
+        "Can be that of a transaction's marker.",
+    ),
+    Difference(
+        "a request with several faults",
+        "Gets the code of one of them.",
+        "May name another one.",
+        _any(
+            _code(
+                r"produce a batch with .*, codec zstd, version [3-6]",
+                "INVALID_RECORD|CORRUPT_MESSAGE|MESSAGE_TOO_LARGE",
+                "UNSUPPORTED_COMPRESSION_TYPE",
+            ),
+            _code(r"produce a batch with .*", "MESSAGE_TOO_LARGE", "INVALID_RECORD"),
+            _code(
+                r"commit .* 5000 characters .*", "OFFSET_METADATA_TOO_LARGE", "UNKNOWN_MEMBER_ID"
+            ),
+            _code(r"(append|subtract) .*", "UNKNOWN_TOPIC_OR_PARTITION", "INVALID_CONFIG"),
+        ),
+    ),
+)
+
+_TOPICS: Final = (
+    Difference(
+        "a topic that a client names",
+        "Gets 4 partitions and up to 3 replicas. `aegis kafka up --no-create-topics` and"
+        " `--partitions 12` change that, as do the [settings](configuration.md).",
+        "Gets 1 partition and 1 replica.",
+    ),
+    Difference(
+        "an assignment of replicas",
+        "Only gives their number; the cluster places them.",
+        "Places them.",
+    ),
+    Difference(
+        "names that begin with `__`",
+        "Only Kafka's clients create them, such as Debezium's heartbeat topic; ours use them like"
+        " any other. Those of the cluster's own topics and of Kafka's are reserved.",
+        "Ordinary names.",
+    ),
+    Difference(
+        "`__consumer_offsets`",
+        "Is listed with the leaders that coordinate the groups. It appears empty, and cannot be"
+        " written or changed.",
+        "Has the offsets.",
+    ),
+    Difference(
+        "`_schemas`",
+        "Belongs to the [registry](http.md): it has one partition, keeps all its records, and"
+        " cannot be deleted.",
+        "An ordinary topic.",
+    ),
+    Difference(
+        "in-sync replicas in metadata",
+        "For all topics, about 2 s old at most. For named ones, those of an earlier request, or"
+        " after 30 s without any, the replicas whose nodes are up.",
+        "The controller's list.",
+    ),
+)
+
+_CONFIGS: Final = (
+    Difference(
+        "`max.message.bytes`",
+        "More than 8 MB counts as 8 MB. For our own client, it limits one message.",
+        "Any size.",
+    ),
+    Difference(
+        "`compression.type`",
+        "The default of our own producers. Batches keep their producer's codec.",
+        "The broker compresses batches again.",
+    ),
+    Difference(
+        "`segment.ms`, `max.compaction.lag.ms`, `min.cleanable.dirty.ratio`",
+        "A partition is compacted after 8 MB or an hour; these can only make that sooner. A segment"
+        " lasts at least a second, and a partition with 500 gets no more short ones.",
+        "After 1 GB or a week.",
+    ),
+    Difference(
+        "`segment.bytes`, `min.insync.replicas`, and others that tune Kafka's files and replicas",
+        "Stored and described, without effect. Some values that Kafka refuses are taken.",
+        "Take effect.",
+        _code(rf"{_CONFIGURE}(segment.bytes|compression.gzip.level).*", "NONE", "INVALID_CONFIG"),
+        parts=True,
+    ),
+    Difference(
+        "configs that Kafka 4 has dropped, such as `message.format.version`",
+        "Stored and described, for older programs.",
+        "Unknown.",
+        r"describe configs: /message\.(downconversion.enable|format.version"
+        r"|timestamp.difference.max.ms) is default here, absent in Kafka",
+    ),
+)
+
+_GROUPS: Final = (
+    Difference(
+        "committed offsets",
+        "Never expire; they go with their topic or their group.",
+        "Expire after a week without members.",
+    ),
+    Difference(
+        "a commit of the offset -1",
+        "Deletes the offset.",
+        "Is stored.",
+        r"fetch all offsets.*: \S+ is absent here, \{'partition_index': \d+, 'committed_offset': -1,"
+        r".* in Kafka",
+    ),
+    Difference(
+        "a group that never had a member or an offset",
+        "Does not exist. A request in a member's name gets `UNKNOWN_MEMBER_ID`, at which clients"
+        " join.",
+        "Exists after a refused request, too. Before, the code is `GROUP_ID_NOT_FOUND`.",
+        _any(
+            _code(
+                r"commit .* a stranger.*|stranger leaves", "UNKNOWN_MEMBER_ID", "GROUP_ID_NOT_FOUND"
+            ),
+        ),
+    ),
+    Difference(
+        "kinds of members",
+        "One at a time: classic ones, those of KIP-848, or those of our own client. The next kind"
+        " continues with the offsets.",
+        "Classic ones and those of KIP-848 can mix.",
+    ),
+    Difference(
+        "KIP-848",
+        r"A session lasts 45 s, and patterns have no `\p{…}` and `\Q…\E`.",
+        "The session can be configured, and patterns are those of RE2.",
+    ),
+)
+
+_TRANSACTIONS: Final = (
+    Difference(
+        "a commit after an abort, in the second protocol",
+        "`PRODUCER_FENCED`, since the transaction's timeout may have aborted it.",
+        "`INVALID_TXN_STATE`.",
+        _code(r".*protocol 2: commit as a repeat.*", "PRODUCER_FENCED", "INVALID_TXN_STATE"),
+    ),
+    Difference(
+        "two open transactions with offsets for one partition",
+        "The one that commits last wins.",
+        "The one that has sent its offset last wins.",
+    ),
+)
+
+DIFFERENCES: Final = {
+    "Records": _RECORDS,
+    "Topics": _TOPICS,
+    "Configs of topics": _CONFIGS,
+    "Consumer groups": _GROUPS,
+    "Transactions": _TRANSACTIONS,
+}
 
 
 def meant(line: str) -> Difference | None:

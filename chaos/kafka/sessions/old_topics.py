@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from chaos.kafka import batches, topics
@@ -11,7 +12,7 @@ from chaos.kafka.sessions.records import Partition
 from chaos.kafka.sessions.transactions import producers_of
 
 if TYPE_CHECKING:
-    from chaos.kafka.pair import Pair
+    from chaos.kafka.pair import Broker, Pair
 
 SEGMENT_MS: Final = 1_000
 _LAST: Final = b"last"
@@ -61,15 +62,24 @@ def compaction(pair: Pair) -> None:
         is_once = len({key for _, key, _, _ in kept}) == len(kept)
         return is_once and (keeps_tombstones or not has_tombstones)
 
-    def table(broker: Any) -> Any:
+    def table(broker: Broker) -> Any:
         """Read uncommitted, so that aborted records count, too."""
         return topics.consume(broker, topic, 0, 0)
 
-    end = pair.read("wait for compaction", table, is_compacted)["end"]
+    def replayed(timestamp: int, broker: Broker) -> Any:
+        """Kafka may name the offset of a marker before the first record of that time."""
+        offset = topics.offset_at(broker, topic, 0, timestamp)["offset"]
+        records = topics.consume(broker, topic, 0, offset)["records"]
+        return {offset: record for offset, record in records.items() if record[0] >= timestamp}
+
+    compacted = pair.read("wait for compaction", table, is_compacted)
+    end, times = compacted["end"], [record[0] for record in compacted["records"].values()]
     for _ in range(10):
         topics.read(pair, topic, 0, draw.randint(0, end), committed=draw.random() < 0.5)
-    for timestamp in (topics.EARLIEST, topics.LATEST, began_ms - 1_000):
+    for timestamp in (topics.EARLIEST, topics.LATEST):
         topics.look_up(pair, topic, 0, timestamp)
+    for timestamp in (began_ms - 1_000, draw.choice(times)):
+        pair.read(f"replay from {timestamp}", partial(replayed, timestamp))
     producers[0].write(0, batches.drawn(draw, topics.now_ms(), keyed=True))
 
 
