@@ -141,7 +141,12 @@ def parts(found: Mapping[str, Any]) -> dict[str, str]:
 
 def filled(page: str, found: Mapping[str, Any]) -> str:
     """Return a page with the figures of a run in its parts."""
-    for name, text in parts(found).items():
+    return with_parts(page, parts(found))
+
+
+def with_parts(page: str, texts: Mapping[str, str]) -> str:
+    """Return a page with these texts in the parts of their names."""
+    for name, text in texts.items():
         begin, end = f"<!-- {name} -->\n", f"<!-- end of {name} -->"
         if begin in page:
             page = f"{page.partition(begin)[0]}{begin}{text}\n\n{end}{page.partition(end)[2]}"

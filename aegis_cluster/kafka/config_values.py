@@ -157,4 +157,4 @@ def checked(name: str, text: str) -> str:
     number = float(text) if config.type is Type.DOUBLE else int(text)
     if not config.least <= number <= config.most:
         raise ConfigError(f"{name} is {text}; give {config.least} to {config.most}.")
-    return text if config.type is Type.DOUBLE else str(number)
+    return str(number)

@@ -110,10 +110,7 @@ _RECORDS: Final = (
                 "UNSUPPORTED_COMPRESSION_TYPE",
             ),
             _code(r"produce a batch with .*", "MESSAGE_TOO_LARGE", "INVALID_RECORD"),
-            _code(
-                r"commit .* 5000 characters .*", "OFFSET_METADATA_TOO_LARGE", "UNKNOWN_MEMBER_ID"
-            ),
-            _code(r"(append|subtract) .*", "UNKNOWN_TOPIC_OR_PARTITION", "INVALID_CONFIG"),
+            _code(rf"{_CONFIGURE}.*", "UNKNOWN_TOPIC_OR_PARTITION", "INVALID_CONFIG"),
         ),
     ),
 )
@@ -181,6 +178,12 @@ _CONFIGS: Final = (
         parts=True,
     ),
     Difference(
+        "an empty item in a list",
+        "Is left out.",
+        "Is refused.",
+        _code(r"append \S+ ''", "NONE", "INVALID_CONFIG"),
+    ),
+    Difference(
         "configs that Kafka 4 has dropped, such as `message.format.version`",
         "Stored and described, for older programs.",
         "Unknown.",
@@ -203,15 +206,19 @@ _GROUPS: Final = (
         r".* in Kafka",
     ),
     Difference(
-        "a group that never had a member or an offset",
-        "Does not exist. A request in a member's name gets `UNKNOWN_MEMBER_ID`, at which clients"
-        " join.",
-        "Exists after a refused request, too. Before, the code is `GROUP_ID_NOT_FOUND`.",
-        _any(
-            _code(
-                r"commit .* a stranger.*|stranger leaves", "UNKNOWN_MEMBER_ID", "GROUP_ID_NOT_FOUND"
-            ),
+        "a member's request to a group that does not exist",
+        "`UNKNOWN_MEMBER_ID`, at which clients join again.",
+        "`GROUP_ID_NOT_FOUND` or `ILLEGAL_GENERATION`.",
+        _code(
+            r"commit .* as a (stranger|former member).*|stranger leaves|heartbeat with .*epoch': 1\}",
+            "UNKNOWN_MEMBER_ID",
+            "GROUP_ID_NOT_FOUND|ILLEGAL_GENERATION",
         ),
+    ),
+    Difference(
+        "a commit from outside of a new group that stores no offset",
+        "Leaves no group.",
+        "Creates the group.",
     ),
     Difference(
         "kinds of members",

@@ -24,13 +24,15 @@ def commit(
     pair: Pair, who: str, member_at: Callable[[Broker], tuple[int, str]], *, least: int = 2
 ) -> None:
     """Commit an offset. member_at: its member's generation and id. least: the oldest version."""
-    draw = pair.random
+    draw, is_tool = pair.random, who == "a tool"
+    # In Kafka, a tool's commit creates its group even if it stores nothing.
+    texts = ("", None, "note", *(() if is_tool else ("x" * 5_000,)))
     topic = draw.choice([pair.name] * 7 + [f"{pair.name}-missing"])
-    partition, text = draw.choice((0, 0, 1, 1, 99)), draw.choice(("", None, "note", "x" * 5_000))
+    partition, text = draw.choice((0, 0, 1, 1, 99)), draw.choice(texts)
     offset = wire.OffsetCommitRequestPartition(
         partition, draw.choice((0, 5, 10**12)), draw.choice((-1, 0)), text
     )
-    if not text and draw.random() < 0.1:
+    if not (text or is_tool) and draw.random() < 0.2:
         offset = wire.OffsetCommitRequestPartition(partition, -1)
     topics = [wire.OffsetCommitRequestTopic(topic, [offset])]
     version = pair.version(wire.OffsetCommitRequest, least, 9)
