@@ -202,15 +202,16 @@ _GROUPS: Final = (
         "a commit of the offset -1",
         "Deletes the offset.",
         "Is stored.",
-        r"fetch all offsets.*: \S+ is absent here, \{'partition_index': \d+, 'committed_offset': -1,"
-        r".* in Kafka",
+        r"fetch all offsets.*: \S+ is absent here, \{'partition_index': \d+, "
+        r"'committed_offset': -1,.* in Kafka",
     ),
     Difference(
         "a member's request to a group that does not exist",
         "`UNKNOWN_MEMBER_ID`, at which clients join again.",
         "`GROUP_ID_NOT_FOUND` or `ILLEGAL_GENERATION`.",
         _code(
-            r"commit .* as a (stranger|former member).*|stranger leaves|heartbeat with .*epoch': 1\}",
+            r"commit .* as a (stranger|former member).*|stranger leaves"
+            r"|heartbeat with .*epoch': 1\}",
             "UNKNOWN_MEMBER_ID",
             "GROUP_ID_NOT_FOUND|ILLEGAL_GENERATION",
         ),

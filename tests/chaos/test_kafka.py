@@ -41,7 +41,7 @@ def test_each_unequal_value_is_named():
 @pytest.mark.parametrize(
     "line",
     [
-        "produce a batch with garbage for records: /error_code is NONE here, INVALID_RECORD in Kafka",
+        "produce a batch with garbage: /error_code is NONE here, INVALID_RECORD in Kafka",
         "produce a repeat from 2 batches ago, 1 records: /base_offset is 9 here, 3 in Kafka",
         "fetch t/0 from 0 with {'committed': True}: /stable is 3 here, 0 in Kafka",
         "fetch t/0 from 0 with {}: /answers_of_empty_batches is 1 here, 0 in Kafka",
@@ -58,15 +58,14 @@ def without_aborted_transactions(response):
 
 
 def with_no_offsets_for_times(response):
-    if isinstance(response, ListOffsetsResponse):
-        if (found := response.topics[0].partitions[0]).timestamp >= 0:
+    for found in response.topics[0].partitions if isinstance(response, ListOffsetsResponse) else ():
+        if found.timestamp >= 0:
             found.offset = found.timestamp = -1
 
 
 def with_old_generations_taken(response):
-    if isinstance(response, HeartbeatResponse):
-        if response.error_code == ErrorCode.ILLEGAL_GENERATION:
-            response.error_code = 0
+    if response == HeartbeatResponse(error_code=ErrorCode.ILLEGAL_GENERATION):
+        response.error_code = 0
 
 
 def with_configs_forgotten(response):
@@ -105,7 +104,7 @@ def test_sessions_get_the_answers_of_apache_kafka_and_mistakes_are_found(kafka, 
                 outcome = play(session, seed, Broker(ours), Broker(theirs))
                 assert outcome.mismatch == "", f"--session {session} --seed {seed}"
                 assert len(outcome.steps) > 2
-        monkeypatch.setattr(pair, "LAG_S", 0)
+        monkeypatch.setattr(pair, "LAG_S", 1)
         for mistake, (session, says) in MISTAKES.items():
             mistaken = Broker(ours, partial(Mistaken, mistake))
             outcomes = (play(session, seed, mistaken, Broker(theirs)) for seed in range(20))
