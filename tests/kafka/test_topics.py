@@ -173,7 +173,7 @@ def test_every_config_is_described_as_it_was_set(broker, wire):
         found = described(wire, "tuned").values()
         return {one.name: one.value for one in found if one.config_source == 1}
 
-    configs = {"segment.ms": "100", "min.cleanable.dirty.ratio": ".01", "cleanup.policy": "delete"}
+    configs = {"segment.ms": "100", "min.cleanable.dirty.ratio": "0.01", "cleanup.policy": "delete"}
     (created,) = wire.ask(create("tuned", configs=configs)).topics
     assert {one.name: one.value for one in created.configs if one.config_source == 1} == configs
     assert own() == configs

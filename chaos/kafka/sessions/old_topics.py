@@ -15,14 +15,14 @@ if TYPE_CHECKING:
     from chaos.kafka.pair import Broker, Pair
 
 SEGMENT_MS: Final = 1_000
-_LAST: Final = b"last"
 
 
-def _close_segment(pair: Pair) -> None:
+def _close_segment(pair: Pair, key: bytes) -> None:
     """Write a record that begins a new segment on both brokers. Kafka goes by the times of the
-    records, and we by the clock."""
+    records, and we by the clock. key: a new one, since the brokers compact this segment at other
+    times."""
     time.sleep(1.1 * SEGMENT_MS / 1_000)
-    batch = batches.built([Record(topics.now_ms(), _LAST, b"")])
+    batch = batches.built([Record(topics.now_ms(), key, b"")])
     pair.change("begin a segment", lambda broker: topics.produce(broker, pair.name, 0, batch, 9))
 
 
@@ -37,7 +37,7 @@ def compaction(pair: Pair) -> None:
     }
     topics.create(pair, topic, 1, configs)
     producers, began_ms = producers_of(pair, 2), topics.now_ms()
-    for _ in range(2):
+    for last_key in (b"first", b"second"):
         for _ in range(draw.randint(3, 15)):
             records = batches.drawn(draw, topics.now_ms(), keyed=True)
             if draw.random() < 0.4:
@@ -53,11 +53,11 @@ def compaction(pair: Pair) -> None:
                 )
         for producer in producers:
             producer.start()
-        _close_segment(pair)
+        _close_segment(pair, last_key)
 
     def is_compacted(answer: Any) -> bool:
-        """Whether each key is there once, apart from the last segment."""
-        kept = [record for record in answer["records"].values() if record[1] != _LAST]
+        """Whether each key is there once."""
+        kept = answer["records"].values()
         has_tombstones = any(value is None for _, _, value, _ in kept)
         is_once = len({key for _, key, _, _ in kept}) == len(kept)
         return is_once and (keeps_tombstones or not has_tombstones)
@@ -87,7 +87,7 @@ def retention(pair: Pair) -> None:
     partition = Partition(pair, {"retention.ms": "3600000"})
     for step in pair.random.choices((partition.write, partition.write_idempotently), k=8):
         step()
-    partition.send("a batch", [Record(partition.now_ms, _LAST, b"")], Writer())
+    partition.send("a batch", [Record(partition.now_ms, None, b"")], Writer())
     topics.alter(pair, pair.name, "retention.ms", "1")
     pair.read(
         "wait for retention",
