@@ -38,6 +38,7 @@ NOT_OFFERED: Final = (
     "Share groups, Kafka Streams' `group.protocol=streams`, configs of groups, fetch sessions, and"
     " reading from followers.",
     "Moving partitions, electing leaders, and changing a broker's configs.",
+    "Transactions with two-phase commits (KIP-939), and the feature `metadata.version`.",
     "Delegation tokens, telemetry, and records in the formats before Kafka 0.11.",
     "Tiered storage, and so `kafka-get-offsets --time earliest-local`.",
     "`kafka-metadata-quorum`, `kafka-transactions abort` (use `aegis txn`) and its"
@@ -228,6 +229,12 @@ _GROUPS: Final = (
         "Classic ones and those of KIP-848 can mix.",
     ),
     Difference(
+        "a topic that is deleted and created again",
+        "With KIP-848, librdkafka begins again by `auto.offset.reset`: its old offsets cannot be"
+        " committed, and a broker that has served it the old topic holds the new one back for 3 s.",
+        "librdkafka goes on at its old offsets, as it does here with the classic protocol.",
+    ),
+    Difference(
         "KIP-848",
         r"A session lasts 45 s, and patterns have no `\p{…}` and `\Q…\E`.",
         "The session can be configured, and patterns are those of RE2.",
@@ -240,6 +247,16 @@ _TRANSACTIONS: Final = (
         "`PRODUCER_FENCED`, since the transaction's timeout may have aborted it.",
         "`INVALID_TXN_STATE`.",
         _code(r".*protocol 2: commit as a repeat.*", "PRODUCER_FENCED", "INVALID_TXN_STATE"),
+    ),
+    Difference(
+        "a commit of the second protocol that is repeated in the first, as Flink does",
+        "Succeeds.",
+        "Is fenced.",
+    ),
+    Difference(
+        "a request while the last transaction is still ending",
+        "Waits.",
+        "`CONCURRENT_TRANSACTIONS`.",
     ),
     Difference(
         "two open transactions with offsets for one partition",
