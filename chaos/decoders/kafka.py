@@ -6,9 +6,11 @@ import struct
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.errors import PeerViolation, Unauthorized
-from aegis_cluster.kafka import codec
+from aegis_cluster import versions
+from aegis_cluster.errors import ConfigError, PeerViolation, Refused, Unauthorized
+from aegis_cluster.kafka import batch_checks, codec, config_values
 from aegis_cluster.kafka.connection import Connection
+from aegis_cluster.kafka.errors import Refusal
 from aegis_cluster.kafka.gateway import Peer
 from aegis_cluster.kafka.groups import consumer_format
 from aegis_cluster.kafka.groups.patterns import Pattern
@@ -19,10 +21,13 @@ from aegis_cluster.kafka.messages.records import (
     ProduceRequest,
     TopicProduceData,
 )
+from aegis_cluster.kafka.topic_settings import DEFAULTS, write_rules
 from aegis_cluster.security.passwords import decoy
+from aegis_cluster.wire.batch import decode_batch
+from aegis_cluster.wire.payload import decode_keys, decode_payloads
 from chaos.decoders.inputs import Decoder, mixed, of_text, spoil
 from chaos.decoders.kafka_messages import REQUESTS, random_message
-from chaos.decoders.native import BATCHES
+from chaos.decoders.native import BATCHES, forged_batch
 
 if TYPE_CHECKING:
     import random
@@ -30,6 +35,7 @@ if TYPE_CHECKING:
 OPENING: Final = b"n,a=ann,n=ann,r=abc,x=1"
 PROOF: Final = b"c=bixhPWFubiw=,r=abcdef,p=" + b"A" * 43 + b"="
 PATTERNS: Final = [rb"orders-(eu|us)\.[a-z0-9_]{1,3}.*", rb"(?i)^a+?[^\d]\b(?:x|)$"]
+CONFIGS: Final = [b"compact, delete", b"-1", b"0.5e1", b"TRUE", b"0:1,2:3"]
 WRITE: Final = ProduceRequest(
     None, -1, 1_000, [TopicProduceData("t", [PartitionProduceData(0, memoryview(BATCHES[0]))])]
 )
@@ -55,6 +61,21 @@ def _receive(data: bytes) -> None:
         connection.take_output()
 
 
+def _accept(data: bytes) -> None:
+    """Whatever the gateway accepts, our clients can read."""
+    with suppress(Refused, Refusal):
+        batch = batch_checks.check(data, write_rules(DEFAULTS), 9, versions.NEWEST).batch
+        _, _, keys, values, headers = zip(*decode_batch(batch), strict=True)
+        decode_keys(keys, headers)
+        decode_payloads(values, headers)
+
+
+def _configure(text: str) -> None:
+    for name in config_values.CONFIGS:
+        with suppress(ConfigError):
+            config_values.checked(name, text)
+
+
 def _prove(data: bytes) -> None:
     challenge = Challenge(read_opening(OPENING), decoy("SCRAM-SHA-256", "ann", b""), b"def")
     with suppress(Unauthorized):  # a decoy has no password
@@ -68,6 +89,8 @@ DECODERS: Final = {
         [_request(WRITE, version) for version in (3, 9)],
         _forged_request,
     ),
+    "Kafka's batch": Decoder(_accept, (), BATCHES, forged_batch),
+    "Kafka's config": Decoder(of_text(_configure), (), CONFIGS, mixed(CONFIGS)),
     "Kafka's subscription": Decoder(
         consumer_format.topics_in, (), [consumer_format.subscription_of(["a", "b"])]
     ),

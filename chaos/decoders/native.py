@@ -21,13 +21,21 @@ from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, RecordOffset, T
 from aegis_cluster.network import zmtp
 from aegis_cluster.node.identity import IDENTITY_NAME, read_identity
 from aegis_cluster.node.view import frames as view_frames
+from aegis_cluster.node.view.no_pickle import MsgpackForPickle
 from aegis_cluster.raft.codec import message_from_fields, message_to_fields
 from aegis_cluster.raft.messages import AppendRequest, Heartbeat
 from aegis_cluster.raft.voters import Membership
 from aegis_cluster.storage.files.checked_file import encode_checked
 from aegis_cluster.storage.files.manifest import MANIFEST_KIND, read_manifest
 from aegis_cluster.storage.files.marker import MARKER_KIND, MARKER_NAME, read_marker
-from aegis_cluster.storage.files.snapshot import SNAPSHOT_KIND, SNAPSHOT_NAME, read_snapshot
+from aegis_cluster.storage.files.snapshot import (
+    SLICE_KIND,
+    SNAPSHOT_KIND,
+    SNAPSHOT_NAME,
+    decode_slice,
+    encode_slice,
+    read_snapshot,
+)
 from aegis_cluster.storage.journal.checkpoint import (
     CheckpointState,
     decode_checkpoint,
@@ -45,6 +53,7 @@ from aegis_cluster.testing.simulator.disk import SimulatedDisk
 from aegis_cluster.wire import event_frames, markers, values
 from aegis_cluster.wire.batch import check_client_batch, decode_batch, encode_batch
 from aegis_cluster.wire.codes import error_from_reply
+from aegis_cluster.wire.compression import CODEC_OF_NAME, compress
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.descriptions import (
     node_from_fields,
@@ -54,7 +63,7 @@ from aegis_cluster.wire.descriptions import (
 from aegis_cluster.wire.frame import check_frame, decode_header, encode_data_frame, iter_frames
 from aegis_cluster.wire.gap import Gap, encode_gap, without_gaps
 from aegis_cluster.wire.hello import Hello
-from aegis_cluster.wire.messages import base
+from aegis_cluster.wire.messages import base, rosters
 from aegis_cluster.wire.payload import decode_key, decode_payload
 from aegis_cluster.wire.protocol import (
     PROTOCOL_VERSION,
@@ -97,6 +106,10 @@ def _sealed(batch: bytes) -> bytes:
         good[17:21] = crc32c(bytes(good[21:])).to_bytes(4, "big")
         good[8:12] = (len(good) - 12).to_bytes(4, "big")
     return bytes(good)
+
+
+def _packed_change(rng: random.Random) -> bytes:
+    return compress(CODEC_OF_NAME[rosters.PACKING], msgpack.packb([value(rng), [], ["gone"]]))
 
 
 def _commands(union: Any) -> Callable[[random.Random], bytes]:
@@ -354,6 +367,20 @@ DECODERS: Final[dict[str, Decoder]] = {
         lambda data: [from_record("s", 0, 0, one) for one in decode_batch(_sealed(data))],
         FILE,
         [encode_batch(to_rows("s", [Event("Paid", {"a": 1}, metadata={"by": "x"})]))],
+    ),
+    "packed change of a roster": Decoder(
+        rosters.Change.unpacked, WIRE, [], lambda rng: spoil(rng, _packed_change(rng))
+    ),
+    "entry of the view": Decoder(
+        MsgpackForPickle.loads,
+        (ValueError, TypeError),
+        [MsgpackForPickle.dumps([1, {"a": {1, 2}}, (b"x",)])],
+    ),
+    "slice of a snapshot": Decoder(
+        lambda data: decode_slice(data, GroupId(1), 0),
+        FILE,
+        [encode_slice(GroupId(1), 0, b"state")],
+        checked(SLICE_KIND, [1, 0, b"state"]),
     ),
     "state": Decoder(values.unpack, FILE, [values.pack(STATE)]),
     **{
