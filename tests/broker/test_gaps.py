@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from aegis_cluster.broker.reconcile.repair import Repairs
 from aegis_cluster.broker.replica.partition import JOINING
 from aegis_cluster.broker.upkeep import compaction
 from aegis_cluster.storage.files.snapshot import snapshot_path
@@ -200,3 +201,21 @@ def test_a_large_last_segment_is_compacted_once_writes_have_stopped(feed, monkey
         "only the latest records are left",
         1_000,
     )
+
+
+def test_a_copy_goes_on_when_its_source_is_compacted_beyond_the_state(feed, monkeypatch):
+    cluster, group = feed.cluster, feed.group
+    feed.fill(30)
+    settle(feed)
+    new = cluster.followers(group)[0]
+    cluster.wipe(new.key.node)
+    with monkeypatch.context() as patch:
+        patch.setattr(Repairs, "_go_on", lambda *_: None)
+        new.start()
+        repairs = new.alive.repairs._repairs
+        cluster.until(lambda: group in repairs and repairs[group].copied, "it has the state")
+        feed.fill(30)
+        cluster.until(lambda: is_small(cluster.elect(group), group), "the leader compacts")
+    cluster.until(lambda: holds_there(new, cluster, group), "it has all", 1_000)
+    assert new.store.installs(group) == 1
+    assert values(new, group) == feed.wanted

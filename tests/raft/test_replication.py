@@ -15,6 +15,7 @@ from aegis_cluster.raft.messages import (
     AppendRefusal,
     AppendReply,
     AppendRequest,
+    Entry,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
@@ -434,3 +435,27 @@ def test_a_transfer_refuses_proposals_and_times_out() -> None:
     assert not leader.transferring
     assert leader.role is Role.LEADER
     leader.propose(DATA, 1)
+
+
+@pytest.mark.parametrize(
+    ("terms", "cut"),
+    [
+        ((1,), None),
+        ((1, 3, 3), None),
+        ((1, 2, 2), 2),
+        ((1, 3, 4), 3),
+        ((1, 2, 2, 2, 2, 2, 2), 2),
+    ],
+)
+def test_an_entry_that_stands_for_several_replaces_only_those_that_differ(terms, cut) -> None:
+    cluster = Cluster(1, 2, 3)
+    follower = cluster[2]
+    follower.receive(THREE, AppendRequest(Term(4), 0, 0, 0, 0, len(terms), log_of(*terms)))
+    follower.effects_done(follower.take_effects())
+    gap = Entry(LogIndex(5), Term(3), DATA, 88, skipped=3)
+    for appended in ((gap,), ()):  # the second time, it has all of it
+        follower.receive(member(1), AppendRequest(Term(5), 1, 1, 5, 0, 5, (gap,)))
+        effects = follower.take_effects()
+        assert (effects.append, effects.truncate_from) == (appended, cut if appended else None)
+        assert effects.reply[-1].message.matched == 5
+        assert (follower.log.term_runs, follower.log.last_index) == ([(1, 1), (2, 3)], 5)

@@ -57,7 +57,7 @@ SEGMENT_BYTES = 8 * 1024 * 1024
 """Segments of compacted topics are small, because only closed ones are compacted."""
 SEGMENT_MS: Final = 60 * 60_000
 QUIET_MS: Final = 10_000
-QUIET_BYTES: Final = 64 * 1024
+QUIET_BYTES = 32 * 1024
 """A segment of at least this size may end after this time without a record or a pass."""
 ROLLS_PER_RETENTION: Final = 4
 """A segment spans at most the retention time divided by this."""

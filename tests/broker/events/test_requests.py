@@ -42,8 +42,8 @@ STORE = TopicSettings(kind="eventstore")
 class Store:
     """One partition of an event store, and a client of its leader."""
 
-    def __init__(self, nodes: int = 3) -> None:
-        self.cluster = Cluster(nodes)
+    def __init__(self, nodes: int = 3, **options: Any) -> None:
+        self.cluster = Cluster(nodes, **options)
         info = self.cluster.topic("events", replicas=nodes, settings=STORE)
         self.group = info.partitions[0].group
         self.client = self.of(self.cluster.elect(self.group))

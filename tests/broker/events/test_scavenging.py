@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.events.table import EventFold
@@ -11,10 +12,20 @@ from aegis_cluster.errors import WrongExpectedVersion
 from aegis_cluster.ids import LogIndex
 from aegis_cluster.limits import RAFT_TICK_MS
 from aegis_cluster.wire.batch import decode_batch
-from aegis_cluster.wire.event_frames import ANY, DELETED, MAX_COUNT, NO_STREAM, SETTINGS_PREFIX
+from aegis_cluster.wire.event_frames import (
+    ANY,
+    DELETED,
+    MAX_AGE_MS,
+    MAX_COUNT,
+    NO_STREAM,
+    SETTINGS_PREFIX,
+)
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
+from aegis_cluster.wire.protocol import Api
 from tests.broker.events.test_event_fold import ids
 from tests.broker.events.test_requests import Store
+from tests.broker.harness import SMALL, records_of
+from tests.broker.test_finalizing import finalize
 from tests.broker.test_repair import holds_all, lead_with
 
 if TYPE_CHECKING:
@@ -121,3 +132,55 @@ def test_scavenging_starts_only_when_enough_events_are_hidden(
     store.cluster.until(
         lambda: all(has_scavenged(store, host) for host in hosts(store)), "it is done later"
     )
+
+
+def rows(host: Host) -> int:
+    """Counts the entries of the index of streams."""
+    index = host.alive.events._indexer._index
+    return index._connection.execute("SELECT count(*) FROM spans").fetchone()[0]
+
+
+def test_removed_events_leave_neither_frames_nor_entries_of_the_index() -> None:
+    store = Store(1, limits=replace(SMALL, segment_bytes=2_000))
+    cluster, group, host = store.cluster, store.group, store.client.host
+    finalize(cluster)
+    for number in range(60):
+        stream = ("old", "short", "aged")[number % 3]
+        store.append([stream, ANY, ids(number + 1)])
+        if number == 4:  # this frame stays, and is then followed by a hole in `short`
+            store.append(["short", ANY, ids(500)], ["kept", ANY, ids(501)])
+    shown = store.read("short")[1][-2:]
+    store.append([SETTINGS_PREFIX + "aged", ANY, ids(900), {MAX_AGE_MS: 30_000}])
+    cluster.now_ms += 31_000
+    store.append([SETTINGS_PREFIX + "old", ANY, ids(901), {DELETED: True}])
+    store.append([SETTINGS_PREFIX + "short", ANY, ids(902), {MAX_COUNT: 2}])
+    host.store.roll(group)
+    cluster.until(lambda: has_scavenged(store, host), "it scavenges")
+    cluster.settle()
+    assert sum(one.end for one in host.partition(group).log.segments) < 2_000
+    assert rows(host) == 6, "two of `short`, one of `kept`, and three settings"
+    for _ in range(2):  # with the index that was there, and with a new one
+        assert store.read("short")[1] == shown
+        assert store.read("aged")[:2] == store.read("aged", backwards=True)[:2] == (19, [])
+        cluster.kill(host)
+        host.start()
+        store.client = store.of(cluster.elect(group))
+    store.append([SETTINGS_PREFIX + "short", ANY, ids(903), {MAX_COUNT: None}])
+    reply = store.client.ask(Api.EVENT_READ, [group, "short", None, None, False, 1 << 20])
+    assert [record.value for record in records_of(reply.parts[0])][-2:] == shown
+    assert store.append(["old", ANY, ids(1)]) == [[0, 0]], "the id of a removed event is known"
+    assert store.append(["aged", 19, ids(904)]) == [[20, 20]]
+    assert len(store.read("aged")[1]) == 1
+
+
+def test_events_that_retention_deletes_leave_the_index() -> None:
+    store = Store(1, limits=replace(SMALL, segment_bytes=2_000))
+    host = store.client.host
+    for number in range(40):
+        store.append(["stream", ANY, ids(number + 1)])
+    store.read("stream")
+    host.partition(store.group).set_log_start(39)
+    log = host.partition(store.group).log
+    store.cluster.until(lambda: log.first_index > 30, "segments are deleted")
+    store.append(["stream", ANY, ids(100)])
+    assert len(store.read("stream")[1]) == rows(host) < 12
