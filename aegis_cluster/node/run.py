@@ -14,6 +14,7 @@ import os
 import sys
 import time
 import uuid
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -34,7 +35,7 @@ from aegis_cluster.node.log import NodeLog
 from aegis_cluster.node.node_security import listening_host, new_operator, operator_links
 from aegis_cluster.node.processes import mark_of
 from aegis_cluster.node.python_command import python_command
-from aegis_cluster.node.run_file import RUN_NAME, remove_run_file, write_run_file
+from aegis_cluster.node.run_file import remove_run_file, write_run_file
 from aegis_cluster.node.supervisor import Supervisor
 from aegis_cluster.node.view_host import ViewHost
 from aegis_cluster.storage.files.disk import RealDisk
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.config import NodeConfig
     from aegis_cluster.ids import ShardId
+    from aegis_cluster.node.processes import ProcessMark
     from aegis_cluster.security.keys import LinkKeys, PublicKey
 
 
@@ -70,12 +72,8 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
         say(f"{config.name} starts: pid {os.getpid()}, boot {boot_id}")
         _require_ports(config)
         mark = mark_of(os.getpid(), str(config_file))
-        try:
-            with_room(disk, directory, partial(write_run_file, config.data, mark, boot_id=boot_id))
-        except OSError as error:
-            if error.errno not in NO_ROOM:
-                raise
-            say(f"the disk is too full for {RUN_NAME}, so only SIGTERM stops this node")
+        announce = _Announcer(config, mark, boot_id)
+        announce()
         settle(config, config_file, say)
         identity = load_identity(disk, config)
         operator = new_operator(config)
@@ -99,6 +97,7 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
             view=view,
             gateways=gateways,
             holds_files=lock.holds,
+            look=announce,
         )
         view.start()
         try:
@@ -115,6 +114,27 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
     finally:
         log.close()
         lock.release()
+
+
+@dataclass(slots=True)
+class _Announcer:
+    """Writes the run file. On a disk without any reserve, that has to wait for a shard's start."""
+
+    config: NodeConfig
+    mark: ProcessMark
+    boot_id: str
+    is_done: bool = False
+
+    def __call__(self) -> None:
+        if self.is_done:
+            return
+        write = partial(write_run_file, self.config.data, self.mark, boot_id=self.boot_id)
+        try:
+            with_room(RealDisk(), str(self.config.data), write)
+            self.is_done = True
+        except OSError as error:
+            if error.errno not in NO_ROOM:
+                raise
 
 
 def _require_ports(config: NodeConfig) -> None:

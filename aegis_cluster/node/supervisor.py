@@ -50,7 +50,7 @@ class Supervisor:
     start. step_aside: asks a shard to hand over its leaderships within some seconds; it is called
     in its own thread and raises `AegisError` on failure. view: is notified when shards start and
     end. gateways: run beside the shards. holds_files: whether this node still has the lock on its
-    directory; if not, the node stops.
+    directory; if not, the node stops. look: is called about once a second while it runs.
     """
 
     def __init__(
@@ -63,6 +63,7 @@ class Supervisor:
         view: ViewHost | None = None,
         gateways: Sequence[GatewayProcess] = (),
         holds_files: Callable[[], bool] = lambda: True,
+        look: Callable[[], None] = lambda: None,
     ) -> None:
         self._core = Supervision(shards, self)
         self._command = command
@@ -71,6 +72,7 @@ class Supervisor:
         self._view = view
         self._gateways = gateways
         self._holds_files = holds_files
+        self._look = look
         self._processes: dict[ShardId, subprocess.Popen[bytes]] = {}
         self._inbox: Inbox[Callable[[int], None]] = Inbox()
         """Events, which are functions to call with the current time in milliseconds."""
@@ -106,6 +108,8 @@ class Supervisor:
         while True:
             if self._core.phase is Phase.RUNNING and not self._holds_files():
                 self._core.give_up("the data directory was removed or replaced", _now_ms())
+            if self._core.phase is Phase.RUNNING:
+                self._look()
             self._core.tick(_now_ms())
             if self._core.phase is Phase.ENDED:
                 return

@@ -226,7 +226,7 @@ class ShardStore:
         if files.journal_ends and reserve.is_nearly_empty:
             reserve.grow(self._measure_space())
             if reserve.is_nearly_empty:
-                reserve.grow(shorten_journals(files, self.limits))
+                shorten_journals(files, self.limits, reserve)
 
     def recovered(self, group: GroupId) -> RecoveredGroup:
         """Return the group as `recover` would return it now."""
@@ -949,6 +949,7 @@ class ShardStore:
     def _sync_captured(self, ticket: Checkpoint) -> None:
         for entry in ticket.removed:  # first, because the rest may need their space
             finish_removal(self._disk, self._node_dir, entry)
+            self._keep_freed_space()
         for file in {id(file): file for file in ticket.files}.values():
             file.fdatasync()
         self._sync_dirs(ticket.directories)
@@ -956,7 +957,13 @@ class ShardStore:
         ticket.slot.fdatasync()
         for segment in ticket.doomed:
             segment.remove()
+            self._keep_freed_space()
         ticket.synced = True
+
+    def _keep_freed_space(self) -> None:
+        """Fill the reserve up at once, before another program takes what a deletion has freed."""
+        if not self._reserve.is_whole:
+            self._reserve.grow(self._measure_space())
 
     def end_checkpoint(self, ticket: Checkpoint) -> None:
         """End a durable checkpoint, which frees the other journal file."""

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from aegis_cluster.broker.upkeep import retention
 from aegis_cluster.errors import DiskFull, Throttled
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.descriptions import TopicSettings
@@ -134,6 +135,21 @@ def test_a_node_starts_and_makes_room_without_a_reserve(way):
     cluster.until(lambda: not host.store.disk_full, "it has room again")
     other = cluster.topic("new", replicas=1).partitions[0].group
     assert Client(cluster, host).stored(other, batch(bytes(5 * KIB))) == 0
+
+
+@pytest.mark.simulation
+def test_more_logs_make_room_than_the_reserve_could_serve_at_once(monkeypatch):
+    monkeypatch.setattr(retention, "STARTS_ON_FULL_DISK", 2)
+    cluster = Cluster(1, limits=replace(LIMITS, reserve_bytes=8 * KIB))
+    (host,) = cluster.alive
+    client = Client(cluster, host)
+    for placed in cluster.topic("old", partitions=40, replicas=1).partitions:
+        client.stored(placed.group, batch(bytes(2_000)))
+    starve(cluster, [host])
+    shorten_time(cluster, None)
+    for _ in range(3):
+        is_freed(cluster, [host])
+    assert is_freed(cluster, [host])
 
 
 def test_offsets_and_new_partitions_leave_half_of_the_reserve():

@@ -42,6 +42,8 @@ if TYPE_CHECKING:
 
 EVERY_MS: Final = 1_000
 CALL_MS: Final = 1_000
+STARTS_ON_FULL_DISK: Final = 64
+"""The limit for one check. Each new start takes a few blocks before it frees any."""
 SHORT_SEGMENTS_MAX: Final = 500
 """A log with so many segments ignores Kafka's configs for shorter ones. They could otherwise
 add a file each second, for as long as nothing joins or deletes them."""
@@ -57,8 +59,11 @@ class Retention:
         """The index and append time of the newest frame, for partitions where it was read."""
         self._seen_index = NO_INDEX
         """The metadata whose settings all partitions have."""
+        self._starts = 0
+        """The number of new starts in this check."""
 
     def tick(self) -> None:
+        self._starts = 0
         seen_index, self._seen_index = self._seen_index, self._env.table.index
         has_changed = seen_index != self._seen_index
         for partition in self._patrol.due(everyone=has_changed or self._env.store.disk_full):
@@ -106,7 +111,9 @@ class Retention:
 
     def _set_start(self, partition: Partition, start: RecordOffset) -> None:
         decided = [offset for _, offset in partition.log.log_starts]
-        if start > max([partition.log_start_offset, *decided]):
+        may_start = self._starts < STARTS_ON_FULL_DISK or not self._env.store.disk_full
+        if may_start and start > max([partition.log_start_offset, *decided]):
+            self._starts += 1
             with suppress(Refused):  # the next check tries again
                 partition.set_log_start(start)
 

@@ -22,7 +22,7 @@ from aegis_cluster.storage.files.manifest import SHARDS_DIR
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from aegis_cluster.storage.files.disk import Disk
+    from aegis_cluster.storage.files.disk import Disk, File
 
 T = TypeVar("T")
 
@@ -47,6 +47,7 @@ class Reserve:
         self.left = 0
         """The present size of the file."""
         self.is_whole = size == 0
+        self._piece = max(1, size // SLACK)
         self._left_out = 0
 
     def open(self) -> None:
@@ -109,17 +110,26 @@ class Reserve:
         return True
 
     def grow(self, more: int) -> None:
-        """Take back up to `more` bytes."""
+        """Take back up to `more` bytes. In pieces, because another program may be taking some."""
         size = min(self._size, self.left + more)
+        piece = size if more >= 2 * size else self._piece
         try:
             file = self._disk.open(self._path, create=True)
             try:
-                file.allocate(size)
+                while (have := file.size()) < size:
+                    file.allocate(min(size, have + piece))
             finally:  # what a failed attempt has got is kept
                 self._note(file.size())
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
+
+    def take_from(self, file: File, size_min: int) -> None:
+        """Shorten another file and take its space, in pieces that are free only for a moment."""
+        while not self.is_whole and (have := file.size()) > size_min:
+            piece = min(self._piece, have - size_min)
+            file.truncate(have - piece)
+            self.grow(piece)
 
 
 def with_room(disk: Disk, node_dir: str, write: Callable[[], T]) -> T:

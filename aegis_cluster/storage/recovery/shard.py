@@ -33,6 +33,7 @@ from aegis_cluster.storage.types import LOG_BEGIN, HardState, LogPoint, Snapshot
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk, File
+    from aegis_cluster.storage.files.reserve import Reserve
     from aegis_cluster.storage.journal.replay import GroupReplay
     from aegis_cluster.storage.log.tail_cache import TailCache
     from aegis_cluster.storage.recovery.judge import GroupFiles, ShardFiles
@@ -181,18 +182,14 @@ def _extended(journal: File, size: int, room: int) -> int:
     return journal.size()
 
 
-def shorten_journals(shard: ShardFiles, limits: StoreLimits) -> int:
-    """Free the unused ends of the journals, as the last resort of a start without a reserve. They
-    grow again when there is room. Returns the number of bytes."""
+def shorten_journals(shard: ShardFiles, limits: StoreLimits, reserve: Reserve) -> None:
+    """Make a reserve of the journals' unused ends, as the last resort of a start without one. They
+    grow again when there is room."""
     short = min(limits.new_journal_bytes, limits.journal_bytes) // SHORT_JOURNAL
-    freed = 0
     for path, used in shard.journal_ends.items():
-        file, size = shard.disk.open(path), max(short, used)
-        if file.size() > size:
-            freed += file.size() - size
-            file.truncate(size)
-            file.fdatasync()
-    return freed
+        file = shard.disk.open(path)
+        reserve.take_from(file, max(short, used))
+        file.fdatasync()
 
 
 def remove_marker(disk: Disk, directory: str) -> None:

@@ -124,7 +124,7 @@ def making_room_needs_room(patch):
     update = Reserve.update
     patch.setattr(Reserve, "update", lambda *both: give_away(*both) or update(*both))
     patch.setattr(store, "move_to_removed", mark_first)
-    patch.setattr(store, "shorten_journals", lambda *_: 0)
+    patch.setattr(store, "shorten_journals", lambda *_: None)
 
 
 def files_are_never_closed_for_others(patch):
