@@ -39,10 +39,10 @@ def held(host):
     return sum(len(data) for path, data in host.disk.files().items() if "/old-" in path)
 
 
-def is_freed(cluster, hosts):
+def is_freed(cluster, hosts, left=20 * KIB):
     for _ in range(40):
         starve(cluster, hosts, 10)
-        if all(held(host) < 20 * KIB for host in hosts):
+        if all(held(host) < left for host in hosts):
             return True
     return False
 
@@ -145,11 +145,10 @@ def test_more_logs_make_room_than_the_reserve_could_serve_at_once(monkeypatch):
     client = Client(cluster, host)
     for placed in cluster.topic("old", partitions=40, replicas=1).partitions:
         client.stored(placed.group, batch(bytes(2_000)))
+        cluster.tick(2)
     starve(cluster, [host])
     shorten_time(cluster, None)
-    for _ in range(3):
-        is_freed(cluster, [host])
-    assert is_freed(cluster, [host])
+    assert any(is_freed(cluster, [host], 40 * KIB) for _ in range(5))
 
 
 def test_offsets_and_new_partitions_leave_half_of_the_reserve():

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 EVERY_MS: Final = 1_000
 CALL_MS: Final = 1_000
 STARTS_ON_FULL_DISK: Final = 64
-"""The limit for one check. Each new start takes a few blocks before it frees any."""
+"""The limit for new starts of logs that have not freed anything yet. Each takes a few blocks."""
 SHORT_SEGMENTS_MAX: Final = 500
 """A log with so many segments ignores Kafka's configs for shorter ones. They could otherwise
 add a file each second, for as long as nothing joins or deletes them."""
@@ -60,13 +60,14 @@ class Retention:
         self._seen_index = NO_INDEX
         """The metadata whose settings all partitions have."""
         self._starts = 0
-        """The number of new starts in this check."""
+        """On a full disk, the number of such starts."""
 
     def tick(self) -> None:
-        self._starts = 0
+        is_full = self._env.store.disk_full
+        self._starts = sum(map(_is_cutting, self._env.partitions.values())) if is_full else 0
         seen_index, self._seen_index = self._seen_index, self._env.table.index
         has_changed = seen_index != self._seen_index
-        for partition in self._patrol.due(everyone=has_changed or self._env.store.disk_full):
+        for partition in self._patrol.due(everyone=has_changed or is_full):
             if not (has_changed or partition.leads or len(partition.log.segments) > 1):
                 continue  # a follower with nothing to delete
             if partition.replica.damaged or partition.log.resetting:
@@ -187,6 +188,14 @@ class Retention:
         below = [s for s in partition.log.segments if s.header.before.offset <= start]
         if len(below) > 1:
             partition.drop_before(below[-1].base_index)
+
+
+def _is_cutting(partition: Partition) -> bool:
+    """Whether a log that is led here has segments below its newest start."""
+    log = partition.log
+    if not partition.leads or len(log.segments) < 2:
+        return False
+    return any(start >= log.segments[1].header.before.offset for _, start in log.log_starts)
 
 
 def _set_rolls(partition: Partition, settings: TopicSettings) -> None:

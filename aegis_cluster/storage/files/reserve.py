@@ -63,17 +63,17 @@ class Reserve:
         """Whether a start may need more than is left."""
         return 8 * self.left < self._size
 
-    def with_room(self, operation: Callable[[], T], size: int = 0) -> T:
-        """Run an operation that may need about `size` bytes, and may be repeated."""
+    def with_room(self, operation: Callable[[], T]) -> T:
+        """Run an operation that may need space, and may be repeated."""
         try:
             return operation()
         except OSError as error:
-            return self.again(error, operation, size)
+            return self.again(error, operation)
 
-    def again(self, error: OSError, operation: Callable[[], T], size: int) -> T:
+    def again(self, error: OSError, operation: Callable[[], T]) -> T:
         """Repeat an operation that has failed for lack of space, with more of the reserve each
         time. Raises any other error, and this one when nothing is left."""
-        step = max(size, self._size // STEPS, 1)
+        step = max(self._size // STEPS, 1)
         while error.errno in NO_ROOM and self.release(step):
             try:
                 return operation()

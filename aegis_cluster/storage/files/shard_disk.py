@@ -83,7 +83,7 @@ class ShardFile:
     def pwrite(self, data: Buffer, position: int) -> None:
         self.is_dirty = True
         file = self._file()
-        self._disk.reserve.with_room(lambda: file.pwrite(data, position), len(data))
+        self._disk.reserve.with_room(lambda: file.pwrite(data, position))
         self.is_dirty = True
 
     def pwritev(self, buffers: Sequence[Buffer], position: int) -> None:
@@ -92,8 +92,7 @@ class ShardFile:
         try:  # like `pwrite`, but faster, because this runs in every round
             file.pwritev(buffers, position)
         except OSError as error:
-            size = sum(map(len, buffers))
-            self._disk.reserve.again(error, lambda: file.pwritev(buffers, position), size)
+            self._disk.reserve.again(error, lambda: file.pwritev(buffers, position))
         self.is_dirty = True
 
     def pread(self, size: int, position: int) -> bytes:
