@@ -32,6 +32,7 @@ from aegis_cluster.cdc.envelope import RowChange, encode_row_key
 from aegis_cluster.cdc.mirror.mirror import Mirror
 from aegis_cluster.client.message import ReceivedMessage
 from aegis_cluster.client.read.subscribe_config import AckMode
+from aegis_cluster.config import StreamingConfig
 from aegis_cluster.errors import (
     ConfigError,
     MemberFenced,
@@ -86,6 +87,7 @@ def test_a_cancelled_read_keeps_the_transaction_whole() -> None:
         """This class stands in for an engine and its subscriber."""
 
         is_closed = False
+        settings = StreamingConfig()
 
         def __init__(self) -> None:
             self.batches: asyncio.Queue[list[ReceivedMessage]] = asyncio.Queue()

@@ -183,7 +183,7 @@ def test_every_config_is_described_as_it_was_set(broker, wire):
     assert alter(wire, "tuned", ("segment.ms", DELETE, None), (throttled, APPEND, "0:1")) == 0
     broker.engine.alter_topic("tuned", cleanup="compact")
     assert own() == {
-        "min.cleanable.dirty.ratio": ".01",
+        "min.cleanable.dirty.ratio": "0.01",
         "cleanup.policy": "compact",
         throttled: "0:1",
     }

@@ -163,7 +163,7 @@ def test_a_settlement_that_cannot_be_encoded_changes_nothing(
     model = filled(count=1)
     taken(model, "a")
 
-    def refuse(_: object) -> None:
+    def refuse(_: object, compression: str) -> None:
         raise MessageTooLarge("too many words")
 
     with monkeypatch.context() as patch:
