@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 import msgpack
 
 from aegis_cluster.broker.groups import commands as groups
+from aegis_cluster.broker.replica.settled import settled_from
 from aegis_cluster.broker.replica.snapshots import Package, decode_package, encode_package
 from aegis_cluster.broker.subscriptions import commands as subscriptions
 from aegis_cluster.broker.transactions import commands as transactions
@@ -280,6 +281,12 @@ DECODERS: Final[dict[str, Decoder]] = {
                 decode_header(FRAME),
             )
         ],
+    ),
+    "what compaction has settled": Decoder(
+        _fields(settled_from),
+        (*WIRE, *FILE),
+        [encode_fields([9, 5, [1, 2], [[5, 1_000]], 0])],
+        packed([9, 5, [1, 2], [[5, 1_000]], 0]),
     ),
     "payload": Decoder(
         lambda data: decode_payload(data, [("aegis", b"j")]),

@@ -85,7 +85,7 @@ class SettledFold:
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
         values = msgpack.unpackb(data).get(SETTLED) if batch is None else None
         if values is not None:
-            self.committed = _settled_from(values)
+            self.committed = settled_from(values)
             self._producers.forget_below(self.committed.clean_to)
 
     def transaction_ended(self, header: FrameHeader, marker: Marker) -> None:
@@ -100,14 +100,15 @@ class SettledFold:
     def loader(self) -> FoldLoader:
         loaded = [NOTHING_SETTLED]
         return FoldLoader(
-            lambda piece: loaded.append(_settled_from(piece)), partial(self._replace, loaded)
+            lambda piece: loaded.append(settled_from(piece)), partial(self._replace, loaded)
         )
 
     def _replace(self, loaded: list[Settled]) -> None:
         self.committed = loaded[-1]
 
 
-def _settled_from(values: Any) -> Settled:
+def settled_from(values: Any) -> Settled:
+    """Raises `CorruptLog`."""
     try:
         held, clean_to, nodes, waiting, expired_to = values
         return Settled(
@@ -117,5 +118,5 @@ def _settled_from(values: Any) -> Settled:
             tuple((RecordOffset(int(offset)), int(time_ms)) for offset, time_ms in waiting),
             RecordOffset(int(expired_to)),
         )
-    except (TypeError, ValueError) as error:
+    except (OverflowError, TypeError, ValueError) as error:
         raise CorruptLog(f"What compaction has settled is malformed: {error}.") from error
