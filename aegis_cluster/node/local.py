@@ -243,8 +243,11 @@ class LocalCluster:
             return wanted._replace(base_port=free_base_port(len(new), new[0].shards))
         return wanted
 
-    def _require_ports(self, config: NodeConfig) -> None:
-        """Raise an error if a port of a node that does not run is taken."""
+    def _require_ports(self, config: NodeConfig, *, needs_view: bool = True) -> None:
+        """Raise an error if a port of a node that does not run is taken.
+
+        needs_view: False lets another program have the view's port, without which a node serves.
+        """
         port = self._taken_port(config.address._replace(host=config.listens_at), config.shards)
         if port is None:
             _require_gateway_ports(config.name, config.gateway_addresses)
@@ -252,6 +255,8 @@ class LocalCluster:
         try:
             view = self._probe(config.endpoint, _PROBE_SECONDS)
         except AegisError:
+            if port == config.base_port and not needs_view:
+                return
             raise Unavailable(
                 f"Port {port}, which {config.name} needs, is taken by another program; `ss -ltnp`"
                 f" shows which. Stop that, or choose {_OTHER_PORTS}. Nothing was started.",
@@ -309,7 +314,7 @@ class LocalCluster:
             if not any(runs_here(one.config.data) for one in nodes):
                 self._prepare_start(nodes)
             elif not runs_here(node.config.data):
-                self._require_ports(node.config)
+                self._require_ports(node.config, needs_view=False)
             self._restart(node, deadline, [])
         return node
 
