@@ -360,8 +360,9 @@ def test_a_real_producer_commits_for_a_member_only_in_its_generation(real_engine
         group.add(topic)
         group.share(2, 2)
         producer.begin_transaction()
+        lost = min({0, 1, 2, 3} - {owned.partition for owned in first.assignment()})
         with pytest.raises(KafkaException) as refused:
-            producer.send_offsets_to_transaction([TopicPartition(topic, 0, 0)], generation, 60)
+            producer.send_offsets_to_transaction([TopicPartition(topic, lost, 0)], generation, 60)
         assert refused.value.args[0].code() == KafkaError.ILLEGAL_GENERATION
         producer.abort_transaction(60)
     assert real_engine.group(topic).positions() == {(topic, 0): 1}
