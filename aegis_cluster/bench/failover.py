@@ -14,7 +14,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import system
-from aegis_cluster.basics.meanwhile import meanwhile
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.bench.data_path import keys_of
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import AegisError, NotReady, OutcomeUnknown, Refused

@@ -13,7 +13,7 @@ import itertools
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.meanwhile import meanwhile
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.bench.data_path import SMALL, sample_of, values_of
 from aegis_cluster.bench.figures import (
     PAUSE_S,

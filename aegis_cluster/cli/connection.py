@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from aegis_cluster.basics import system
-from aegis_cluster.basics.meanwhile import meanwhile
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli.explain.findings import listed
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.terminal import say, write_json
