@@ -218,6 +218,9 @@ HOME: Final = Addition(
     3,
     True,
 )
+SEEN_LOGS: Final = Addition(
+    "heartbeats of a group's members", "the newest log that the member has seen", 3, True
+)
 FORGOTTEN_IDS: Final = Addition(
     "`_schemas`", "up to which id the records of removed schemas may be lost", 3, True
 )

@@ -7,13 +7,15 @@ from contextlib import suppress
 
 import pytest
 
-from aegis_cluster import PersistentConfig, StreamingEngine
+from aegis_cluster import Offset, PersistentConfig, StreamingEngine
 from aegis_cluster.broker.groups import decisions
+from aegis_cluster.broker.groups.requests import GroupRequests
 from aegis_cluster.client.connection.status import cluster_status
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.errors import AegisError, CorruptLog, RequestTimeout, Unavailable
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.testing import simulated
+from tests.engine import members
 
 
 def stop(*nodes):
@@ -240,3 +242,27 @@ def test_a_member_too_many_is_told_of_the_limit(monkeypatch, caplog):
     with simulated(nodes=1) as world:
         world.run(main(world))
     assert caplog.text.count("A member of group g waits") == 1
+
+
+def test_a_member_starts_at_the_end_also_if_its_coordinator_learns_of_the_topic_late(monkeypatch):
+    latest = members.member("billing", start=Offset.LATEST)
+
+    async def work(world):
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            await members.fill(engine, "other", 1)
+            async with engine.subscribe("other", latest):
+                pass
+            with monkeypatch.context() as lagging:
+                coordinators = []
+                lagging.setattr(GroupRequests, "metadata_changed", lambda c: coordinators.append(c))
+                await members.fill(engine, "orders", 3)
+            for coordinator in coordinators:
+                asyncio.get_running_loop().call_later(2, coordinator.metadata_changed)
+            async with engine.subscribe("orders", latest):
+                pass
+            await engine.publish_many("orders", [3, 4])
+            async with engine.subscribe("orders", latest) as subscriber:
+                assert await members.read(subscriber, 2) == [3, 4]
+
+    with simulated() as world:
+        world.run(work(world))

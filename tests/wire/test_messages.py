@@ -17,8 +17,8 @@ LOG = GroupId(7)
 RULES = subscriptions.Rules(30_000, 5, "dead", "pinned", False)
 SENT: list[tuple[Message, list[Any]]] = [
     (
-        groups.Beat("g", "m", "s", False, ("t",), 9_000, "c", 2, {"t": (0, 1)}, 3),
-        ["g", "m", "s", False, ["t"], 9_000, "c", 2, {"t": [0, 1]}, 3],
+        groups.Beat("g", "m", "s", False, ("t",), 9_000, "c", 2, {"t": (0, 1)}, 3, 8),
+        ["g", "m", "s", False, ["t"], 9_000, "c", 2, {"t": [0, 1]}, 3, 8],
     ),
     (
         groups.CommitOffsets("g", "m", "s", 4, 5, (groups.Position("t", 0, LOG, 9),)),

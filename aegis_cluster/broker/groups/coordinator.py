@@ -73,7 +73,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         """Handle a heartbeat. It is answered once the member's state has changed, or after half of
         its time.
 
-        Refused with `MemberFenced`, `MemberInUse`, `Throttled`. Raises `NotLeader`.
+        Refused with `MemberFenced`, `MemberInUse`, `NotReady`, `Throttled`. Raises `NotLeader`.
         """
         now_ms = self._now_ms
         beat.topics = tuple(sorted(set(beat.topics)))

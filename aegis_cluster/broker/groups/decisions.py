@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from aegis_cluster.basics.assignor import assign
 from aegis_cluster.broker.groups.commands import DropMember, GroupMember, PutMember, SetTarget
 from aegis_cluster.broker.groups.handover import next_step
-from aegis_cluster.errors import MemberFenced, MemberInUse, Throttled
+from aegis_cluster.errors import MemberFenced, MemberInUse, NotReady, Throttled
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
 
 if TYPE_CHECKING:
@@ -96,8 +96,12 @@ def beat(
     is_alive: tells whether the process of a member is still alive.
     seen: the last reports of this member, and of the others that are waiting for changes.
 
-    Raises `MemberFenced`, `MemberInUse`, `Throttled`.
+    Raises `MemberFenced`, `MemberInUse`, `NotReady`, `Throttled`.
     """
+    # With an empty assignment the member would count as joined before its start is settled, and
+    # one that starts at the end would skip what is published next.
+    if beat.version == JOINING and beat.next_log > topics.next_log:
+        raise NotReady(f"The coordinator of group {beat.group} does not know its topics yet.")
     decision = Decision(group)
     known = decision.group.members.get(beat.member)
     if known is None or known.session != beat.session:

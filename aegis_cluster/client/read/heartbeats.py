@@ -47,13 +47,14 @@ log = logging.getLogger(__name__)
 @dataclass(frozen=True, slots=True)
 class MemberConfig:
     """The settings of a group member. static: the name is fixed, so a restart keeps the
-    assignment."""
+    assignment. next_log: see `Beat`."""
 
     group: str
     name: str
     static: bool
     topics: tuple[str, ...]
     session_timeout_ms: int
+    next_log: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,6 +190,7 @@ class GroupSession:
             self._version,
             places_to(self._owned),
             self._unacknowledged(),
+            config.next_log,
         )
         deadline = cluster.deadline(beat_s)
         return await ask_coordinator(cluster, beat, deadline, ask_s=beat_s, on_failure=self._failed)

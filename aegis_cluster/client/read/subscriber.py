@@ -887,7 +887,8 @@ class Subscriber(EarlierCalls):
         if self._closed:  # meanwhile
             raise Misuse("This subscriber is closed; subscribe again.")
         if self._config.group_id is not None:
-            await self._join(self._config.group_id, deadline)
+            logs = (info.partitions[-1].group for info in infos.values())
+            await self._join(self._config.group_id, max(logs, default=-1) + 1, deadline)
             return
         if self._patterns:
             await cluster.refresh(None, deadline)
@@ -906,7 +907,7 @@ class Subscriber(EarlierCalls):
         self._discovery = asyncio.get_running_loop().create_task(self._discover(fetcher))
         self._has_runs = self._filter is None
 
-    async def _join(self, group: str, deadline: float) -> None:
+    async def _join(self, group: str, next_log: int, deadline: float) -> None:
         """Become a member of the group, which assigns the partitions."""
         config, defaults = self._config, self._session.settings.consumer
         ack_mode = config.ack_mode or (AckMode.AUTO if defaults.auto_commit else AckMode.MANUAL)
@@ -922,6 +923,7 @@ class Subscriber(EarlierCalls):
                 static=config.member_id is not None,
                 topics=(*self._names, *self._patterns),
                 session_timeout_ms=config.session_timeout_ms(defaults.session_timeout_ms),
+                next_log=next_log,
             ),
             start=config.start,
             keeps_positions=ack_mode is not AckMode.NONE or self._in_transactions,

@@ -83,6 +83,7 @@ class Beat(GroupRequest[Assignment]):
     session: chosen by the process when it joins. static: the name outlives the process. version,
     owned: the version of the assignment that the member follows, and the partitions that it reads.
     unacknowledged: messages received by a member that has never acknowledged one.
+    next_log: the topics that the member names have logs below this number.
     """
 
     api = Api.GROUP_BEAT
@@ -98,6 +99,7 @@ class Beat(GroupRequest[Assignment]):
     version: Number
     owned: Places
     unacknowledged: Number = 0
+    next_log: Number = 0
 
 
 class LeaveGroup(GroupRequest[Nothing]):
