@@ -79,7 +79,11 @@ class MySQLServer(DatabaseServer):
         if program is None:
             raise ConfigError(NEEDED.format(version))
         self.settings = {"performance-schema": "OFF", "mysqlx": "OFF", **self.settings}
-        self._make(program, "--initialize-insecure", "--disable-log-bin", "--innodb-doublewrite=0")
+        self._make(
+            program, "--initialize-insecure", "--disable-log-bin", "--innodb-doublewrite=0",
+            # MySQL refuses to start with another value than its files were made with.
+            f"--lower-case-table-names={self.settings.get('lower-case-table-names', '0')}",
+        )  # fmt: skip
         return program
 
     def _make(self, program: str, *options: str) -> None:

@@ -84,17 +84,21 @@ class _Keyless:
 class Fold:
     """Builds tables from changes, which must come in the order of each partition.
 
-    once: the tables in which a transaction changes at most one row.
+    once: the tables in which a transaction changes at most one row. with_schemas: tables are
+    called as in `public.users`.
     """
 
-    def __init__(self, once: frozenset[str] = frozenset()) -> None:
+    def __init__(self, once: frozenset[str] = frozenset(), *, with_schemas: bool = False) -> None:
         self.problems: list[str] = []
         self.changes = 0
         self.snapshot_rows = 0
-        self._once = once
+        self._once, self._with_schemas = once, with_schemas
         self._positions: dict[int, tuple[int, int]] = {}
         self._rows: dict[tuple[str, int], dict[str, Row]] = defaultdict(dict)
         self._keyless: dict[tuple[str, int], _Keyless] = defaultdict(_Keyless)
+        self._keys: dict[str, Row] = {}
+        self._deleted: Row = {}
+        """The row that was deleted last. If its key has changed, the next insert continues it."""
         self._by: set[tuple[str, str]] = set()
 
     def add(self, change: ChangeEvent) -> None:
@@ -105,7 +109,7 @@ class Fold:
         if position <= self._positions.get(partition, (-1, -1)):
             self._problem(f"position {position} of partition {partition} is not above the last")
         self._positions[partition] = (position[0], position[1])
-        table = change.source.table
+        table = change.source.full_name if self._with_schemas else change.source.table
         if change.transaction_id is not None and table in self._once:
             if (change.transaction_id, table) in self._by:
                 self._problem(f"transaction {change.transaction_id} changes {table} twice")
@@ -125,9 +129,19 @@ class Fold:
             return
         rows, key = self._rows[place], row_text(change.key)
         if isinstance(change, (Insert, Update)):
-            rows[key] = _whole(change.new_row, rows.get(key, {}))
+            before = self._deleted if isinstance(change, Insert) else rows.get(key, {})
+            rows[key], self._keys[key] = _whole(change.new_row, before), change.key
         else:
-            rows.pop(key, None)  # a row may be missing if the snapshot has not read it yet
+            self._deleted = rows.pop(key, {})  # it is missing if the snapshot has not read it yet
+
+    def rows(self) -> dict[str, list[tuple[Row, Row]]]:
+        """The present rows of each table, each after its key, which is empty if it has none."""
+        tables: dict[str, list[tuple[Row, Row]]] = defaultdict(list)
+        for (table, _), rows in self._rows.items():
+            tables[table] += [(self._keys[key], row) for key, row in rows.items()]
+        for (table, _), keyless in self._keyless.items():
+            tables[table] += [({}, keyless.rows[text]) for text in keyless.counts.elements()]
+        return tables
 
     def tables(self, columns: Columns | None = None) -> dict[str, Rows]:
         """The present rows of each table according to the feed, reduced to the present columns.

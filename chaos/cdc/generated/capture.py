@@ -1,0 +1,150 @@
+"""Runs a connector on an embedded engine, kills it, and reads its feed as any subscriber would."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING, Final
+from unittest.mock import patch
+
+from aegis_cluster import Offset, SubscribeConfig, TopicConfig
+from aegis_cluster.cdc import CDCEngine, Insert
+from aegis_cluster.cdc.envelope import change_from
+from chaos.cdc.fold import Fold
+from chaos.cdc.generated.story import MARKS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from aegis_cluster import StreamingEngine
+    from aegis_cluster.cdc.source import SourceBatch
+    from aegis_cluster.client.read.subscriber import Subscriber
+    from chaos.cdc.generated.story import Database
+
+FEED: Final = "feed"
+POLL_S: Final = 0.03
+INTERVALS: Final = {
+    "AGAIN_S": 0.02, "ALTER_S": 0.05, "GATHER_S_MAX": 0.01, "IDLE_S": 0.03, "LATER_S": 0.05,
+    "LATER_S_MAX": 0.2, "LOOK_S": 0.15, "MARK_S": 0.2, "PAUSE_S": 0.01, "PAUSE_S_MAX": 0.1,
+    "QUIET_S": 0.05,
+}  # fmt: skip
+"""Intervals of connectors, shortened so that a run takes a second rather than a minute."""
+_TIMEOUTS: Final = ("aegis_cluster.cdc.postgres.slot",)
+"""Modules in which these names are timeouts."""
+
+
+@contextmanager
+def hurried() -> Iterator[None]:
+    """Shorten the intervals of all connectors that are imported."""
+    with ExitStack() as patches:
+        for name, module in list(sys.modules.items()):
+            if name.startswith("aegis_cluster.cdc.") and name not in _TIMEOUTS:
+                for interval in INTERVALS.keys() & vars(module).keys():
+                    patches.enter_context(patch.object(module, interval, INTERVALS[interval]))
+        yield
+
+
+class Warnings(logging.Handler):
+    """Collects what the product warns of."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.texts: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.texts.append(record.getMessage())
+
+
+class Capture:
+    """One feed, with at most one connector at a time."""
+
+    def __init__(
+        self, engine: StreamingEngine, database: Database, partitions: int, on_lost_slot: str
+    ) -> None:
+        self.on_lost_slot = on_lost_slot
+        self.fold = Fold(with_schemas=True)
+        self.mark = 0
+        """The highest mark in the feed."""
+        self.news = 0
+        """The number of changes in the feed that are not marks."""
+        self.failure: Exception | None = None
+        """What has stopped the connector."""
+        self._engine, self._database, self._partitions = engine, database, partitions
+        self._cdc: CDCEngine | None = None
+        self._running: asyncio.Task[None] | None = None
+        self._batches_left: int | None = None
+        self._subscriber: Subscriber | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self._running is not None and not self._running.done()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the connector says that the feed has everything."""
+        state = self._cdc.state if self._cdc and self.is_running else None
+        return state is not None and state.role == "running" and state.is_current
+
+    @property
+    def state(self) -> str:
+        return repr(self._cdc and self._cdc.state)
+
+    def start(self) -> None:
+        """Start a connector, unless one runs or the last one has failed."""
+        self._batches_left = None
+        if not self.is_running and self.failure is None:
+            self._running = asyncio.create_task(self._run())
+
+    def kill_after(self, batches: int) -> None:
+        """Kill the connector when it has read so many batches, while it sends the last of them."""
+        self._batches_left = batches
+
+    async def kill(self) -> None:
+        """Kill the connector wherever it is."""
+        if self._running is not None:
+            self._running.cancel()
+            await asyncio.wait([self._running])
+
+    async def _run(self) -> None:
+        source = self._database.source(self.on_lost_slot)
+        read, running = source.read, asyncio.current_task()
+
+        async def read_and_count() -> SourceBatch:
+            if self._batches_left == 0 and running is not None:
+                self._batches_left = None
+                running.cancel()
+            batch = await read()
+            if self._batches_left and (batch.changes or batch.mark):
+                self._batches_left -= 1
+            return batch
+
+        source.read = read_and_count  # type: ignore[method-assign]
+        self._cdc = CDCEngine(self._engine, source, topic=TopicConfig(partitions=self._partitions))
+        try:
+            async with self._cdc:
+                await self._cdc.stopped()
+        except Exception as error:  # noqa: BLE001 - the trial judges it
+            self.failure = error
+
+    async def read(self) -> None:
+        """Apply the changes that arrive within a moment."""
+        if self._subscriber is None:
+            if self._cdc is None or self._cdc.state is None:  # the feed may not exist yet
+                await asyncio.sleep(POLL_S)
+                return
+            reading = SubscribeConfig(start=Offset.EARLIEST)
+            self._subscriber = await self._engine.subscribe(FEED, reading).__aenter__()
+        while messages := await self._subscriber.poll(5_000, timeout=POLL_S):
+            for change in filter(None, map(change_from, messages)):
+                self.fold.add(change)
+                if change.source.table != MARKS:
+                    self.news += 1
+                elif isinstance(change, Insert):
+                    self.mark = max(self.mark, change.new_row["id"])
+
+    async def close(self) -> None:
+        await self.kill()
+        if self._subscriber is not None:
+            await self._subscriber.close()

@@ -1,0 +1,94 @@
+"""Generated runs end with a feed that equals the tables, and their judge notices if not."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import pytest
+
+from aegis_cluster.cdc import Delete, Insert, SQLiteSource
+from aegis_cluster.cdc.events import ChangeSource, Position
+from aegis_cluster.errors import SourceError
+from chaos.cdc.fold import Fold
+from chaos.cdc.generated.comparison import differences
+from chaos.cdc.generated.servers import Servers
+from chaos.cdc.generated.story import Contents
+from chaos.cdc.generated.trial import Ending, run_seed
+from tests.needs import needs_mariadb, needs_mysql, needs_postgres
+
+pytestmark = pytest.mark.timeout(300)
+
+
+def fold_of(*changes):
+    fold = Fold(with_schemas=True)
+    for number, (kind, row) in enumerate(changes):
+        half = {"new_row" if kind is Insert else "old_row": row}
+        source, now = ChangeSource("store", "public", "t"), datetime.now(UTC)
+        key = {"id": row["id"]}
+        fold.add(kind(source=source, position=Position(number, 0), timestamp=now, key=key, **half))
+    return fold
+
+
+def test_the_keys_of_changed_missing_and_extra_rows_are_named():
+    fold = fold_of(*((Insert, {"id": n, "v": 1}) for n in (1, 2, 3, 5)), (Delete, {"id": 5}))
+    rows = [{"id": 1, "v": 1}, {"id": 2, "v": 1.0}, {"id": 4, "v": 1}]
+    assert differences(fold, {"public.t": Contents(["id", "v"], rows)}) == {
+        "public.t": [
+            "key id=2: only the feed has id=2, v=1",
+            "key id=3: only the feed has id=3, v=1",
+            "key id=2: only the table has id=2, v=1.0",
+            "key id=4: only the table has id=4, v=1",
+        ]
+    }
+
+
+def test_rows_of_a_dropped_table_and_values_of_a_dropped_column_differ():
+    fold = fold_of((Insert, {"id": 1, "gone": 1}))
+    table = Contents(["id", "new"], [{"id": 1, "new": None}])
+    assert differences(fold, {})
+    assert not differences(fold, {"public.t": table})
+    assert differences(fold, {"public.t": table._replace(has_exact_columns=True)})
+
+
+@pytest.mark.parametrize(
+    ("error", "ending"),
+    [(SourceError("No."), Ending.NEEDLESS_STOP), (ValueError("No."), Ending.CRASH)],
+)
+def test_a_connector_cannot_pass_by_stopping(error, ending, monkeypatch):
+    async def read(_):
+        raise error
+
+    monkeypatch.setattr(SQLiteSource, "read", read)
+    with Servers("sqlite") as servers:
+        report = run_seed(servers, 1)
+    assert report.ending is ending
+    assert "seed 1" in report.describe()
+    assert "CREATE TABLE" in report.describe()
+
+
+@pytest.fixture(scope="module")
+def servers():
+    """The servers of each kind, which start when a test needs them."""
+    with Servers("mariadb") as mariadb, Servers("mysql") as mysql, Servers("postgres") as postgres:
+        yield {
+            "mariadb": mariadb,
+            "mysql": mysql,
+            "postgres": postgres,
+            "sqlite": Servers("sqlite"),
+        }
+
+
+NEEDS = {
+    "mariadb": needs_mariadb, "mysql": needs_mysql(), "postgres": needs_postgres(18), "sqlite": (),
+}  # fmt: skip
+RUNS = {"mariadb": (0, 3), "mysql": (), "postgres": (1, 3), "sqlite": (0,)}
+
+
+@pytest.mark.parametrize(
+    ("kind", "seed"),
+    [pytest.param(kind, seed, marks=NEEDS[kind]) for kind, seeds in RUNS.items() for seed in seeds],
+)
+def test_the_feed_equals_the_tables(servers, kind, seed):
+    report = run_seed(servers[kind], seed)
+    assert report.ending.is_right, report.describe()
+    assert report.changes > 0
