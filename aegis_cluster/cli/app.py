@@ -17,7 +17,7 @@ import click
 
 from aegis_cluster import versions
 from aegis_cluster.basics.printable import visible, visible_lines
-from aegis_cluster.cli.terminal import note, terminal_width, wrapped, write
+from aegis_cluster.cli.terminal import escape_unwritable, note, terminal_width, wrapped, write
 from aegis_cluster.errors import AegisError, ConfigError, InvariantBroken, Misuse
 
 if TYPE_CHECKING:
@@ -139,6 +139,7 @@ def run(arguments: Sequence[str]) -> int:
     """Run one command; return its exit code."""
     if logging.lastResort is not None:  # prints warnings if logging is not configured
         logging.lastResort.setFormatter(_Visible())
+    escape_unwritable()
     try:
         result = app.main(args=list(arguments), prog_name=PROGRAM, standalone_mode=False)
     except (click.Abort, KeyboardInterrupt):

@@ -7,6 +7,8 @@ file they stay whole, so that `grep` finds them.
 
 from __future__ import annotations
 
+import codecs
+import io
 import json
 import os
 import re
@@ -22,6 +24,18 @@ _COLUMNS: Final = 80
 _WORDS: Final = re.compile(r" *[^ ]+")
 _PHRASES: Final = re.compile(r" *(?:`[^`]*`|[^ ])+")
 """Words, of which a command in backquotes is one."""
+
+
+def escape_unwritable() -> None:
+    """Let standard output escape, as JSON does, the characters that its encoding lacks."""
+
+    def escaped(error: UnicodeError) -> tuple[str, int]:
+        assert isinstance(error, UnicodeEncodeError)
+        return json.dumps(error.object[error.start : error.end])[1:-1], error.end
+
+    codecs.register_error("aegis-escape", escaped)
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
+        sys.stdout.reconfigure(errors="aegis-escape")
 
 
 def say(*lines: str, colour: str | None = None, err: bool = False) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import re
 import sys
@@ -14,7 +15,7 @@ from aegis_cluster import GroupListing, Message, cli, sync
 from aegis_cluster.cli import tables
 from aegis_cluster.cli.app import run
 from aegis_cluster.cli.tally import Tally
-from aegis_cluster.cli.terminal import wrapped
+from aegis_cluster.cli.terminal import escape_unwritable, wrapped, write
 from aegis_cluster.stream import Count
 from tests.cli.fake_engine import FakeSubscriber, status
 from tests.cli.test_commands import ALL_COMMANDS, tell
@@ -25,6 +26,15 @@ HOSTILE = "a\x1b[2J\nb"
 
 def rows_of(text):
     return [re.split(r"\s{2,}", line.strip()) for line in text.splitlines()]
+
+
+@pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
+def test_characters_that_the_output_cannot_hold_are_escaped(encoding, monkeypatch):
+    output = io.BytesIO()
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(output, encoding))
+    escape_unwritable()
+    write('"Zoë 注文 🫖"')
+    assert json.loads(output.getvalue().decode(encoding)) == "Zoë 注文 🫖"
 
 
 class TestLayout:
