@@ -14,9 +14,9 @@ NodeId = NewType("NodeId", int)
 ShardId = NewType("ShardId", int)
 """One worker process of a node, 0-based."""
 
-GroupId = NewType("GroupId", int)
-"""One Raft group. The metadata assigns each number once, so a topic that is deleted and created
-again gets new groups."""
+LogId = NewType("LogId", int)
+"""One Raft log. The metadata assigns each number once, so a topic that is deleted and created
+again gets new logs."""
 
 LogIndex = NewType("LogIndex", int)
 """The position of a frame in the Raft log: 1-based, one for each frame of any kind."""
@@ -30,8 +30,8 @@ RecordOffset = NewType("RecordOffset", int)
 ProducerId = NewType("ProducerId", int)
 """The identity of one idempotent producer (KIP-98)."""
 
-METADATA_GROUP: Final = GroupId(0)
-"""The Raft group of `__cluster/0`."""
+METADATA_LOG: Final = LogId(0)
+"""The Raft log of `__cluster/0`."""
 
 METADATA_TOPIC: Final = "__cluster"
 METADATA_VOTERS: Final = 3

@@ -105,7 +105,7 @@ class Siege:
                     random.Random(f"{self._seed}/{number}"),
                     self._places(),
                     cluster_id=cluster.metadata.cluster_id,
-                    groups=[0, *(p.group for p in cluster.metadata.topic(TOPIC).partitions)],
+                    log_ids=[0, *(p.log_id for p in cluster.metadata.topic(TOPIC).partitions)],
                 )
                 for number in range(2)
             ]

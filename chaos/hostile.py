@@ -49,7 +49,7 @@ class Stranger:
         places: Mapping[str, str],
         *,
         cluster_id: str,
-        groups: Sequence[int],
+        log_ids: Sequence[int],
     ) -> None:
         """places: the addresses, each with the name of its node."""
         self.rng = rng
@@ -57,7 +57,7 @@ class Stranger:
         """The number of times that each attack was tried."""
         self._places = dict(places)
         self._cluster_id = cluster_id
-        self._groups = list(groups)
+        self._log_ids = list(log_ids)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._raw: list[socket.socket] = []
         self._dealers: list[tuple[str, zmq.Socket[bytes]]] = []
@@ -128,23 +128,23 @@ class Stranger:
             return [self.value(depth - 1) for _ in range(rng.randrange(5))]
         return rng.choice(
             (None, True, -1, 0, 1, 2**31, 2**63 - 1, 2**64 - 1, -(2**63), 0.5, float("nan"), "t",
-             "x" * 300, "../../etc", b"", b"\xff" * 40, {"a": 1}, {}, rng.choice(self._groups))
+             "x" * 300, "../../etc", b"", b"\xff" * 40, {"a": 1}, {}, rng.choice(self._log_ids))
         )  # fmt: skip
 
     def request(self, api: Api) -> list[Any]:
         """The fields of a nearly valid request."""
-        rng, group = self.rng, self.rng.choice(self._groups)
-        raft = [[group, -1, message_to_fields(Heartbeat(Term(1), LogIndex(0), 0, quiet=False))]]
+        rng, log_id = self.rng, self.rng.choice(self._log_ids)
+        raft = [[log_id, -1, message_to_fields(Heartbeat(Term(1), LogIndex(0), 0, quiet=False))]]
         shapes: dict[Api, list[Any]] = {
             Api.HELLO: self.hello(),
             Api.METADATA: [rng.choice((0, 1, 2**62)), rng.choice((None, ["t"], ["x"] * 1_000))],
             Api.CREATE_TOPIC: ["bad/name", 1, 1, ["topic", None, None, "delete", "none", 9], "tk"],
             Api.DELETE_TOPIC: ["no-such-topic"],
-            Api.PRODUCE: [[[group, "t", 0]]],
-            Api.FETCH: [rng.choice((0, 10, 30_000)), [[group, rng.choice((0, 2**62)), 1 << 25]]],
-            Api.LIST_OFFSETS: [[group] * rng.choice((1, 500)), rng.choice((None, 0, 2**60))],
+            Api.PRODUCE: [[[log_id, "t", 0]]],
+            Api.FETCH: [rng.choice((0, 10, 30_000)), [[log_id, rng.choice((0, 2**62)), 1 << 25]]],
+            Api.LIST_OFFSETS: [[log_id] * rng.choice((1, 500)), rng.choice((None, 0, 2**60))],
             Api.REGISTER_NODE: [[1, "stranger", "node-1", "127.0.0.1", 9, 1, "boot"], 7],
-            Api.COPY_LOG: [group, rng.choice((0, 1, 2**62))],
+            Api.COPY_LOG: [log_id, rng.choice((0, 1, 2**62))],
             Api.RAFT: [raft],
         }
         if api is Api.REGISTER_NODE:
@@ -290,9 +290,9 @@ def asks_and_never_reads(stranger: Stranger, place: str) -> None:
         api = stranger.rng.choice((Api.FETCH, Api.METADATA, Api.STATUS, Api.LIST_OFFSETS))
         fields: list[Any] = [0, None]
         if api is Api.FETCH:
-            fields = [1_000, [[group, 0, 1 << 25] for group in stranger._groups]]
+            fields = [1_000, [[log_id, 0, 1 << 25] for log_id in stranger._log_ids]]
         elif api is Api.LIST_OFFSETS:
-            fields = [list(stranger._groups), 0]
+            fields = [list(stranger._log_ids), 0]
         stranger.send(dealer, encode_request(api, fields, correlation=10 + number, ms_left=5_000))
 
 

@@ -75,13 +75,13 @@ FULL_TABLES: Final = {"client_crash": 8, "kill": 1, "cut_node": 1, "step_down": 
 """There are so many producers that partitions forget some, on replicas with different histories."""
 
 MEMBERS: Final = {"move": 4, "cut_leader": 4}
-"""Leaders are replaced while they change the members of their groups."""
+"""Leaders are replaced while they change the members of their logs."""
 
 STANDING: Final = {"kill": 1, "step_down": 2, "cut_node": 1}
 """The jobs of helper threads are interrupted while logs are written and cut."""
 
 QUIET: Final[dict[str, int]] = {}
-"""Groups become quiet because nobody writes; then a node dies, which may be a leader."""
+"""Logs become quiet because nobody writes; then a node dies, which may be a leader."""
 
 SMALL_SEGMENT: Final = 8 * 1024
 """The segment size, so small that a compacted topic has closed segments within seconds."""

@@ -94,7 +94,7 @@ async def calm(stage: Stage, seconds: float) -> Sample:
         before = await _terms(stage.nodes)
         await asyncio.sleep(seconds)
         after = await _terms(stage.nodes)
-    elections = sum(after[group] - before[group] for group in before)
+    elections = sum(after[log_id] - before[log_id] for log_id in before)
     return Sample(1, seconds, {ELECTIONS: float(elections)}, extra={"minutes": seconds / 60})
 
 
@@ -157,7 +157,7 @@ async def _until(
 
 
 async def _terms(nodes: Collection[LocalNode]) -> dict[int, int]:
-    """The newest term of each group."""
+    """The newest term of each log."""
     found: dict[int, int] = {}
     for node in nodes:
         for replica in (await _status(node))["replicas"]:

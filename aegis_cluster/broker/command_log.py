@@ -19,7 +19,7 @@ import msgspec
 
 from aegis_cluster.broker.replica.fold import Fold, FoldLoader
 from aegis_cluster.errors import AegisError, CorruptRecord, NotLeader, ProducerFenced
-from aegis_cluster.ids import NO_INDEX, GroupId, LogIndex, ProducerId
+from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, ProducerId
 from aegis_cluster.wire.batch import batch_header, decode_batch, encode_batch
 
 if TYPE_CHECKING:
@@ -300,8 +300,8 @@ class Coordinators(Generic[C]):
     def __init__(self, env: Environment, topic: str) -> None:
         self._env = env
         self._topic = topic
-        self._led: dict[GroupId, C] = {}
-        self._begun: set[GroupId] = set()
+        self._led: dict[LogId, C] = {}
+        self._begun: set[LogId] = set()
         """Partitions that have had a coordinator here since this process started."""
 
     def make(self, partition: Partition, clients_are_gone: bool) -> C:
@@ -314,10 +314,10 @@ class Coordinators(Generic[C]):
         number = request.partition_of(len(placed)) if placed else 0
         if number >= len(placed):
             raise NotLeader(f"This node knows no partition {number} of {self._topic}. Ask again.")
-        partition = self._env.leader(placed[number].group)
-        found = self._led.get(partition.group)
+        partition = self._env.leader(placed[number].log_id)
+        found = self._led.get(partition.log_id)
         if found is None or found.partition is not partition or not found.is_current:
-            self._end(partition.group)
+            self._end(partition.log_id)
             found = self._begin(partition)
         found.at(self._env.now_ms)
         return found
@@ -352,14 +352,14 @@ class Coordinators(Generic[C]):
 
     def tick(self) -> None:
         """Create and close coordinators as leadership changes, and handle their timeouts."""
-        for group, one in list(self._led.items()):
+        for log_id, one in list(self._led.items()):
             if self._env.has(one.partition) and one.is_current:
                 one.tick(self._env.now_ms)
             else:
-                self._end(group)
+                self._end(log_id)
         for placed in self._placed():
-            partition = self._env.partitions.get(placed.group)
-            if partition is not None and partition.serving and placed.group not in self._led:
+            partition = self._env.partitions.get(placed.log_id)
+            if partition is not None and partition.serving and placed.log_id not in self._led:
                 self._begin(partition)
 
     def _placed(self) -> tuple[PartitionInfo, ...]:
@@ -367,13 +367,13 @@ class Coordinators(Generic[C]):
         return () if info is None else info.partitions
 
     def _begin(self, partition: Partition) -> C:
-        group = partition.group
-        have_ended = self._env.context.embedded and group not in self._begun
-        self._begun.add(group)
-        made = self._led[group] = self.make(partition, have_ended)
+        log_id = partition.log_id
+        have_ended = self._env.context.embedded and log_id not in self._begun
+        self._begun.add(log_id)
+        made = self._led[log_id] = self.make(partition, have_ended)
         return made
 
-    def _end(self, group: GroupId) -> None:
-        old = self._led.pop(group, None)
+    def _end(self, log_id: LogId) -> None:
+        old = self._led.pop(log_id, None)
         if old is not None:
             old.close()

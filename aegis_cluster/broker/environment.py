@@ -13,7 +13,7 @@ from aegis_cluster.broker.network.links import Call
 from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.config import peers_endpoint
 from aegis_cluster.errors import AegisError, NotLeader, Unavailable
-from aegis_cluster.ids import METADATA_GROUP, GroupId, NodeId, ShardId
+from aegis_cluster.ids import METADATA_LOG, LogId, NodeId, ShardId
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -44,7 +44,7 @@ class Environment:
     store: ShardStore
     transport: Transport
     links: Links
-    partitions: Mapping[GroupId, Partition]
+    partitions: Mapping[LogId, Partition]
     find_table: Callable[[], MetadataTable]
     answer_here: Callable[[Api, list[Any], Done], None]
     now_ms: int
@@ -64,37 +64,37 @@ class Environment:
 
     def has(self, partition: Partition) -> bool:
         """Whether this replica is still open, so it was neither removed nor reopened."""
-        return self.partitions.get(partition.group) is partition
+        return self.partitions.get(partition.log_id) is partition
 
-    def replica(self, group: GroupId) -> Partition:
+    def replica(self, log_id: LogId) -> Partition:
         """Return the local replica of a partition. Raises `NotLeader` if this shard has none."""
-        partition = self.partitions.get(group)
+        partition = self.partitions.get(log_id)
         if partition is None:
             raise NotLeader("This shard has no replica of the partition; ask for metadata.")
         return partition
 
-    def leader(self, group: GroupId) -> Partition:
+    def leader(self, log_id: LogId) -> Partition:
         """Return the local replica if it leads its partition. Raises `NotLeader`, `CorruptLog`."""
-        partition = self.replica(group)
+        partition = self.replica(log_id)
         if not partition.serving:
             raise partition.unable()
         return partition
 
-    def settings_of(self, group: GroupId) -> TopicSettings:
+    def settings_of(self, log_id: LogId) -> TopicSettings:
         """Return the settings of the partition's topic. Raises `NotLeader` if no topic has it."""
-        found = self.table.partition_of(group)
+        found = self.table.partition_of(log_id)
         if found is None:
             raise NotLeader("No topic has this partition, or it was deleted; ask for metadata.")
         return found[0].settings
 
     # ---- other shards
 
-    def shard_of(self, node: NodeId, group: GroupId) -> PeerKey:
-        """Return the shard of `node` that owns its replica of `group`."""
+    def shard_of(self, node: NodeId, log_id: LogId) -> PeerKey:
+        """Return the shard of `node` that owns its replica of a log."""
         if node == self.context.me.node:
-            return PeerKey(node, ShardId(group % self.context.shards))
+            return PeerKey(node, ShardId(log_id % self.context.shards))
         info = self.table.nodes.get(node)
-        return PeerKey(node, info.shard_of(group) if info else ShardId(0))
+        return PeerKey(node, info.shard_of(log_id) if info else ShardId(0))
 
     def ensure_link(self, key: PeerKey) -> None:
         """Open a link to a shard, unless there is one already or its address is unknown.
@@ -124,7 +124,7 @@ class Environment:
     @property
     def controller(self) -> PeerKey | None:
         """The shard that leads `__cluster/0`. None if no local replica knows the leader."""
-        partition = self.partitions.get(METADATA_GROUP)
+        partition = self.partitions.get(METADATA_LOG)
         leader = partition.replica.linked_leader if partition else None
         return PeerKey(leader.node, ShardId(0)) if leader else None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from aegis_cluster.ids import METADATA_GROUP, METADATA_VOTERS, NodeId
+from aegis_cluster.ids import METADATA_LOG, METADATA_VOTERS, NodeId
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -34,7 +34,7 @@ def not_caught_up(env: Environment) -> str:
 
 
 def _voters(env: Environment) -> list[NodeId]:
-    partition = env.partitions.get(METADATA_GROUP)
+    partition = env.partitions.get(METADATA_LOG)
     if partition is not None and partition.replica.membership.voters:
         return sorted({member.node for member in partition.replica.membership.voters})
     nodes = sorted(env.table.nodes) or [NodeId(n + 1) for n in range(len(env.context.peers))]

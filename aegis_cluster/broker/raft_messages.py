@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.reconcile.members import prefers_us, succeeds
-from aegis_cluster.ids import METADATA_GROUP, GroupId, Member, NodeId
+from aegis_cluster.ids import METADATA_LOG, LogId, Member, NodeId
 from aegis_cluster.raft.codec import message_from_fields, message_to_fields
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.peers import SendRaft
@@ -42,7 +42,7 @@ class RaftMessages:
     campaigns: Campaigns
     violations: ViolationLog
     join_metadata: Callable[[Member], Partition | None]
-    _routes: dict[tuple[NodeId, GroupId], PeerKey] = field(default_factory=dict)
+    _routes: dict[tuple[NodeId, LogId], PeerKey] = field(default_factory=dict)
     """The shards of the replicas that were sent to since the metadata has last changed."""
 
     def metadata_changed(self) -> None:
@@ -52,23 +52,23 @@ class RaftMessages:
         self, partition: Partition, recipient: Member, message: RaftMessage, frames: bytes | None
     ) -> None:
         """Queue a message for the shard that holds the recipient."""
-        env, group = self.env, partition.group
-        key = self._routes.get((recipient.node, group))
+        env, log_id = self.env, partition.log_id
+        key = self._routes.get((recipient.node, log_id))
         if key is None:
-            key = self._routes[recipient.node, group] = env.shard_of(recipient.node, group)
+            key = self._routes[recipient.node, log_id] = env.shard_of(recipient.node, log_id)
             env.ensure_link(key)
         fields = message_to_fields(message)
-        env.links.queue_raft(key, recipient, group=group, fields=fields, frames=frames)
+        env.links.queue_raft(key, recipient, log_id=log_id, fields=fields, frames=frames)
 
     def receive(self, exchange: Exchange) -> None:
         """Handle the Raft messages that another shard has sent in one turn."""
         hello = exchange.client.hello
         assert hello is not None, "a peer has greeted"
         sender = Member(NodeId(hello.node), hello.incarnation)
-        for group, part, fields in _items(exchange.fields):
+        for log_id, part, fields in _items(exchange.fields):
             frames = None if part < 0 else memoryview(take_part(exchange.parts, part, "frames"))
-            partition = self.env.partitions.get(group)
-            if partition is None and group == METADATA_GROUP:
+            partition = self.env.partitions.get(log_id)
+            if partition is None and log_id == METADATA_LOG:
                 partition = self.join_metadata(sender)
             if partition is None:
                 continue
@@ -93,7 +93,7 @@ class RaftMessages:
         registered = self.env.table.nodes.get(sender.node)
         return (
             (registered is not None and registered.incarnation == sender.incarnation)
-            or partition.group == METADATA_GROUP
+            or partition.log_id == METADATA_LOG
             or sender in partition.replica.membership.members
         )
 
@@ -122,7 +122,7 @@ class RaftMessages:
             partition
             for partition in self.env.partitions.values()
             if member in partition.replica.membership.members
-            and self.env.shard_of(member.node, partition.group) == key
+            and self.env.shard_of(member.node, partition.log_id) == key
         ]
 
 
@@ -140,6 +140,6 @@ def _items(fields: list[Any]) -> list[list[Any]]:
 def _is_usual(item: object) -> bool:
     if not isinstance(item, list) or len(item) != 3:
         return False
-    group, part, fields = item
-    are_numbers = type(group) is int and type(part) is int
-    return are_numbers and 0 <= group <= NUMBER_MAX and part >= -1 and isinstance(fields, list)
+    log_id, part, fields = item
+    are_numbers = type(log_id) is int and type(part) is int
+    return are_numbers and 0 <= log_id <= NUMBER_MAX and part >= -1 and isinstance(fields, list)

@@ -56,12 +56,12 @@ from aegis_cluster.broker.upkeep import compaction, disks, leadership, retention
 from aegis_cluster.errors import AegisError, NotReady, StorageFailed
 from aegis_cluster.ids import (
     GROUPS_TOPIC,
-    METADATA_GROUP,
+    METADATA_LOG,
     METADATA_TOPIC,
     METADATA_VOTERS,
     SUBSCRIPTIONS_TOPIC,
     TRANSACTIONS_TOPIC,
-    GroupId,
+    LogId,
     Member,
     NodeId,
     ShardId,
@@ -160,7 +160,7 @@ class Shard:
             on_lost=lambda key, member: self.raft.link_lost(key, member),
             on_refused=self._link_refused,
         )
-        partitions: dict[GroupId, Partition] = {}
+        partitions: dict[LogId, Partition] = {}
         self.env = env = Environment(
             context=context,
             store=store,
@@ -313,12 +313,12 @@ class Shard:
     def _start(self) -> None:
         """Open the replicas on disk, and join the cluster or found it."""
         self.manager.recover()
-        known = self.env.partitions.get(METADATA_GROUP)
+        known = self.env.partitions.get(METADATA_LOG)
         if known is not None:
             self.metadata.opened(known)
         voters = self.context.founders[:METADATA_VOTERS]
         if known is None and self.context.me in voters and self.context.shard == 0:
-            self.manager.create(METADATA_GROUP, TopicPartition(METADATA_TOPIC, 0), voters)
+            self.manager.create(METADATA_LOG, TopicPartition(METADATA_TOPIC, 0), voters)
         self.metadata.tick()
         for number in range(len(self.context.peers)):
             key = PeerKey(NodeId(number + 1), ShardId(0))
@@ -335,7 +335,7 @@ class Shard:
             return None
         log.info("This node now holds a replica of the cluster's metadata.")
         name = TopicPartition(METADATA_TOPIC, 0)
-        return self.manager.create(METADATA_GROUP, name, (leader,))
+        return self.manager.create(METADATA_LOG, name, (leader,))
 
     # ---- state
 
@@ -429,14 +429,14 @@ class Shard:
         self.groups.metadata_changed()
 
     def _advanced(self, partition: Partition) -> None:
-        self.fetches.wake(partition.group)
+        self.fetches.wake(partition.log_id)
         self.events.advanced(partition)
-        if partition.group == METADATA_GROUP:
+        if partition.log_id == METADATA_LOG:
             self.metadata_changed()
 
     def _opened(self, partition: Partition) -> None:
         """Handle a replica that was opened, possibly again after a repair."""
-        if partition.group == METADATA_GROUP:
+        if partition.log_id == METADATA_LOG:
             self.metadata.opened(partition)
         self.retention.prepare(partition)
         self._advanced(partition)

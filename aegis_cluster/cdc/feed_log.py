@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
 
 R = TypeVar("R", bound=Message)
@@ -64,18 +64,18 @@ class FeedLog:
         Raises `FeedFenced` (another connector has taken over), `MessageTooLarge`, `TopicNotFound`,
         `RequestTimeout`, `OutcomeUnknown`.
         """
-        log = self.info.partitions[partition].group
+        log = self.info.partitions[partition].log_id
         request = AppendToFeed(log, self._epoch, self._writer, *position, mark)
         parts = () if batch is None else (batch,)
         with suppress(StalePosition):  # we are the only writer, so an earlier attempt was stored
             await self._ask(partition, request, deadline, parts)
 
     async def _ask_all(
-        self, request: Callable[[GroupId], Request[FeedPosition]], deadline: float
+        self, request: Callable[[LogId], Request[FeedPosition]], deadline: float
     ) -> list[FeedPosition]:
         """Send a request to every partition's leader. request: builds the request for a partition's
         log."""
-        logs = [placed.group for placed in self.info.partitions]
+        logs = [placed.log_id for placed in self.info.partitions]
         asked = (self._ask(number, request(log), deadline) for number, log in enumerate(logs))
         return await asyncio.gather(*asked)
 
@@ -86,7 +86,7 @@ class FeedLog:
 
         async def find() -> TopicInfo:
             found = await cluster.topic(name, deadline)
-            if found.partitions[0].group != self.info.partitions[0].group:
+            if found.partitions[0].log_id != self.info.partitions[0].log_id:
                 raise cluster.topic_gone(name)
             return found
 

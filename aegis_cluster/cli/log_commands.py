@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from aegis_cluster import ReceivedMessage, StreamingEngine
-    from aegis_cluster.storage.recovery.judge import GroupFiles
+    from aegis_cluster.storage.recovery.judge import LogFiles
 
 PUBLISH_CHUNK: Final = 1_000
 
@@ -148,7 +148,7 @@ def _reading() -> Iterator[None]:
         raise CommandFailed(f"{error.filename}: {error.strerror}") from error
 
 
-def _single(what: str, targets: list[Target]) -> tuple[Path | None, GroupFiles]:
+def _single(what: str, targets: list[Target]) -> tuple[Path | None, LogFiles]:
     """The only replica that is meant, and its node's directory; a person has to choose between
     several."""
     if len(targets) > 1:
@@ -181,7 +181,7 @@ class _Tally:
     bad_batches: list[str] = field(default_factory=list)
 
 
-def _messages(replica: GroupFiles, tally: _Tally) -> Iterator[ReceivedMessage]:
+def _messages(replica: LogFiles, tally: _Tally) -> Iterator[ReceivedMessage]:
     """Every record as a message; one that cannot be decoded has its bytes as payload."""
     from aegis_cluster.wire.batch import decode_batch
 

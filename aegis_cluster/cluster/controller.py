@@ -82,7 +82,7 @@ def create_topic(
     down: Container[NodeId] = (),
     noted: int = versions.FIRST,
 ) -> CreateTopic:
-    """Choose groups and replicas for a new topic. `None` means the default.
+    """Choose logs and replicas for a new topic. `None` means the default.
 
     founders: number of nodes that the cluster began with. They count for the default even before
     they register; a topic created during the first start would otherwise keep too few replicas.
@@ -109,14 +109,14 @@ def create_topic(
     infos = place(table, 0, count, factor, down)
     random_id = b""
     if token and versions.may_write(versions.RANDOM_TOPIC_IDS, release):
-        random_id = _random_id(token, infos[0].group)
+        random_id = _random_id(token, infos[0].log_id)
     return CreateTopic(TopicInfo(name, settings, infos, token, random_id))
 
 
-def _random_id(token: str, group: int) -> bytes:
+def _random_id(token: str, log_id: int) -> bytes:
     """Return 16 bytes that are as random as the client's token. Kafka's tools show them in base64,
     where the first bit could make a leading `-`."""
-    digest = hashlib.blake2b(f"{group} {token}".encode(), digest_size=16).digest()
+    digest = hashlib.blake2b(f"{log_id} {token}".encode(), digest_size=16).digest()
     return bytes([digest[0] & 0x7F]) + digest[1:]
 
 
@@ -188,7 +188,7 @@ def _check_registered(table: MetadataTable, name: str, replicas: int) -> None:
 
 def has_cut_folders(table: MetadataTable, topic: str, first: int, count: int) -> bool:
     """Whether new partitions get shortened folder names, which release 0.1 cannot open."""
-    longest = f"{topic}-{first + count - 1}-g{table.next_group + count - 1}"
+    longest = f"{topic}-{first + count - 1}-g{table.next_log_id + count - 1}"
     return count > 0 and len(longest) > FILE_NAME_BYTES_MAX
 
 
@@ -282,7 +282,7 @@ def place_replicas(
         raise NotEnoughReplicas(f"Node {unknown[0]} is not registered.", node=unknown[0])
     placed = partitions[partition]
     replicas = tuple(table.nodes[node].member for node in nodes)
-    return None if placed.replicas == replicas else PlaceReplicas(placed.group, replicas)
+    return None if placed.replicas == replicas else PlaceReplicas(placed.log_id, replicas)
 
 
 class Running(NamedTuple):

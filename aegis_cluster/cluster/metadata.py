@@ -14,7 +14,7 @@ import msgpack
 
 from aegis_cluster import versions
 from aegis_cluster.errors import CorruptRecord
-from aegis_cluster.ids import GroupId, Member, NodeId, ProducerId
+from aegis_cluster.ids import LogId, Member, NodeId, ProducerId
 from aegis_cluster.wire.descriptions import (
     NodeInfo,
     PartitionInfo,
@@ -73,7 +73,7 @@ class DeleteTopic:
 class PlaceReplicas:
     """Places the partition on these members, preferred leader first."""
 
-    group: GroupId
+    log_id: LogId
     replicas: tuple[Member, ...]
 
 
@@ -136,8 +136,8 @@ def encode_command(command: Command) -> bytes:
                 body.append(partitions_to_fields(moved))
         case DeleteTopic(name):
             body = ["delete_topic", name]
-        case PlaceReplicas(group, replicas):
-            body = ["place_replicas", group, [list(member) for member in replicas]]
+        case PlaceReplicas(log_id, replicas):
+            body = ["place_replicas", log_id, [list(member) for member in replicas]]
         case GrantProducerIds(first, count):
             body = ["grant_producer_ids", first, count]
         case Finalize(release):
@@ -179,9 +179,9 @@ def decode_command(value: bytes) -> Command:
             return AlterTopic(name, settings_from_fields(settings), added, elsewhere)
         case "delete_topic", [str(name)]:
             return DeleteTopic(name)
-        case "place_replicas", [int(group), list(members)]:
+        case "place_replicas", [int(log_id), list(members)]:
             replicas = tuple(Member(NodeId(node), incarnation) for node, incarnation in members)
-            return PlaceReplicas(GroupId(group), replicas)
+            return PlaceReplicas(LogId(log_id), replicas)
         case "grant_producer_ids", [int(first), int(count)]:
             return GrantProducerIds(ProducerId(first), count)
         case "finalize", [int(release)]:

@@ -25,7 +25,7 @@ from aegis_cluster.cluster.metadata import (
     SetUser,
 )
 from aegis_cluster.errors import invariant
-from aegis_cluster.ids import METADATA_GROUP, GroupId, LogIndex, Member, NodeId, ProducerId
+from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex, Member, NodeId, ProducerId
 from aegis_cluster.wire.descriptions import (
     NodeInfo,
     PartitionInfo,
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 SLICE_ENTRIES = 500
-"""The most partitions, users, or groups with other founders, in one slice of a snapshot."""
+"""The most partitions, users, or logs with other founders, in one slice of a snapshot."""
 
 
 class MetadataTable:
@@ -54,13 +54,13 @@ class MetadataTable:
         self.nodes: dict[NodeId, NodeInfo] = {}
         self.topics: dict[str, TopicInfo] = {}
         self.users: dict[str, User] = {}
-        self.next_group = GroupId(METADATA_GROUP + 1)
+        self.next_log_id = LogId(METADATA_LOG + 1)
         self.next_producer_id = ProducerId(1)
         self.release = versions.FIRST
         """The release at which the cluster is finalized; see `versions`."""
-        self._founders: dict[GroupId, tuple[Member, ...]] = {}
-        """The first voters of groups whose members have changed since."""
-        self._by_group: dict[GroupId, tuple[TopicInfo, PartitionInfo]] = {}
+        self._founders: dict[LogId, tuple[Member, ...]] = {}
+        """The first voters of logs whose members have changed since."""
+        self._by_log: dict[LogId, tuple[TopicInfo, PartitionInfo]] = {}
 
     def apply(self, index: LogIndex, command: Command) -> None:
         """Apply one committed command. `index` must be higher than in the last call."""
@@ -76,12 +76,12 @@ class MetadataTable:
                 self._add_topic(info)
             case AlterTopic(name, settings, added, moved):
                 for placed in moved:
-                    self._place(placed.group, placed.replicas)
+                    self._place(placed.log_id, placed.replicas)
                 self._alter_topic(name, settings, added)
             case DeleteTopic(name):
                 self._drop_topic(name)
-            case PlaceReplicas(group, replicas):
-                self._place(group, replicas)
+            case PlaceReplicas(log_id, replicas):
+                self._place(log_id, replicas)
             case GrantProducerIds(first, count):
                 invariant(first >= self.next_producer_id, "producer ids granted twice", first=first)
                 self.next_producer_id = ProducerId(first + count)
@@ -93,14 +93,14 @@ class MetadataTable:
                 invariant(name in self.users, "removed user was not there", user=name)
                 del self.users[name]
 
-    def partition_of(self, group: GroupId) -> tuple[TopicInfo, PartitionInfo] | None:
-        """Return the topic and partition of this group, or None if it was deleted or is unknown."""
-        return self._by_group.get(group)
+    def partition_of(self, log_id: LogId) -> tuple[TopicInfo, PartitionInfo] | None:
+        """Return the topic and partition of this log, or None if it was deleted or is unknown."""
+        return self._by_log.get(log_id)
 
-    def founders_of(self, group: GroupId) -> tuple[Member, ...]:
-        """Return the first voters of the group. Members that came later join as learners."""
-        placed = self._by_group[group][1]
-        return self._founders.get(group, placed.replicas)
+    def founders_of(self, log_id: LogId) -> tuple[Member, ...]:
+        """Return the first voters of the log. Members that came later join as learners."""
+        placed = self._by_log[log_id][1]
+        return self._founders.get(log_id, placed.replicas)
 
     def _replace(self, old: Member, new: Member) -> None:
         """Replace `old` by `new` in all partitions with another replica to copy from."""
@@ -109,21 +109,21 @@ class MetadataTable:
             for placed in topic.partitions:
                 replicas = placed.replicas
                 if old in replicas and len(replicas) > 1:  # a single replica has no other copy
-                    self._founders.setdefault(placed.group, replicas)
+                    self._founders.setdefault(placed.log_id, replicas)
                     replicas = tuple(new if member == old else member for member in replicas)
                 partitions.append(placed._replace(replicas=replicas))
             self._put_topic(replace(topic, partitions=tuple(partitions)))
 
-    def _place(self, group: GroupId, replicas: tuple[Member, ...]) -> None:
-        topic, placed = self._by_group[group]
-        self._founders.setdefault(group, placed.replicas)
+    def _place(self, log_id: LogId, replicas: tuple[Member, ...]) -> None:
+        topic, placed = self._by_log[log_id]
+        self._founders.setdefault(log_id, placed.replicas)
         moved = placed._replace(replicas=replicas)
-        partitions = tuple(moved if p.group == group else p for p in topic.partitions)
+        partitions = tuple(moved if p.log_id == log_id else p for p in topic.partitions)
         self._put_topic(replace(topic, partitions=partitions))
 
     def _add_topic(self, info: TopicInfo) -> None:
         invariant(info.name not in self.topics, "topic created twice", topic=info.name)
-        self._take_groups(info.partitions)
+        self._take_log_ids(info.partitions)
         self._put_topic(info)
 
     def _alter_topic(
@@ -134,30 +134,32 @@ class MetadataTable:
         numbers = [placed.partition for placed in added]
         count = len(info.partitions)
         invariant(numbers == list(range(count, count + len(added))), "partitions with a gap")
-        self._take_groups(added)
+        self._take_log_ids(added)
         self._put_topic(replace(info, settings=settings, partitions=info.partitions + added))
 
     def _put_topic(self, info: TopicInfo) -> None:
         self.topics[info.name] = info
-        self._by_group |= {placed.group: (info, placed) for placed in info.partitions}
+        self._by_log |= {placed.log_id: (info, placed) for placed in info.partitions}
 
-    def _take_groups(self, partitions: Sequence[PartitionInfo]) -> None:
+    def _take_log_ids(self, partitions: Sequence[PartitionInfo]) -> None:
         for partition in partitions:
-            invariant(partition.group >= self.next_group, "group used twice", group=partition.group)
-            self.next_group = GroupId(partition.group + 1)
+            invariant(
+                partition.log_id >= self.next_log_id, "log used twice", log_id=partition.log_id
+            )
+            self.next_log_id = LogId(partition.log_id + 1)
 
     def _drop_topic(self, name: str) -> None:
         invariant(name in self.topics, "deleted topic was not there", topic=name)
         for partition in self.topics.pop(name).partitions:
-            del self._by_group[partition.group]
-            self._founders.pop(partition.group, None)
+            del self._by_log[partition.log_id]
+            self._founders.pop(partition.log_id, None)
 
     def copy(self) -> MetadataTable:
         """Return an equal table. The immutable values in it are shared."""
         made = copy(self)
         made.nodes, made.topics = dict(self.nodes), dict(self.topics)
         made.users = dict(self.users)
-        made._founders, made._by_group = dict(self._founders), dict(self._by_group)
+        made._founders, made._by_log = dict(self._founders), dict(self._by_log)
         return made
 
     def slices(self) -> Iterator[list[Any]]:
@@ -168,7 +170,7 @@ class MetadataTable:
         return self.copy()._slices()
 
     def _slices(self) -> Iterator[list[Any]]:
-        yield ["table", self.index, self.next_group, self.next_producer_id]
+        yield ["table", self.index, self.next_log_id, self.next_producer_id]
         yield ["nodes", *(node_to_fields(node) for _, node in sorted(self.nodes.items()))]
         run: list[TopicInfo] = []
         size = 0
@@ -183,7 +185,7 @@ class MetadataTable:
         founders = sorted(self._founders.items())
         for start in range(0, len(founders), SLICE_ENTRIES):
             some = founders[start : start + SLICE_ENTRIES]
-            yield ["founders", *([group, *map(list, members)] for group, members in some)]
+            yield ["founders", *([log_id, *map(list, members)] for log_id, members in some)]
         if self.release > versions.FIRST:  # release 0.1 does not know this piece
             yield ["release", self.release]
         users = [user_to_fields(self.users[name]) for name in sorted(self.users)]
@@ -203,8 +205,8 @@ class TableLoader:
         table = self.table
         match kind:
             case "table":
-                index, next_group, next_producer_id = values
-                table.index, table.next_group = LogIndex(index), GroupId(next_group)
+                index, next_log_id, next_producer_id = values
+                table.index, table.next_log_id = LogIndex(index), LogId(next_log_id)
                 table.next_producer_id = ProducerId(next_producer_id)
             case "nodes":
                 table.nodes |= {node.node: node for node in map(node_from_fields, values)}
@@ -212,9 +214,9 @@ class TableLoader:
                 for topic in map(topic_from_fields, values):
                     table._put_topic(_joined(table.topics.get(topic.name), topic))
             case "founders":
-                for group, *members in values:
+                for log_id, *members in values:
                     first = tuple(Member(NodeId(node), inc) for node, inc in members)
-                    table._founders[GroupId(group)] = first
+                    table._founders[LogId(log_id)] = first
             case "release":
                 (table.release,) = values
             case "users":

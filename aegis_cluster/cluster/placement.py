@@ -13,7 +13,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import NotEnoughReplicas
-from aegis_cluster.ids import GroupId
+from aegis_cluster.ids import LogId
 from aegis_cluster.wire.descriptions import PartitionInfo
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 def place(
     table: MetadataTable, first: int, count: int, replicas: int, down: Container[NodeId] = ()
 ) -> tuple[PartitionInfo, ...]:
-    """Place `count` new partitions, numbered from `first` on, in new groups.
+    """Place `count` new partitions, numbered from `first` on, in new logs.
 
     Raises `NotEnoughReplicas` if fewer nodes are registered than replicas are requested.
     """
@@ -41,8 +41,8 @@ def place(
         chosen = (leader, *(member for member in least if member != leader))
         leads[leader] += 1
         holds.update(chosen)
-        group = GroupId(table.next_group + number)
-        placed.append(PartitionInfo(first + number, group, chosen))
+        log_id = LogId(table.next_log_id + number)
+        placed.append(PartitionInfo(first + number, log_id, chosen))
     return tuple(placed)
 
 

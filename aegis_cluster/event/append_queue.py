@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.connection.link import Link
     from aegis_cluster.client.connection.metadata import ShardAddress
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.protocol import Reply
 
@@ -252,7 +252,7 @@ def grouped(waiting: Sequence[Item], held: set[str]) -> tuple[list[list[Item]], 
     times = Counter(chain.from_iterable([item.names for item in waiting]))
     groups: list[list[Item]] = []
     left: list[Item] = []
-    open_groups: dict[GroupId, list[Item]] = {}
+    open_groups: dict[LogId, list[Item]] = {}
     for item in waiting:
         if not held.isdisjoint(item.names):
             held.update(item.names)

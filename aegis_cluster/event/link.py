@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.connection.metadata import ShardAddress
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.records import FetchResult
@@ -99,7 +99,7 @@ class EventLink:
         `OutcomeUnknown`.
         """
 
-        async def ask(leader: ShardAddress, log: GroupId, until: float) -> Placed:
+        async def ask(leader: ShardAddress, log: LogId, until: float) -> Placed:
             append = Append(log, tuple(starmap(StreamAppend, rows)), transactional_id)
             found = await self._appends.submit(leader, append, records, size, until)
             streams = zip(found.versions, found.offsets, strict=True)
@@ -119,7 +119,7 @@ class EventLink:
     ) -> Page:
         """The next page of a stream's present events. Raises `RequestTimeout`, `Corruption`, …."""
 
-        async def ask(leader: ShardAddress, log: GroupId, until: float) -> Page:
+        async def ask(leader: ShardAddress, log: LogId, until: float) -> Page:
             link = self._cluster.link(leader.endpoint)
             await link.ready(min(until, self._cluster.now() + CONNECT_S))
             request = ReadStream(log, stream, start, limit, backwards, READ_BYTES)
@@ -138,7 +138,7 @@ class EventLink:
         empty. Raises `RequestTimeout`, `Corruption`, …."""
 
         async def ask(
-            leader: ShardAddress, log: GroupId, until: float
+            leader: ShardAddress, log: LogId, until: float
         ) -> tuple[list[RecordColumns], int]:
             item = FetchItem(log, RecordOffset(offset), bytes_max)
             found, frames = await fetch_once(self._cluster, leader, item, until, wait_ms=wait_ms)
@@ -157,7 +157,7 @@ class EventLink:
     async def _ask_leader(
         self,
         partition: int,
-        ask: Callable[[ShardAddress, GroupId, float], Awaitable[T]],
+        ask: Callable[[ShardAddress, LogId, float], Awaitable[T]],
         deadline: float,
         *,
         is_question: bool = True,

@@ -113,7 +113,7 @@ class Reads:
                 outcomes[slot], offset = _shown(outcomes[slot], item.offset)
                 if offset is not None and now() < deadline:
                     size = max(item.bytes_max, READ_ON_BYTES)
-                    following[slot] = FetchItem(item.group, offset, size)
+                    following[slot] = FetchItem(item.log_id, offset, size)
             if not following:
                 return list(outcomes.values())
             items = following
@@ -193,8 +193,8 @@ class Reads:
         earlier, watches = self._watches.get(peer, {}), {}
         for leg in legs:
             fetch = _forwarded(request, partitions, leg, wait_s)
-            fetch.items = [FetchItem(one.group, one.offset, 1) for one in fetch.items]
-            key = frozenset((one.group, one.offset) for one in fetch.items)
+            fetch.items = [FetchItem(one.log_id, one.offset, 1) for one in fetch.items]
+            key = frozenset((one.log_id, one.offset) for one in fetch.items)
             watch = earlier.get(key)
             if watch is None or watch.done():
                 watch = self._gateway.start(self.ask(peer, leg, fetch))

@@ -46,7 +46,7 @@ class InSync:
 
     def among(self, info: PartitionInfo, up: list[NodeId], leader: NodeId | None) -> list[NodeId]:
         """Return those of a partition's nodes that are not known to be behind."""
-        known = self._nodes.get(info.group) if self._now() < self._kept_until else None
+        known = self._nodes.get(info.log_id) if self._now() < self._kept_until else None
         return [node for node in up if known is None or node in known or node == leader]
 
     def renew(self) -> None:

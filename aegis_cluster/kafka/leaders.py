@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.connection.cluster import CONNECT_S, Pause
 from aegis_cluster.errors import AegisError, NotLeader, TopicNotFound, Unavailable
-from aegis_cluster.ids import GroupId, NodeId, is_internal_topic
+from aegis_cluster.ids import LogId, NodeId, is_internal_topic
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, read_only
 from aegis_cluster.kafka.rounds import Rounds
 from aegis_cluster.wire.descriptions import topic_from_fields
@@ -53,7 +53,7 @@ class Route(NamedTuple):
     """Where requests for a partition go."""
 
     endpoint: str
-    log: GroupId
+    log: LogId
     topic: TopicInfo
 
 
@@ -63,7 +63,7 @@ class Leaders:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._cluster = gateway.cluster
-        self._known: dict[GroupId, Lead] = {}
+        self._known: dict[LogId, Lead] = {}
         """The latest term that any shard has named."""
         self._deletions = 0
         """The deletions of topics whose terms are forgotten."""
@@ -80,7 +80,7 @@ class Leaders:
 
     async def look(
         self, names: Sequence[str] | None, patience_s: float = ELECTION_S
-    ) -> tuple[list[TopicInfo], dict[GroupId, Lead]]:
+    ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
         """Return the topics as `topics` does, and the leaders of those partitions that have one."""
         if names is not None and len(names) < MANY_TOPICS:
             return await self._look(names, patience_s)
@@ -90,14 +90,14 @@ class Leaders:
 
     async def _look(
         self, names: Sequence[str] | None, patience_s: float = ELECTION_S
-    ) -> tuple[list[TopicInfo], dict[GroupId, Lead]]:
+    ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
         deadline = self._cluster.now() + patience_s
         pause = Pause(deadline, first_s=0.005, longest_s=0.02)
         while True:
             topics, leads = await self._look_here(names)
             for answer in await asyncio.gather(*self._ask_replicas(topics, leads)):
                 leads |= {} if answer is None else self._learn(answer)
-            logs = [one.group for info in topics for one in info.partitions]
+            logs = [one.log_id for info in topics for one in info.partitions]
             leads = {log: self._known[log] for log in logs if log in leads and log in self._known}
             if len(leads) == len(logs) or self._cluster.now() >= deadline:
                 return topics, leads
@@ -158,7 +158,7 @@ class Leaders:
             return NotLeader(f"Topic {topic!r} has just changed; ask again.")
         if info is None or not 0 <= partition < len(info.partitions) or is_internal_topic(topic):
             return TopicNotFound(f"There is no partition {partition} of a topic {topic[:300]!r}.")
-        log = info.partitions[partition].group
+        log = info.partitions[partition].log_id
         lead = self._known.get(log)
         stands_in = lead is not None and self._gateway.brokers.of(lead.node).node == own
         node = metadata.nodes.get(lead.node if lead is not None and stands_in else own)
@@ -171,7 +171,7 @@ class Leaders:
 
     async def _look_here(
         self, names: Sequence[str] | None
-    ) -> tuple[list[TopicInfo], dict[GroupId, Lead]]:
+    ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
         """Ask the own node, or any other if that one does not answer."""
         metadata = self._cluster.metadata
         answer = await self._ask(self._gateway.brokers.endpoint, names)
@@ -183,17 +183,17 @@ class Leaders:
         return topics, {} if answer is None else self._learn(answer)
 
     def _ask_replicas(
-        self, topics: Sequence[TopicInfo], leads: dict[GroupId, Lead]
+        self, topics: Sequence[TopicInfo], leads: dict[LogId, Lead]
     ) -> list[asyncio.Task[Metadata | None]]:
         """Ask the shards that have a replica of a partition whose leader is still unknown."""
         metadata = self._cluster.metadata
         wanted: defaultdict[str, set[str]] = defaultdict(set)
         for info in topics:
             for one in info.partitions:
-                for member in () if one.group in leads else one.replicas:
+                for member in () if one.log_id in leads else one.replicas:
                     node = metadata.nodes.get(member.node)
                     if node is not None and not self._gateway.brokers.is_down(node.node):
-                        endpoint = metadata.routes.control(node, node.shard_of(one.group))
+                        endpoint = metadata.routes.control(node, node.shard_of(one.log_id))
                         wanted[endpoint].add(info.name)
         return [asyncio.create_task(self._ask(at, sorted(names))) for at, names in wanted.items()]
 
@@ -205,18 +205,18 @@ class Leaders:
             return await self._cluster.ask(endpoint, request, self._cluster.now() + wait_s)
         return None
 
-    def _learn(self, answer: Metadata) -> dict[GroupId, Lead]:
+    def _learn(self, answer: Metadata) -> dict[LogId, Lead]:
         """Return the leaders in an answer, except those that are known to be replaced."""
-        leads: dict[GroupId, Lead] = {}
+        leads: dict[LogId, Lead] = {}
         for led in answer.topics:
             partitions = topic_from_fields(led.topic).partitions
             terms = led.terms or (0,) * len(partitions)
             for one, leader, term in zip(partitions, led.leaders, terms, strict=False):
-                known = self._known.get(one.group)
+                known = self._known.get(one.log_id)
                 if leader and known is not None and not term:  # release 0.1 names no terms
                     term = known.term
                 if leader and (known is None or term >= known.term):
-                    leads[one.group] = self._known[one.group] = Lead(term, NodeId(leader))
+                    leads[one.log_id] = self._known[one.log_id] = Lead(term, NodeId(leader))
         self._routes.clear()
         self._forget_deleted()
         return leads
@@ -224,6 +224,6 @@ class Leaders:
     def _forget_deleted(self) -> None:
         metadata = self._cluster.metadata
         if self._deletions != metadata.deletions:
-            self._deletions, logs = metadata.deletions, metadata.groups()
+            self._deletions, logs = metadata.deletions, metadata.log_ids()
             self._known = {log: lead for log, lead in self._known.items() if log in logs}
             self._doubted &= metadata.topics.keys()

@@ -38,7 +38,7 @@ from aegis_cluster.wire.topic_rules import is_topic_name
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from aegis_cluster.ids import GroupId, NodeId
+    from aegis_cluster.ids import LogId, NodeId
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
     from aegis_cluster.kafka.leaders import Lead
     from aegis_cluster.kafka.messages.base import Request
@@ -139,10 +139,8 @@ def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:
     return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if is_own else ErrorCode.INVALID_TOPIC_EXCEPTION
 
 
-def _topic(
-    gateway: Gateway, info: TopicInfo, leads: Mapping[GroupId, Lead]
-) -> MetadataResponseTopic:
-    partitions = [_partition(gateway, one, leads.get(one.group)) for one in info.partitions]
+def _topic(gateway: Gateway, info: TopicInfo, leads: Mapping[LogId, Lead]) -> MetadataResponseTopic:
+    partitions = [_partition(gateway, one, leads.get(one.log_id)) for one in info.partitions]
     is_internal = info.name == OFFSETS_TOPIC
     return MetadataResponseTopic(ErrorCode.NONE, info.name, topic_id(info), is_internal, partitions)
 
@@ -223,7 +221,7 @@ async def _coordinators(
         return [_nobody(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error)) for key in keys]
 
     def coordinator(key: str) -> Coordinator:
-        lead = leads.get(info.partitions[partition_for(key.encode(), len(info.partitions))].group)
+        lead = leads.get(info.partitions[partition_for(key.encode(), len(info.partitions))].log_id)
         if lead is None:
             return _nobody(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, "It is being elected.")
         broker = gateway.brokers.of(lead.node)

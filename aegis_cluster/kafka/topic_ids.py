@@ -1,7 +1,7 @@
 """Topic ids: 16 bytes that name a topic for its whole life (KIP-516).
 
 The idea: the controller gives each topic a random one. A topic without it is named by its first
-partition's Raft group, because the cluster gives out each number once. Either way, a topic that is
+partition's Raft log, because the cluster gives out each number once. Either way, a topic that is
 deleted and created again gets another id.
 """
 
@@ -30,7 +30,7 @@ _DELETED_MAX: Final = 100
 
 def topic_id(info: TopicInfo) -> bytes:
     """Return the topic's id."""
-    return info.random_id or _PREFIX + info.partitions[0].group.to_bytes(8, "big")
+    return info.random_id or _PREFIX + info.partitions[0].log_id.to_bytes(8, "big")
 
 
 class TopicNames:

@@ -66,7 +66,7 @@ class ChildCompactor:
                     stderr=subprocess.PIPE,
                 )
             except OSError as error:  # out of memory, for example: try again later
-                log.warning("Compaction of group %s could not begin: %s", job.group, error)
+                log.warning("Compaction of log %s could not begin: %s", job.log_id, error)
                 return None
         output, errors = child.communicate(encode(job))
         with self._lock:
@@ -76,7 +76,7 @@ class ChildCompactor:
                 return decode_result(output)
         if not self._stopped:
             why = errors.decode(errors="replace").strip()[-ERROR_CHARS_MAX:]
-            log.warning("Compaction of group %s gave up: %s", job.group, why)
+            log.warning("Compaction of log %s gave up: %s", job.log_id, why)
         return None
 
     def stop(self) -> None:

@@ -27,7 +27,7 @@ from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.config import NodeAddress, NodeConfig
 from aegis_cluster.errors import ConfigError, CorruptLog, InvariantBroken
-from aegis_cluster.ids import METADATA_GROUP, NodeId, ShardId
+from aegis_cluster.ids import METADATA_LOG, NodeId, ShardId
 from aegis_cluster.limits import RAFT_TICK_MS
 from aegis_cluster.node.copies import settle
 from aegis_cluster.node.embedded_gateways import ONLY_NODE
@@ -243,5 +243,5 @@ def _catch_up(loop: ShardLoop, directory: str) -> None:
 
 def _damage(shard: Shard) -> str | None:
     """Describe the damage to the metadata's log, if there is any."""
-    metadata = shard.manager.partitions.get(METADATA_GROUP)
+    metadata = shard.manager.partitions.get(METADATA_LOG)
     return None if metadata is None else metadata.damage

@@ -23,7 +23,7 @@ from aegis_cluster.storage.inspect.shard import describe_shard, read_shards
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from aegis_cluster.storage.recovery.judge import GroupFiles
+    from aegis_cluster.storage.recovery.judge import LogFiles
 
 __all__ = ["Loss", "SalvagedBatch", "Target", "find", "inspect", "is_in_use", "salvage", "unused"]
 
@@ -34,7 +34,7 @@ class Target(NamedTuple):
     """A node's directory, one replica in it, or a single segment."""
 
     node_dir: Path | None
-    replica: GroupFiles | None = None
+    replica: LogFiles | None = None
     segment: Path | None = None
 
 
@@ -109,7 +109,7 @@ def _node_dir_above(path: Path) -> Path | None:
     return next((parent for parent in path.parents if _is_node_dir(parent)), None)
 
 
-def _replicas(node_dir: Path) -> list[GroupFiles]:
+def _replicas(node_dir: Path) -> list[LogFiles]:
     shards, _ = read_shards(str(node_dir))
     return replicas_of(str(node_dir), shards)
 
@@ -156,9 +156,9 @@ def inspect(target: Target, *, frames: bool = False) -> dict[str, Any]:
     """
     if target.segment is not None:
         entry = entry_from_directory(target.segment.parent.name)
-        group = entry.group if entry is not None else None
+        log_id = entry.log_id if entry is not None else None
         try:
-            report = inspect_segment(str(target.segment), group, frames=frames)
+            report = inspect_segment(str(target.segment), log_id, frames=frames)
         except CorruptLog as error:
             raise CorruptLog(f"{target.segment}: {error}", path=str(target.segment)) from error
         return {"segment": _plain(report)}
@@ -179,7 +179,7 @@ def inspect(target: Target, *, frames: bool = False) -> dict[str, Any]:
     }
 
 
-def _report(replica: GroupFiles, *, frames: bool) -> dict[str, Any]:
+def _report(replica: LogFiles, *, frames: bool) -> dict[str, Any]:
     found = inspect_replica(replica, frames=frames)
     return asdict(found) | {"segments": [_plain(segment) for segment in found.segments]}
 

@@ -121,7 +121,7 @@ def open_shard(
 
 
 def _lead_what_is_alone(loop: ShardLoop) -> None:
-    """Let replicas that are their group's only voter stand for election without a timeout."""
+    """Let replicas that are their log's only voter stand for election without a timeout."""
     manager = loop.shard.manager
     for partition in list(manager.partitions.values()):
         if partition.is_alone:

@@ -49,7 +49,7 @@ stand for a run of committed ones whose bytes are gone (`Entry.skipped`), and ma
 range; the receiver's shell stores only the part that its log lacks.
 
 Links. Call `link_lost(member)` when the connection to its shard breaks or is silent for too long,
-after passing on the messages that it delivered. Quiet groups send nothing, so only the link shows
+after passing on the messages that it delivered. Quiet logs send nothing, so only the link shows
 that a leader died. Call `link_up(member)` when there is a new connection. Both are hints: wrong
 ones cost time, not safety.
 

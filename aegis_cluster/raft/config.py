@@ -1,4 +1,4 @@
-"""The settings of a Raft group, which are checked against each other.
+"""The settings of a Raft log, which are checked against each other.
 
 The rule it protects: a leader that has lost its quorum stops leading before another one can be
 elected, so `quorum_ticks < election_ticks_min`.
@@ -14,7 +14,7 @@ from aegis_cluster.errors import invariant
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """Settings of a group. Times are in ticks of `limits.RAFT_TICK_MS`, sizes in bytes."""
+    """Settings of a log. Times are in ticks of `limits.RAFT_TICK_MS`, sizes in bytes."""
 
     heartbeat_ticks: int = limits.RAFT_HEARTBEAT_TICKS
     election_ticks_min: int = limits.RAFT_ELECTION_TICKS_MIN
@@ -33,7 +33,7 @@ class RaftConfig:
     resend_ticks: int = 2 * limits.RAFT_HEARTBEAT_TICKS + 1
     """If a follower has not replied for this long, the leader asks again."""
     quiet_ticks: int = 3 * limits.RAFT_ELECTION_TICKS_MIN
-    """An idle group stops its heartbeats after this time; 0 = never."""
+    """An idle log stops its heartbeats after this time; 0 = never."""
     append_bytes_max: int = limits.RAFT_APPEND_BYTES_MAX
     """The most bytes in one append. A single larger entry is sent alone."""
     probe_bytes_max: int = 64 * limits.KIB

@@ -73,7 +73,7 @@ class Core:
         self.damaged = damaged
         """Acknowledged data is missing, so the replica neither votes nor acknowledges."""
         self.quiet = False
-        """The group is idle: ticks do nothing until another input wakes the replica."""
+        """All replicas are idle: ticks do nothing until another input wakes the replica."""
         # A committed and durable entry that is missing was lost; the hint is never too high.
         self.damaged |= commit_index > log.last_index
         hint = min(commit_index, log.last_index)

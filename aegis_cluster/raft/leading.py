@@ -64,7 +64,7 @@ class Leadership:
         self._quorum_due = core.now + config.quorum_ticks
         """The tick at which to check whether a majority still replies."""
         self._active_at = core.now
-        """The tick of the last activity, which keeps the group from becoming quiet."""
+        """The tick of the last activity, which keeps the log from becoming quiet."""
         self._commit_sent = NO_INDEX
         self.update_members()
 
@@ -121,7 +121,7 @@ class Leadership:
         return entry
 
     def _active(self) -> None:
-        """Note activity, so that the group does not become quiet for a while."""
+        """Note activity, so that the log does not become quiet for a while."""
         self.replicate_due = True
         self._active_at = self._core.now
         if self._core.quiet:
@@ -388,9 +388,9 @@ class Leadership:
         if candidate > core.commit_index and self._may_commit(candidate):
             core.commit(candidate)
             if not core.is_voter and core.membership_index <= candidate:
-                self._leave_group()
+                self._leave_members()
 
-    def _leave_group(self) -> None:
+    def _leave_members(self) -> None:
         """Step down after the leader's own removal is committed (thesis §4.2.2)."""
         for progress in self._voters:
             self._say_heartbeat(progress, is_quiet=False)
@@ -450,7 +450,7 @@ class Leadership:
     def _check_majority(self, membership: Membership) -> None:
         """Raise `NotReady` unless a majority of the new voters is heard.
 
-        If a live voter were removed while others are down, the group could stop for ever.
+        If a live voter were removed while others are down, the log could stop for ever.
         """
         heard = [one for one in membership.voters if one == self._core.me or self._hears(one)]
         if len(heard) < quorum_size(len(membership.voters)):
@@ -553,11 +553,11 @@ class Leadership:
     # -- quiet ------------------------------------------------------------------------------------
 
     def _may_be_quiet(self) -> bool:
-        """Whether the group was idle for a while, and all reachable members have all entries and
+        """Whether the log was idle for a while, and all reachable members have all entries and
         know that they are committed.
 
-        Unreachable members do not count: a new link wakes the group, and otherwise thousands of
-        groups would keep sending while a node is down. But without a majority this leader must keep
+        Unreachable members do not count: a new link wakes the log, and otherwise thousands of
+        logs would keep sending while a node is down. But without a majority this leader must keep
         checking whether it still leads.
         """
         core, last_index = self._core, self._log.last_index

@@ -1,4 +1,4 @@
-"""The messages between replicas of one group, and the entries that they name.
+"""The messages between replicas of one log, and the entries that they name.
 
 The idea: every message is an immutable tuple with the sender's term, so a receiver recognises old
 messages (Raft §5.1). Messages refer to entries by index and term; the core never sees the bytes of
@@ -116,7 +116,7 @@ class AppendRefusal(NamedTuple):
 
 
 class Heartbeat(NamedTuple):
-    """Shows that the leader is alive. One message can carry those of many groups."""
+    """Shows that the leader is alive. One message can carry those of many logs."""
 
     term: Term
     commit_index: LogIndex

@@ -22,14 +22,14 @@ class Outcome(Enum):
 
 
 def quorum_size(voters: int) -> int:
-    """Return the smallest number of voters for which any two such groups share one (Raft §5.2)."""
+    """Return the smallest number of voters for which any two such sets share one (Raft §5.2)."""
     return voters // 2 + 1
 
 
 def majority_value(values: Iterable[int]) -> int:
     """Return the highest value that a majority has reached, given one value per voter."""
     ordered = sorted(values)
-    invariant(bool(ordered), "a group has at least one voter")
+    invariant(bool(ordered), "a log has at least one voter")
     return ordered[len(ordered) - quorum_size(len(ordered))]
 
 

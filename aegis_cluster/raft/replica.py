@@ -1,4 +1,4 @@
-"""One replica of one Raft group, which follows, campaigns or leads.
+"""One replica of one Raft log, which follows, campaigns or leads.
 
 The idea: ticks, links, messages and requests are the only inputs. The state that only a leader
 needs is in its `Leadership`. A replica that hears no leader first asks whether it would win
@@ -176,7 +176,7 @@ class Replica(Core):
             self._lost_leader()
 
     def _lost_leader(self) -> None:
-        """Ask for pre-votes after a random delay: many groups may lose a leader at once."""
+        """Ask for pre-votes after a random delay: many logs may lose a leader at once."""
         if self.quiet:
             self._wake()
         if self.role is Role.FOLLOWER:

@@ -1,4 +1,4 @@
-"""The members of a group, voters and learners, and their changes in the log.
+"""The members of a log, voters and learners, and the entries that change them.
 
 The idea: a change adds or removes one voter at a time, so any majority before it and any after it
 share a voter (thesis §4.1). A membership is in effect on a replica from the moment its entry is
@@ -31,7 +31,7 @@ class Membership(NamedTuple):
         """Make a membership. Raises `Misuse` for duplicates and without voters."""
         made = cls(tuple(sorted(voters)), tuple(sorted(learners)))
         if not made.voters:
-            raise Misuse("a group needs at least one voter")
+            raise Misuse("a log needs at least one voter")
         if len(set(made.members)) != len(made.members):
             raise Misuse("a member is named twice", members=made.members)
         return made

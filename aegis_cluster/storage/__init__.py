@@ -1,6 +1,6 @@
 """The files of a shard: segments, journal, checkpoints and recovery; Raft is not known here.
 
-Callers store frames, truncations and hard states of many groups. They get durable indexes and
+Callers store frames, truncations and hard states of many logs. They get durable indexes and
 reads, and after a restart everything that was durable.
 
 The rules it protects: nothing counts as durable before its fdatasync has returned. Nothing at or

@@ -1,11 +1,11 @@
-"""The division of a node's groups among its shards, and changes of it.
+"""The division of a node's logs among its shards, and changes of it.
 
 The idea: segments belong to the node and not to a shard; only journals and checkpoints belong to
 shards. To change the number of shards, every old shard is recovered, which empties its journal.
 Then a complete new `shards` directory is written under a temporary name and replaces the old one.
 One of the two is complete at every moment, so after a crash the change is simply repeated.
 
-The rule it protects: a directory with groups is never treated as new, because its journals, terms
+The rule it protects: a directory with logs is never treated as new, because its journals, terms
 and votes would be lost. The number of shards is also stored in their checkpoints.
 """
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from aegis_cluster.storage.files.disk import Disk
-    from aegis_cluster.storage.journal.checkpoint import GroupState
+    from aegis_cluster.storage.journal.checkpoint import LogState
 
 LAYOUT_VERSION: Final = versions.LAYOUT.newest
 LAYOUT_KIND: Final = "layout"
@@ -72,7 +72,7 @@ def settle_layout(disk: Disk, node_dir: str) -> int | None:
     try:
         version, found = read_checked(disk, path, kind=LAYOUT_KIND)
     except FileNotFoundError:
-        if not _holds_groups(disk, node_dir):
+        if not _holds_logs(disk, node_dir):
             return None
         reason = f"{path}: it is missing"
     except CorruptLog as error:
@@ -95,8 +95,8 @@ def settle_layout(disk: Disk, node_dir: str) -> int | None:
     return shards
 
 
-def _holds_groups(disk: Disk, node_dir: str) -> bool:
-    """Whether the directory has groups. After an interrupted first layout, only `shards` exists."""
+def _holds_logs(disk: Disk, node_dir: str) -> bool:
+    """Whether the directory has logs. After an interrupted first layout, only `shards` exists."""
     directories = (f"{node_dir}/{name}" for name in (MANIFEST_DIR, PARTITIONS_DIR))
     return any(disk.exists(path) and disk.list_dir(path) for path in directories)
 
@@ -135,15 +135,15 @@ def finish_change(disk: Disk, node_dir: str) -> None:
         disk.sync_dir(node_dir)
 
 
-def write_layout(disk: Disk, node_dir: str, shards: int, groups: Sequence[GroupState]) -> None:
-    """Divide the groups among the shards atomically: a crash leaves the old or the new layout."""
+def write_layout(disk: Disk, node_dir: str, shards: int, logs: Sequence[LogState]) -> None:
+    """Divide the logs among the shards atomically: a crash leaves the old or the new layout."""
     invariant(shards >= 1, "a node has a shard", shards=shards)
     following = f"{node_dir}/{_NEXT}"
     if disk.exists(following):
         remove_tree(disk, following)
     disk.make_dir(following)
     for shard in range(shards):
-        mine = tuple(state for state in groups if state.group % shards == shard)
+        mine = tuple(state for state in logs if state.log_id % shards == shard)
         _write_shard(disk, f"{following}/{shard}", CheckpointState(1, shard, shards, 0, 0, mine))
     write_checked(
         disk, f"{following}/layout", kind=LAYOUT_KIND, version=LAYOUT_VERSION, body=shards

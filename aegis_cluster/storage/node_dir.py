@@ -17,7 +17,7 @@ from aegis_cluster.storage.store import ShardStore
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
-    from aegis_cluster.storage.journal.checkpoint import GroupState
+    from aegis_cluster.storage.journal.checkpoint import LogState
     from aegis_cluster.storage.types import StoreLimits
 
 
@@ -27,7 +27,7 @@ def prepare_node_dir(
     """Prepare a node's directory for this number of shards. Call this before any shard starts.
 
     This is fast if the number has not changed. Otherwise every old shard is recovered first, so
-    that its journal is empty when the groups are divided again. After a crash at any step, call it
+    that its journal is empty when the logs are divided again. After a crash at any step, call it
     again.
 
     Raises `StorageFailed` if the disk refuses a write or a sync, and `CorruptLog` if the old number
@@ -47,10 +47,10 @@ def _prepare(disk: Disk, node_dir: str, shards: int, limits: StoreLimits | None)
     old = settle_layout(disk, node_dir)
     if old == shards:
         return
-    states: list[GroupState] = []
+    states: list[LogState] = []
     for shard in range(old or 0):
         store = ShardStore(disk, node_dir, shard, clock_ms=lambda: 0, limits=limits)
         store.recover()
-        states += store.group_states()
+        states += store.log_states()
         store.close()
     write_layout(disk, node_dir, shards, states)

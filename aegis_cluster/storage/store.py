@@ -1,4 +1,4 @@
-"""The store of one shard, which makes appends of many groups durable with few syncs.
+"""The store of one shard, which makes appends of many logs durable with few syncs.
 
 The idea: `append`, `truncate` and `set_hard_state` stage work, which readers see at once.
 `begin_round` writes all of it to the journal and to the segments, or only to the segments if that
@@ -22,7 +22,7 @@ from errno import ENAMETOOLONG
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.errors import Misuse, StorageFailed, invariant
-from aegis_cluster.ids import GroupId, LogIndex
+from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.storage.compaction.segments import compact, discard
 from aegis_cluster.storage.files.disk import make_dir_durable
 from aegis_cluster.storage.files.manifest import (
@@ -44,9 +44,9 @@ from aegis_cluster.storage.files.snapshot import (
 )
 from aegis_cluster.storage.journal.checkpoint import (
     CheckpointSlots,
-    GroupState,
+    LogState,
     join_checkpoint,
-    pack_group,
+    pack_log,
 )
 from aegis_cluster.storage.journal.journal import (
     Claim,
@@ -56,7 +56,7 @@ from aegis_cluster.storage.journal.journal import (
     round_bytes,
 )
 from aegis_cluster.storage.journal.rounds import Checkpoint, Round, SnapshotTicket
-from aegis_cluster.storage.journal.sync_plan import GroupWork, sync_plan
+from aegis_cluster.storage.journal.sync_plan import LogWork, sync_plan
 from aegis_cluster.storage.layout import read_layout, shard_dir
 from aegis_cluster.storage.log.partition_log import (
     FramesOp,
@@ -69,9 +69,9 @@ from aegis_cluster.storage.log.segment import HandleCache, LogPlace
 from aegis_cluster.storage.log.tail_cache import TailCache
 from aegis_cluster.storage.recovery.judge import ShardFiles
 from aegis_cluster.storage.recovery.shard import (
-    RecoveredGroup,
+    RecoveredLog,
     finish_removal,
-    group_state,
+    log_state,
     move_to_removed,
     open_journal,
     quarantine,
@@ -95,8 +95,8 @@ _ITEM_ROOM: Final = item_bytes(_ROUND_ITEM_BYTES_MAX)
 
 
 @dataclass(slots=True, eq=False)
-class _Group:
-    """One group in the running store."""
+class _Log:
+    """One log in the running store."""
 
     entry: ManifestEntry
     log: PartitionLog
@@ -104,7 +104,7 @@ class _Group:
     """The newest hard state in the journal."""
     packed: bytes = b""
     """Its encoded state for the next checkpoint; b"" if it has changed since it was encoded."""
-    frozen: GroupState | None = None
+    frozen: LogState | None = None
     """Its state in checkpoints while its log is damaged, or about to be replaced."""
     staged: list[LogOp] = field(default_factory=list)
     staged_hard_state: HardState | None = None
@@ -138,20 +138,20 @@ class ShardStore:
             disk,
             shard_dir(node_dir, shard),
             self.limits.reserve_bytes,
-            logs=lambda: len(self._groups),
+            logs=lambda: len(self._logs),
             on_failed_sync=lambda error: self._fail("sync a file to close it", error),
         )
         self.descriptors = self._disk.count
         self._handles = HandleCache(self.limits.open_segments)
         self._cache = TailCache(self.limits.tail_cache_bytes)
-        self._groups: dict[GroupId, _Group] = {}
-        self._touched: dict[GroupId, _Group] = {}
-        """Groups with staged work."""
-        self._held: dict[GroupId, _Group] = {}
-        """Groups whose segments wait until a truncation is durable."""
-        self._changed: dict[GroupId, _Group] = {}
-        """Groups that have changed since the last checkpoint began."""
-        self._claims: dict[GroupId, LogIndex] = {}
+        self._logs: dict[LogId, _Log] = {}
+        self._touched: dict[LogId, _Log] = {}
+        """Logs with staged work."""
+        self._held: dict[LogId, _Log] = {}
+        """Logs whose segments wait until a truncation is durable."""
+        self._changed: dict[LogId, _Log] = {}
+        """Logs that have changed since the last checkpoint began."""
+        self._claims: dict[LogId, LogIndex] = {}
         """The durable index of directly synced segments that no journal round has recorded yet."""
         self._open_rounds: list[Round] = []
         self._rounds = 0
@@ -180,12 +180,12 @@ class ShardStore:
 
     # Start, end and state
 
-    def recover(self) -> list[RecoveredGroup]:
-        """Recover the files and return every group of this shard. Call this first."""
+    def recover(self) -> list[RecoveredLog]:
+        """Recover the files and return every log of this shard. Call this first."""
         with self._guard("recover"):
             return self._recover()
 
-    def _recover(self) -> list[RecoveredGroup]:
+    def _recover(self) -> list[RecoveredLog]:
         shards = read_layout(self._disk, self._node_dir)
         if shards is None or not 0 <= self._shard < shards:
             raise Misuse(
@@ -211,7 +211,7 @@ class ShardStore:
         self._slots.prepare()
         self._journal_files = open_journal(files, self.limits)
         for one in found:
-            self._groups[one.entry.group] = _Group(
+            self._logs[one.entry.log_id] = _Log(
                 one.entry, one.log, one.hard_state, frozen=one.frozen
             )
         self._first_checkpoint()
@@ -228,11 +228,11 @@ class ShardStore:
             if reserve.is_nearly_empty:
                 shorten_journals(files, self.limits, reserve)
 
-    def recovered(self, group: GroupId) -> RecoveredGroup:
-        """Return the group as `recover` would return it now."""
-        found = self._get(group)
-        return RecoveredGroup(
-            found.entry, found.log, self.hard_state(group), self.load_snapshot(group)
+    def recovered(self, log_id: LogId) -> RecoveredLog:
+        """Return the log as `recover` would return it now."""
+        found = self._get(log_id)
+        return RecoveredLog(
+            found.entry, found.log, self.hard_state(log_id), self.load_snapshot(log_id)
         )
 
     def _first_checkpoint(self) -> None:
@@ -243,9 +243,9 @@ class ShardStore:
 
     def close(self) -> None:
         """Close all files. Work that was not synced may be lost, as in a crash."""
-        for found in self._groups.values():
+        for found in self._logs.values():
             found.log.forget()
-        for table in (self._groups, self._touched, self._held, self._changed):
+        for table in (self._logs, self._touched, self._held, self._changed):
             table.clear()
         self._slots = self._journal_files = None
         self._failure = self._failure or StorageFailed("the store is closed")
@@ -281,28 +281,28 @@ class ShardStore:
         return tuple(self._open_rounds)
 
     @property
-    def staged_groups(self) -> frozenset[GroupId]:
-        """Groups with work that no round has taken yet."""
+    def staged_logs(self) -> frozenset[LogId]:
+        """Logs with work that no round has taken yet."""
         return frozenset(self._touched)
 
-    def log(self, group: GroupId) -> PartitionLog:
-        """Return the log of a group that was created or recovered here."""
-        return self._get(group).log
+    def log(self, log_id: LogId) -> PartitionLog:
+        """Return the log of a log that was created or recovered here."""
+        return self._get(log_id).log
 
-    def hard_state(self, group: GroupId) -> HardState:
+    def hard_state(self, log_id: LogId) -> HardState:
         """Return the newest term and vote, which may not be durable yet."""
-        found = self._get(group)
+        found = self._get(log_id)
         return found.staged_hard_state or found.hard_state
 
-    def group_states(self) -> list[GroupState]:
-        """Return the state of every group as in a checkpoint, for a change of layout."""
-        return [self._state(group) for group in self._groups.values()]
+    def log_states(self) -> list[LogState]:
+        """Return the state of every log as in a checkpoint, for a change of layout."""
+        return [self._state(log_id) for log_id in self._logs.values()]
 
-    def _get(self, group: GroupId) -> _Group:
+    def _get(self, log_id: LogId) -> _Log:
         self._check()
-        found = self._groups.get(group)
+        found = self._logs.get(log_id)
         if found is None:
-            raise Misuse(f"group {group} is not in shard {self._shard}", group=group)
+            raise Misuse(f"log {log_id} is not in shard {self._shard}", group=log_id)
         return found
 
     # Failures
@@ -338,13 +338,13 @@ class ShardStore:
     def _leave_marker(self, reason: str) -> None:
         """Write a marker with the durable state.
 
-        The groups are copied first, because worker threads call this too.
+        The logs are copied first, because worker threads call this too.
         """
         if self._journal_files is None:
             return  # before the end of recovery, an earlier marker remains valid
-        groups = list(self._groups.copy().values())
+        logs = list(self._logs.copy().values())
         durable = {
-            one.entry.group: one.log.durable_index for one in groups if one.log.damage is None
+            one.entry.log_id: one.log.durable_index for one in logs if one.log.damage is None
         }
         marker = Marker(self._synced_round, durable, reason)
         try:
@@ -352,43 +352,43 @@ class ShardStore:
         except OSError:
             return  # without a marker, the next start uses the normal rules
 
-    # Groups
+    # Logs
 
     def _check_new(self, entry: ManifestEntry) -> None:
-        group = entry.group
+        log_id = entry.log_id
         self._check()
-        if group in self._groups or group % max(self._shards, 1) != self._shard:
-            raise Misuse(f"group {group} cannot be created in shard {self._shard}", group=group)
+        if log_id in self._logs or log_id % max(self._shards, 1) != self._shard:
+            raise Misuse(f"log {log_id} cannot be created in shard {self._shard}", group=log_id)
 
-    def prepare_groups(self, entries: Sequence[ManifestEntry]) -> dict[GroupId, str]:
-        """Create and sync the directories and manifests of new groups. Call `start_group` for each
+    def prepare_logs(self, entries: Sequence[ManifestEntry]) -> dict[LogId, str]:
+        """Create and sync the directories and manifests of new logs. Call `start_log` for each
         afterwards. Blocks.
 
-        Returns the groups whose directories the file system refuses, with the reason. Only these
-        groups fail; the disk itself still works.
+        Returns the logs whose directories the file system refuses, with the reason. Only these
+        logs fail; the disk itself still works.
         """
-        refused: dict[GroupId, str] = {}
-        with self._guard(f"create {len(entries)} groups"):
+        refused: dict[LogId, str] = {}
+        with self._guard(f"create {len(entries)} logs"):
             for entry in entries:
                 try:
                     self._make_log_dir(entry)
                 except OSError as error:
                     if error.errno != ENAMETOOLONG:
                         raise
-                    refused[entry.group] = str(error)
+                    refused[entry.log_id] = str(error)
             self._disk.sync_dir(f"{self._node_dir}/{PARTITIONS_DIR}")
-            ready = [entry for entry in entries if entry.group not in refused]
+            ready = [entry for entry in entries if entry.log_id not in refused]
             write_manifests(self._disk, self._node_dir, ready)
         return refused
 
-    def start_group(self, entry: ManifestEntry) -> PartitionLog:
-        """Start a prepared group with an empty log."""
+    def start_log(self, entry: ManifestEntry) -> PartitionLog:
+        """Start a prepared log with an empty log."""
         self._check_new(entry)
-        with self._guard(f"create group {entry.group}"):
+        with self._guard(f"create log {entry.log_id}"):
             log = self._new_log(entry)
             log.create()
-        created = _Group(entry, log, NO_HARD_STATE)
-        self._groups[entry.group] = self._changed[entry.group] = created
+        created = _Log(entry, log, NO_HARD_STATE)
+        self._logs[entry.log_id] = self._changed[entry.log_id] = created
         return log
 
     def _make_log_dir(self, entry: ManifestEntry) -> None:
@@ -399,30 +399,30 @@ class ShardStore:
 
     def _new_log(self, entry: ManifestEntry) -> PartitionLog:
         directory = partition_dir(self._node_dir, entry)
-        place = LogPlace(entry.group, self._disk, directory, self.limits, self._handles)
+        place = LogPlace(entry.log_id, self._disk, directory, self.limits, self._handles)
         return PartitionLog(place, self._cache)
 
-    def remove_group(self, group: GroupId) -> None:
-        """Remove a group, which needs no free space. This is durable on return; the next checkpoint
+    def remove_log(self, log_id: LogId) -> None:
+        """Remove a log, which needs no free space. This is durable on return; the next checkpoint
         deletes its files."""
-        found = self._get(group)
+        found = self._get(log_id)
         entry = found.entry
-        with self._guard(f"remove group {group}"):
+        with self._guard(f"remove log {log_id}"):
             found.log.forget()  # first, so that readers know why the files are missing
             move_to_removed(self._disk, self._node_dir, entry)
-        for table in (self._groups, self._touched, self._held, self._changed):
-            table.pop(group, None)
-        self._claims.pop(group, None)
+        for table in (self._logs, self._touched, self._held, self._changed):
+            table.pop(log_id, None)
+        self._claims.pop(log_id, None)
         for one in self._open_rounds:
-            one.ends.pop(group, None)
-            one.hard_states.discard(group)
+            one.ends.pop(log_id, None)
+            one.hard_states.discard(log_id)
         self._removed.append(entry)
 
     # Staging
 
     def append(
         self,
-        group: GroupId,
+        log_id: LogId,
         frames: Sequence[bytes],
         headers: Sequence[FrameHeader] | None = None,
     ) -> None:
@@ -431,32 +431,32 @@ class ShardStore:
 
         headers: the headers of the frames, if they were already decoded.
         """
-        found = self._get(group)
+        found = self._get(log_id)
         bytes_max = min(self.limits.journal_bytes // 4, self.limits.new_journal_bytes // 2)
         for start, end in _parts(frames, bytes_max):
             op = found.log.stage_frames(frames[start:end], headers[start:end] if headers else None)
             found.staged.append(op)
             self._touch(found)
 
-    def truncate(self, group: GroupId, from_index: LogIndex) -> None:
+    def truncate(self, log_id: LogId, from_index: LogIndex) -> None:
         """Stage the removal of every frame at or above `from_index`."""
-        found = self._get(group)
-        with self._guard(f"truncate group {group}"):
+        found = self._get(log_id)
+        with self._guard(f"truncate log {log_id}"):
             found.staged.append(found.log.stage_truncate(from_index))
-        self._lower(group, LogIndex(from_index - 1))
+        self._lower(log_id, LogIndex(from_index - 1))
         self._touch(found)
 
-    def _lower(self, group: GroupId, index: LogIndex) -> None:
+    def _lower(self, log_id: LogId, index: LogIndex) -> None:
         """Lower the index that open rounds make durable, after a truncation to `index`."""
         for one in self._open_rounds:
-            if group in one.ends:
-                one.ends[group] = min(one.ends[group], index)
-        if group in self._claims:
-            self._claims[group] = min(self._claims[group], index)
+            if log_id in one.ends:
+                one.ends[log_id] = min(one.ends[log_id], index)
+        if log_id in self._claims:
+            self._claims[log_id] = min(self._claims[log_id], index)
 
-    def set_hard_state(self, group: GroupId, state: HardState) -> None:
-        """Stage a group's term and vote. Send messages that depend on them only after the round."""
-        found = self._get(group)
+    def set_hard_state(self, log_id: LogId, state: HardState) -> None:
+        """Stage a log's term and vote. Send messages that depend on them only after the round."""
+        found = self._get(log_id)
         now = found.staged_hard_state or found.hard_state
         invariant(state.term >= now.term, "a term only rises", have=now.term, want=state.term)
         invariant(
@@ -468,15 +468,15 @@ class ShardStore:
         found.staged_hard_state = state
         self._touch(found)
 
-    def note_commit(self, group: GroupId, index: LogIndex) -> None:
+    def note_commit(self, log_id: LogId, index: LogIndex) -> None:
         """Note a commit index for the next checkpoint. The next start uses it as a lower bound."""
-        found = self._get(group)
+        found = self._get(log_id)
         found.log.note_commit(index)
         self._change(found)
 
-    def drop_before(self, group: GroupId, index: LogIndex) -> LogIndex:
+    def drop_before(self, log_id: LogId, index: LogIndex) -> LogIndex:
         """Drop whole segments below `index`. Returns the first remaining index."""
-        found = self._get(group)
+        found = self._get(log_id)
         if not found.held:
             found.log.drop_before(index)
             self._change(found)
@@ -484,21 +484,21 @@ class ShardStore:
 
     # Snapshots
 
-    def begin_snapshot(self, group: GroupId, index: LogIndex, body: Any) -> SnapshotTicket:
-        """Prepare a snapshot of the group's state after the frame `index`.
+    def begin_snapshot(self, log_id: LogId, index: LogIndex, body: Any) -> SnapshotTicket:
+        """Prepare a snapshot of the log's state after the frame `index`.
 
         That frame must be durable here. At the next start, a log that ends before its own snapshot
         counts as damaged.
         """
-        found = self._get(group)
+        found = self._get(log_id)
         durable = found.log.durable_index
         invariant(index <= durable, "a snapshot ahead of its log", at=index, durable=durable)
-        with self._guard(f"snapshot of group {group}"):
+        with self._guard(f"snapshot of log {log_id}"):
             point = found.log.point_at(index)._replace(term=found.log.term_at(index))
         # It may replace an installed snapshot whose log is not yet replaced, and then requires the
         # same.
         snapshot = Snapshot(point, body, installed=found.log.resetting)
-        return SnapshotTicket(group, found.log.directory, ASIDE, snapshot, found.installs)
+        return SnapshotTicket(log_id, found.log.directory, ASIDE, snapshot, found.installs)
 
     def has_room_for(self, size: int) -> bool:
         """Whether a snapshot of `size` bytes may be written.
@@ -516,20 +516,20 @@ class ShardStore:
 
     def write_snapshot(self, ticket: SnapshotTicket, slices: Sequence[bytes]) -> bool:
         """Write and sync the snapshot to a temporary file. Returns False if the disk is full or the
-        group was removed. Blocks.
+        log was removed. Blocks.
         """
         if not self.has_room_for(sum(map(len, slices))):
             return False
         snapshot = ticket.snapshot._replace(slices=tuple(slices))
         try:
-            if snapshot.installed and ticket.group in self._groups:
+            if snapshot.installed and ticket.log_id in self._logs:
                 make_dir_durable(self._disk, ticket.directory)  # it may be lost in a damaged log
-            write_aside(self._disk, ticket.directory, ticket.group, snapshot, ticket.aside)
+            write_aside(self._disk, ticket.directory, ticket.log_id, snapshot, ticket.aside)
         except FileNotFoundError:
             return False
         except OSError as error:
             if error.errno not in NO_ROOM:
-                raise self._fail(f"snapshot of group {ticket.group}", error) from error
+                raise self._fail(f"snapshot of log {ticket.log_id}", error) from error
             with suppress(OSError):  # free the remaining space again
                 self._disk.remove(f"{ticket.directory}/{ticket.aside}")
             return False
@@ -540,34 +540,34 @@ class ShardStore:
 
         This is durable after `sync_snapshot`.
         """
-        found = self._groups.get(ticket.group)
+        found = self._logs.get(ticket.log_id)
         self._check()
         if found is None or found.installs != ticket.installs:
             return False
-        with self._guard(f"snapshot of group {ticket.group}"):
+        with self._guard(f"snapshot of log {ticket.log_id}"):
             put_in_place(self._disk, ticket.directory, ticket.aside)
         return True
 
     def sync_snapshot(self, ticket: SnapshotTicket) -> None:
         """Make the snapshot's name durable. Blocks."""
-        with self._guard(f"snapshot of group {ticket.group}"):
+        with self._guard(f"snapshot of log {ticket.log_id}"):
             self._sync_dirs({ticket.directory})
 
     # Compaction: `compaction` reads the log and writes the new files
 
     def compact(self, job: CompactionJob) -> CompactionResult:
         """Run one compaction without putting its files in place. Blocks. Raises `CorruptRecord`."""
-        with self._guard(f"compaction of group {job.group}"):
+        with self._guard(f"compaction of log {job.log_id}"):
             return compact(self._bare_disk, job)  # it takes nothing from the reserve
 
-    def installs(self, group: GroupId) -> int:
-        """Return the number of times the group's log was replaced since the start."""
-        return self._get(group).installs
+    def installs(self, log_id: LogId) -> int:
+        """Return the number of times the log was replaced since the start."""
+        return self._get(log_id).installs
 
-    def roll(self, group: GroupId) -> None:
+    def roll(self, log_id: LogId) -> None:
         """End the last segment of a log, so that it can be compacted."""
-        found = self._get(group)
-        with self._guard(f"end a segment of group {group}"):
+        found = self._get(log_id)
+        with self._guard(f"end a segment of log {log_id}"):
             found.log.roll()
         self._change(found)
 
@@ -579,12 +579,12 @@ class ShardStore:
         of a tombstone and lose that of the older values.
         """
         self._check()
-        group = self._groups.get(job.group)
-        if group is None or olds[0].header.compactions + 1 != found.header.compactions:
+        log_id = self._logs.get(job.log_id)
+        if log_id is None or olds[0].header.compactions + 1 != found.header.compactions:
             return False
-        self._change(group)
-        with self._guard(f"compaction of group {job.group}"):
-            return group.log.put_compacted(olds, found.aside(self._disk, job))
+        self._change(log_id)
+        with self._guard(f"compaction of log {job.log_id}"):
+            return log_id.log.put_compacted(olds, found.aside(self._disk, job))
 
     def discard_compacted(self, job: CompactionJob) -> None:
         """Delete the files of a compaction that were not put in place. Blocks."""
@@ -592,20 +592,20 @@ class ShardStore:
 
     def sync_compacted(self, job: CompactionJob) -> None:
         """Make the names of compacted files durable. Blocks."""
-        with self._guard(f"compaction of group {job.group}"):
+        with self._guard(f"compaction of log {job.log_id}"):
             self._sync_dirs({job.directory})
 
-    def load_snapshot(self, group: GroupId) -> Snapshot | None:
-        """Return the group's snapshot, or None if there is none."""
-        found = self._get(group)
-        with self._guard(f"snapshot of group {group}"):
-            return read_snapshot(self._disk, found.log.directory, group)
+    def load_snapshot(self, log_id: LogId) -> Snapshot | None:
+        """Return the log's snapshot, or None if there is none."""
+        found = self._get(log_id)
+        with self._guard(f"snapshot of log {log_id}"):
+            return read_snapshot(self._disk, found.log.directory, log_id)
 
-    def begin_install(self, group: GroupId, begin: LogPoint, body: Any) -> SnapshotTicket:
+    def begin_install(self, log_id: LogId, begin: LogPoint, body: Any) -> SnapshotTicket:
         """Prepare a snapshot from another replica. The log will start after it."""
-        found = self._get(group)
+        found = self._get(log_id)
         snapshot = Snapshot(begin, body, installed=True)
-        return SnapshotTicket(group, found.log.directory, INCOMING, snapshot, found.installs)
+        return SnapshotTicket(log_id, found.log.directory, INCOMING, snapshot, found.installs)
 
     def install(self, ticket: SnapshotTicket, *, rebuild: bool = False) -> None:
         """Replace the whole log by a written snapshot. The next frame is the one after it.
@@ -617,13 +617,13 @@ class ShardStore:
         rebuild: allow a snapshot older than the log, because the log is damaged. Its body must then
         mark the replica as incomplete until it has everything that it had acknowledged.
         """
-        group, begin = ticket.group, ticket.snapshot.point
-        found = self._get(group)
+        log_id, begin = ticket.log_id, ticket.snapshot.point
+        found = self._get(log_id)
         committed = max(found.log.begin.index, found.log.commit_index)
         if begin.index < committed and not rebuild:
-            raise Misuse("a snapshot never takes a log back", have=begin.index, group=group)
-        invariant(found.installs == ticket.installs, "one replacement after the other", at=group)
-        with self._guard(f"install group {group}"):
+            raise Misuse("a snapshot never takes a log back", have=begin.index, group=log_id)
+        invariant(found.installs == ticket.installs, "one replacement after the other", at=log_id)
+        with self._guard(f"install log {log_id}"):
             put_in_place(self._disk, ticket.directory, ticket.aside)
             self._disk.sync_dir(ticket.directory)
             if rebuild:  # the manifest may have been damaged
@@ -633,18 +633,18 @@ class ShardStore:
         found.staged.append(found.log.stage_reset(begin))
         found.log.commit_index = begin.index
         for one in self._open_rounds:
-            one.ends.pop(group, None)
-        self._claims.pop(group, None)
+            one.ends.pop(log_id, None)
+        self._claims.pop(log_id, None)
         self._touch(found)
 
     # Staged work
 
-    def _touch(self, found: _Group) -> None:
-        self._touched[found.entry.group] = found
+    def _touch(self, found: _Log) -> None:
+        self._touched[found.entry.log_id] = found
         self._change(found)
 
-    def _change(self, found: _Group) -> None:
-        self._changed[found.entry.group] = found
+    def _change(self, found: _Log) -> None:
+        self._changed[found.entry.log_id] = found
         found.packed = b""
 
     # Rounds
@@ -666,46 +666,46 @@ class ShardStore:
         work = [self._work(one) for one in self._touched.values()]
         direct = sync_plan(work, self.limits)
         current = Round(self._rounds + 1)
-        builder = RoundBuilder([Claim(group, index) for group, index in self._claims.items()])
+        builder = RoundBuilder([Claim(log_id, index) for log_id, index in self._claims.items()])
         taken = []
         for one in work:
-            group = self._touched[one.group]
-            ops = self._take(group, one, direct, builder, current)
+            log_id = self._touched[one.log_id]
+            ops = self._take(log_id, one, direct, builder, current)
             if ops is not None:
-                taken.append((group, ops))
+                taken.append((log_id, ops))
         if not taken:
             return None
         if builder.items:
             self._write_journal(builder, current)
         overlaps = self.syncs_at_once and len(current.direct) > 1
-        for group, ops in taken:
-            self._write_segments(group, ops, current)
-            if overlaps and group.entry.group in current.direct:
-                group.log.segments[-1].file.start_sync()  # the disk works while the next is copied
+        for log_id, ops in taken:
+            self._write_segments(log_id, ops, current)
+            if overlaps and log_id.entry.log_id in current.direct:
+                log_id.log.segments[-1].file.start_sync()  # the disk works while the next is copied
         for one in work:
             self.free_bytes -= one.size
         self._open(current)
         return current
 
-    def _work(self, found: _Group) -> GroupWork:
+    def _work(self, found: _Log) -> LogWork:
         size, forced = 0, bool(found.held or found.cut_round)
         for op in found.staged:
             if isinstance(op, FramesOp):
                 size += op.size
             else:
                 forced = True
-        return GroupWork(found.entry.group, size, forced)
+        return LogWork(found.entry.log_id, size, forced)
 
     def _take(
         self,
-        found: _Group,
-        work: GroupWork,
-        direct: set[GroupId],
+        found: _Log,
+        work: LogWork,
+        direct: set[LogId],
         builder: RoundBuilder,
         current: Round,
     ) -> list[LogOp] | None:
-        """Move staged work of one group into the round. Returns None if none of it fits."""
-        is_direct = work.group in direct
+        """Move staged work of one log into the round. Returns None if none of it fits."""
+        is_direct = work.log_id in direct
         needed = _ITEM_ROOM if found.staged_hard_state else 0
         whole = needed if is_direct else needed + work.size + len(found.staged) * _ITEM_ROOM
         room = self._room_for(self._size_with(builder, whole))
@@ -721,20 +721,20 @@ class ShardStore:
         elif fits:
             ops = found.staged
             for op in ops:
-                _add(builder, work.group, op)
+                _add(builder, work.log_id, op)
         else:
             ops = self._take_what_fits(found, builder, room)
-        if not ops and work.group not in current.hard_states:
+        if not ops and work.log_id not in current.hard_states:
             self.blocked = True
             return None
         found.staged = found.staged[len(ops) :]
         if found.staged:
             self.blocked = True
         else:
-            del self._touched[work.group]
+            del self._touched[work.log_id]
         if ops and not journaled:
-            current.direct.add(work.group)
-        _note_end(current, work.group, ops, found.staged)
+            current.direct.add(work.log_id)
+        _note_end(current, work.log_id, ops, found.staged)
         self._change(found)
         return ops
 
@@ -759,20 +759,20 @@ class ShardStore:
     def _size_with(self, builder: RoundBuilder, more: int) -> int:
         return round_bytes(builder.size + more, len(builder.claims))
 
-    def _take_hard_state(self, found: _Group, builder: RoundBuilder, current: Round) -> None:
+    def _take_hard_state(self, found: _Log, builder: RoundBuilder, current: Round) -> None:
         state = found.staged_hard_state
         invariant(state is not None, "a hard state is staged")
         found.hard_state, found.staged_hard_state = state or found.hard_state, None
-        builder.add_hard_state(found.entry.group, found.hard_state)
-        current.hard_states.add(found.entry.group)
+        builder.add_hard_state(found.entry.log_id, found.hard_state)
+        current.hard_states.add(found.entry.log_id)
 
-    def _take_what_fits(self, found: _Group, builder: RoundBuilder, room: int) -> list[LogOp]:
+    def _take_what_fits(self, found: _Log, builder: RoundBuilder, room: int) -> list[LogOp]:
         taken: list[LogOp] = []
         for op in found.staged:
             needed = op.size if isinstance(op, FramesOp) else 0
             if self._size_with(builder, item_bytes(needed + _ROUND_ITEM_BYTES_MAX)) > room:
                 break
-            _add(builder, found.entry.group, op)
+            _add(builder, found.entry.log_id, op)
             taken.append(op)
         return taken
 
@@ -788,24 +788,24 @@ class ShardStore:
         current.files[id(journal.file)] = journal.file
         self._claims.clear()
 
-    def _write_segments(self, found: _Group, ops: list[LogOp], current: Round) -> None:
+    def _write_segments(self, found: _Log, ops: list[LogOp], current: Round) -> None:
         for op in ops:
             if not isinstance(op, FramesOp):
                 found.cut_round = current.journal_round
-                self._held[found.entry.group] = found
-        if found.entry.group in self._held:
+                self._held[found.entry.log_id] = found
+        if found.entry.log_id in self._held:
             found.held.extend((current.number, op) for op in ops)
             return
         for op in ops:
             found.log.write(op)
-        if found.entry.group in current.direct:
+        if found.entry.log_id in current.direct:
             self._take_files(found.log, current)
 
     def _take_files(self, log: PartitionLog, current: Round) -> None:
-        """Add all files of a group that are not durable to a directly synced round."""
+        """Add all files of a log that are not durable to a directly synced round."""
         files, directory = log.take_data_files()
         current.files.update((id(file), file) for file in files)
-        begun = self._checkpoint.taken.get(log.group) if self._checkpoint else None
+        begun = self._checkpoint.taken.get(log.log_id) if self._checkpoint else None
         if begun is not None:
             current.files.update(begun.files)
         if directory or (begun is not None and begun.directory):
@@ -833,11 +833,11 @@ class ShardStore:
 
     def _sync_dirs(self, directories: set[str]) -> None:
         for directory in sorted(directories):
-            with suppress(FileNotFoundError):  # its group was removed
+            with suppress(FileNotFoundError):  # its log was removed
                 self._disk.sync_dir(directory)
 
-    def end_round(self, ticket: Round) -> dict[GroupId, LogIndex]:
-        """End a synced round and all earlier ones. Returns their groups' durable indexes."""
+    def end_round(self, ticket: Round) -> dict[LogId, LogIndex]:
+        """End a synced round and all earlier ones. Returns their logs' durable indexes."""
         self._check()
         ended = [one for one in self._open_rounds if one.number <= ticket.number]
         proved = ticket.number + 1
@@ -846,7 +846,7 @@ class ShardStore:
             if one.number < proved:
                 invariant(False, "a round ends after its sync", number=one.number, proved=proved)
         self._open_rounds = self._open_rounds[len(ended) :]
-        durable: dict[GroupId, LogIndex] = {}
+        durable: dict[LogId, LogIndex] = {}
         for one in ended:
             self._note_durable(one, durable)
         self._check()  # a marker from another thread may not include these rounds
@@ -855,27 +855,27 @@ class ShardStore:
                 self._release_held(ticket.number)
         return durable
 
-    def _note_durable(self, ended: Round, durable: dict[GroupId, LogIndex]) -> None:
+    def _note_durable(self, ended: Round, durable: dict[LogId, LogIndex]) -> None:
         self._synced_round = max(self._synced_round, ended.journal_round)
-        for group, index in ended.ends.items():
-            log = self._groups[group].log
+        for log_id, index in ended.ends.items():
+            log = self._logs[log_id].log
             log.durable_index = max(log.durable_index, index)
-            durable[group] = log.durable_index
-            if group in ended.direct:
-                self._claims[group] = log.durable_index
-        for group in ended.hard_states:
-            durable[group] = self._groups[group].log.durable_index
+            durable[log_id] = log.durable_index
+            if log_id in ended.direct:
+                self._claims[log_id] = log.durable_index
+        for log_id in ended.hard_states:
+            durable[log_id] = self._logs[log_id].log.durable_index
 
     def _release_held(self, ended: int) -> None:
         """Apply operations that waited for a durable truncation to the segments."""
-        for group, found in list(self._held.items()):
+        for log_id, found in list(self._held.items()):
             while found.held and (
                 found.held[0][0] <= ended or isinstance(found.held[0][1], FramesOp)
             ):
                 found.log.write(found.held.popleft()[1])
             self._change(found)
             if not found.held:
-                del self._held[group]
+                del self._held[log_id]
 
     # Checkpoints
 
@@ -915,8 +915,8 @@ class ShardStore:
         for one in self._open_rounds:  # written, but not yet synced
             checkpoint.files += one.files.values()
             checkpoint.directories |= one.directories
-        groups = [self._packed(found) for found in self._groups.values()]
-        checkpoint.data = join_checkpoint(sequence, place, groups)
+        logs = [self._packed(found) for found in self._logs.values()]
+        checkpoint.data = join_checkpoint(sequence, place, logs)
         self._removed = []
         self._changed = {}
         return checkpoint
@@ -928,17 +928,17 @@ class ShardStore:
         checkpoint.doomed += taken.doomed
         if taken.directory:
             checkpoint.directories.add(log.directory)
-        checkpoint.taken[log.group] = taken
+        checkpoint.taken[log.log_id] = taken
 
-    def _packed(self, found: _Group) -> bytes:
+    def _packed(self, found: _Log) -> bytes:
         if not found.packed:
-            found.packed = pack_group(self._state(found))
+            found.packed = pack_log(self._state(found))
         return found.packed
 
-    def _state(self, found: _Group) -> GroupState:
+    def _state(self, found: _Log) -> LogState:
         settled = found.log.damage is None and not found.log.resetting
         if settled or found.frozen is None:
-            return group_state(found.log, found.hard_state)
+            return log_state(found.log, found.hard_state)
         return found.frozen._replace(hard_state=found.hard_state)
 
     def sync_checkpoint(self, ticket: Checkpoint) -> None:
@@ -975,12 +975,12 @@ class ShardStore:
     def _checkpoint_done(self, ticket: Checkpoint) -> None:
         self._sequence = ticket.sequence
         self._checkpoint_ms = self._clock_ms()
-        for found in self._groups.values():
+        for found in self._logs.values():
             if found.cut_round <= ticket.round:
                 found.cut_round = 0
-        for group, taken in ticket.taken.items():
-            if group in self._groups:
-                self._groups[group].log.checkpointed(taken)
+        for log_id, taken in ticket.taken.items():
+            if log_id in self._logs:
+                self._logs[log_id].log.checkpointed(taken)
 
     def _measure_space(self) -> int:
         return self._disk.free_bytes(f"{self._node_dir}/{PARTITIONS_DIR}")
@@ -1015,22 +1015,22 @@ def _parts(frames: Sequence[bytes], bytes_max: int) -> list[tuple[int, int]]:
     return parts
 
 
-def _note_end(current: Round, group: GroupId, taken: list[LogOp], left: list[LogOp]) -> None:
-    """Note the index that this round makes durable for a group, without removed frames."""
+def _note_end(current: Round, log_id: LogId, taken: list[LogOp], left: list[LogOp]) -> None:
+    """Note the index that this round makes durable for a log, without removed frames."""
     if taken:
-        current.ends[group] = taken[-1].end
+        current.ends[log_id] = taken[-1].end
     for op in left:
-        if isinstance(op, TruncateOp) and group in current.ends:
-            current.ends[group] = min(current.ends[group], op.end)
+        if isinstance(op, TruncateOp) and log_id in current.ends:
+            current.ends[log_id] = min(current.ends[log_id], op.end)
         elif isinstance(op, ResetOp):
-            current.ends.pop(group, None)
+            current.ends.pop(log_id, None)
 
 
-def _add(builder: RoundBuilder, group: GroupId, op: LogOp) -> None:
+def _add(builder: RoundBuilder, log_id: LogId, op: LogOp) -> None:
     match op:
         case FramesOp():
-            builder.add_frames(group, op.metas[0].first, op.frames)
+            builder.add_frames(log_id, op.metas[0].first, op.frames)
         case TruncateOp():
-            builder.add_truncate(group, op.from_index)
+            builder.add_truncate(log_id, op.from_index)
         case ResetOp():
-            builder.add_reset(group, op.begin)
+            builder.add_reset(log_id, op.begin)

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from aegis_cluster import limits
 from aegis_cluster.errors import invariant
-from aegis_cluster.ids import NO_INDEX, GroupId, LogIndex, RecordOffset, Term
+from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, RecordOffset, Term
 from aegis_cluster.ids import HardState as HardState
 from aegis_cluster.wire.frame import CHAIN_START
 
@@ -37,9 +37,9 @@ LOG_BEGIN: Final = LogPoint(NO_INDEX, Term(0), CHAIN_START, RecordOffset(0))
 
 
 class SegmentHeader(NamedTuple):
-    """The group of a segment, and the state of the log before it."""
+    """The id of a segment's log, and the state of the log before the segment."""
 
-    group: GroupId
+    log_id: LogId
     before: LogPoint
     compactions: int = 0
     """The number of compactions that have rewritten the file."""
@@ -53,7 +53,7 @@ class SegmentHeader(NamedTuple):
 class Damage(NamedTuple):
     """Damaged bytes at or below the durable watermark, which must be repaired and never cut."""
 
-    group: GroupId
+    log_id: LogId
     index: LogIndex  # type: ignore[assignment]
     """The first index that cannot be read."""
     file: str
@@ -77,7 +77,7 @@ class ReadResult(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The state of a group just after the frame at `point.index`."""
+    """The state of a log just after the frame at `point.index`."""
 
     point: LogPoint
     body: Any
@@ -108,14 +108,14 @@ class StoreLimits:
     checkpoint_interval_ms: int = limits.CHECKPOINT_INTERVAL_MS
     reserve_bytes: int = limits.RESERVE_BYTES
     """With less free space than this, the disk counts as full."""
-    direct_group_bytes: int = 128 * limits.KIB
-    """A group with at least this many bytes in a round may skip the journal."""
-    direct_groups: int = 8
-    """The most groups that skip the journal in one round."""
+    direct_log_bytes: int = 128 * limits.KIB
+    """A log with at least this many bytes in a round may skip the journal."""
+    direct_logs: int = 8
+    """The most logs that skip the journal in one round."""
     open_segments: int = 256
     """The number of sealed segments whose file and index stay open."""
 
     def __post_init__(self) -> None:
         invariant(self.segment_bytes > 0 < self.index_interval_bytes, "sizes are positive")
         invariant(self.journal_bytes % 512 == 0, "a journal is whole sectors")
-        invariant(self.direct_groups >= 0 < self.open_segments, "counts are possible")
+        invariant(self.direct_logs >= 0 < self.open_segments, "counts are possible")

@@ -174,7 +174,7 @@ class Task:
         max_ahead_ms: int | None = None,
         ordered: Mapping[str, bool] | None = None,
     ) -> None:
-        """writers: the names of the tasks that write to this repartition topic. log: the Raft group
+        """writers: the names of the tasks that write to this repartition topic. log: the Raft log
         of the partition, if known; it changes when the topic is deleted and created again.
         max_ahead_ms: None: every record moves event time. ordered: see `Layout`.
 

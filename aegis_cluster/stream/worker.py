@@ -819,7 +819,7 @@ class Worker:
 
     def _task(self, place: TopicPartition, store: SqliteStore | None) -> Task:
         info = self._engine.cluster.metadata.topics.get(place.topic)
-        logs = [] if info is None else [one.group for one in info.partitions]
+        logs = [] if info is None else [one.log_id for one in info.partitions]
         return Task(
             self._layout.topology,
             place.topic,
@@ -840,7 +840,7 @@ class Worker:
         # The topic has got new partitions meanwhile.
         if (kept := len(info.partitions)) <= place.partition:
             raise keys_have_moved(self._layout.topology, place.topic, kept, place.partition + 1)
-        identity = f"{cluster.metadata.cluster_id} {info.partitions[place.partition].group}"
+        identity = f"{cluster.metadata.cluster_id} {info.partitions[place.partition].log_id}"
         path = self._place.path / _file_name(place)
         store = SqliteStore(path, identity)
         name = str(place)

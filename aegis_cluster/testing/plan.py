@@ -76,8 +76,8 @@ SMALL_STORE: Final = StoreLimits(
     tail_cache_bytes=4 * 1024,
     checkpoint_interval_ms=200,
     reserve_bytes=1024,
-    direct_group_bytes=1024,
-    direct_groups=2,
+    direct_log_bytes=1024,
+    direct_logs=2,
     open_segments=2,
 )
 
@@ -152,7 +152,7 @@ class Plan:
     value_bytes_max: int = 0
     pause_from_us: int = 0
     pause_to_us: int = 0
-    """Between these times nobody writes, so that groups may become quiet."""
+    """Between these times nobody writes, so that logs may become quiet."""
     faults: dict[str, int] = field(default_factory=dict)
     """Kind of fault -> weight; other kinds do not happen."""
     fault_every_us: int = 400 * MS
@@ -206,7 +206,7 @@ class Plan:
             for kind in (*DISK_FAULTS, LOST_DISK, "move"):
                 self.faults.pop(kind, None)
         if any(kind in self.faults for kind in DISK_FAULTS):
-            # A move can leave a group with two voters for a while. If one of them then has a
+            # A move can leave a log with two voters for a while. If one of them then has a
             # damaged disk, there is no majority to elect a leader, so it cannot be repaired.
             self.faults.pop("move", None)
         if self.needs_all:

@@ -291,7 +291,7 @@ class Simulation:
             retention="unlimited" if plan.retention_ms is None else f"{plan.retention_ms}ms",
             retention_bytes=plan.retention_bytes,
         )
-        self.watch.expire(self.topic.groups, plan.retention_ms)
+        self.watch.expire(self.topic.log_ids, plan.retention_ms)
         if self.transactions is not None:
             self._bootstrap_transactions(self.transactions)
         if plan.events:
@@ -368,7 +368,7 @@ class Simulation:
             self.scheduler.after(SECOND // 2, workload.trouble)
         if plan.lease_us:
             self._begin_lease()
-        if not plan.pause_to_us:  # requests for offsets would keep every group awake
+        if not plan.pause_to_us:  # requests for offsets would keep every log awake
             self.askers = [Asker(every_us=200 * MS, **self._client())]
 
     def _begin_lease(self) -> None:
@@ -437,7 +437,7 @@ class Simulation:
             if not self._store_one(partition, deadline_us):
                 self._stuck(f"no new write was stored in partition {partition}")
                 return
-        for asker in self.askers:  # little changes from now on, and questions keep groups awake
+        for asker in self.askers:  # little changes from now on, and questions keep logs awake
             asker.every_us = IDLE_ASK_US
         self._end_transactions()
         self._end_events()
@@ -564,10 +564,10 @@ class Simulation:
         """A line about each replica, for a run without progress."""
         lines = []
         for node in self.nodes:
-            for group, partition in node.partitions():
+            for log_id, partition in node.partitions():
                 replica = partition.replica
                 lines.append(
-                    f"node {node.number} group {group}: {replica.role.value} term {replica.term}"
+                    f"node {node.number} log {log_id}: {replica.role.value} term {replica.term}"
                     f" log {replica.log.last_index} commit {replica.commit_index} applied"
                     f" {partition.applied} quiet {replica.quiet} damaged {replica.damaged}"
                     f" members {members_named(replica.membership)}"
@@ -614,7 +614,7 @@ class Simulation:
     def _nothing_is_kept(self) -> bool:
         return all(
             any(one.serving and one.log_start_offset == one.high_watermark for one in members)
-            for members in map(self.operations.members, self.topic.groups)
+            for members in map(self.operations.members, self.topic.log_ids)
         )
 
     def _log_starts(self) -> dict[int, int]:
@@ -628,16 +628,16 @@ class Simulation:
 
     def _compare_replicas(self, deadline_us: int) -> None:
         if not self._wait(deadline_us, self.operations.is_whole):
-            self._stuck("not every group has the members that it should have")
+            self._stuck("not every log has the members that it should have")
         elif not self._wait(deadline_us + self._flow_control_us(), self._replicas_agree):
             self._stuck("replicas did not catch up")
         elif not self._wait(deadline_us, self._deleted_are_gone):
             self._stuck("a deleted topic still has replicas")
-        for group in self.operations.groups:
-            compacted = group in self.watch.compacted
-            found = check_logs(whole_logs(self.nodes, group, compacted=compacted))
-            found += self.watch.check_tables(self.nodes, group)
-            self.report.check(found + check_folds(self.nodes, group))
+        for log_id in self.operations.log_ids:
+            compacted = log_id in self.watch.compacted
+            found = check_logs(whole_logs(self.nodes, log_id, compacted=compacted))
+            found += self.watch.check_tables(self.nodes, log_id)
+            self.report.check(found + check_folds(self.nodes, log_id))
         if self.event_writer is not None:
             self._check_events(self.event_writer)
 
@@ -648,17 +648,17 @@ class Simulation:
         checkpoint. A backlog below half an append adds no time.
         """
         backlog = 0
-        for group in self.operations.groups:
+        for log_id in self.operations.log_ids:
             sizes = [
                 sum(segment.end for segment in partition.log.segments)
-                for partition in self.operations.members(group)
+                for partition in self.operations.members(log_id)
             ]
             backlog = max(backlog, max(sizes, default=0) - min(sizes, default=0))
         appends = 2 * backlog // self.plan.raft.append_bytes_max
         return appends * 3 * max(node.traits.sync_us for node in self.nodes)
 
     def _check_events(self, writer: EventWriter) -> None:
-        logs = whole_logs(self.nodes, self.events.groups[0])
+        logs = whole_logs(self.nodes, self.events.log_ids[0])
         ends = {who: log[-1][0] if log else 0 for who, log in logs.items()}
         # On a disk that damages data, a log may end earlier, and no reader may have noticed yet.
         bad = {f"node {node.number}" for node in self.nodes if node.keeps_settled}
@@ -672,16 +672,16 @@ class Simulation:
         self.report.check([f"lost_event: {what}" for what in lost_event(writer.streams, stored)])
 
     def _deleted_are_gone(self) -> bool:
-        found = {group for node in self.nodes for group, _ in node.partitions()}
+        found = {log_id for node in self.nodes for log_id, _ in node.partitions()}
         return not found & self.watch.deleted
 
     def _replicas_agree(self) -> bool:
-        """Whether all undamaged members of each group have applied their whole logs, to the same
+        """Whether all undamaged members of each log have applied their whole logs, to the same
         index."""
-        for group in self.operations.groups:
+        for log_id in self.operations.log_ids:
             ends = {
                 (partition.applied, partition.log.last_index)
-                for partition in self.operations.members(group)
+                for partition in self.operations.members(log_id)
                 if not partition.replica.damaged
             }
             if len(ends) != 1 or any(applied != last for applied, last in ends):

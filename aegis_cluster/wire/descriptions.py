@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, TypeVar
 from msgspec import Meta
 
 from aegis_cluster.errors import PeerViolation
-from aegis_cluster.ids import GroupId, Member, NodeId, ShardId
+from aegis_cluster.ids import LogId, Member, NodeId, ShardId
 from aegis_cluster.limits import MESSAGE_BYTES_DEFAULT, TOMBSTONE_RETENTION_MS_DEFAULT
 from aegis_cluster.wire.protocol import NUMBER_MAX, Number, convert
 
@@ -33,7 +33,7 @@ class NodeInfo:
     """A node as it last registered.
 
     base_port: its first port; the ports of its shards follow from it.
-    shards: how many shards it runs; a group lives on shard `group % shards`.
+    shards: how many shards it runs; a log lives on shard `log_id % shards`.
     """
 
     node: Annotated[NodeId, Meta(ge=1, le=NUMBER_MAX)]
@@ -48,8 +48,8 @@ class NodeInfo:
     def member(self) -> Member:
         return Member(self.node, self.incarnation)
 
-    def shard_of(self, group: GroupId) -> ShardId:
-        return ShardId(group % self.shards)
+    def shard_of(self, log_id: LogId) -> ShardId:
+        return ShardId(log_id % self.shards)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,10 +84,10 @@ class TopicSettings:
 
 
 class PartitionInfo(NamedTuple):
-    """A partition, its Raft group and its replicas' members, preferred leader first."""
+    """A partition, its Raft log and its replicas' members, preferred leader first."""
 
     partition: int
-    group: GroupId
+    log_id: LogId
     replicas: tuple[Member, ...]
 
 
@@ -151,14 +151,14 @@ def topic_to_fields(info: TopicInfo) -> list[Any]:
 
 
 def partitions_to_fields(partitions: Sequence[PartitionInfo]) -> list[Any]:
-    return [[p.group, [list(m) for m in p.replicas]] for p in partitions]
+    return [[p.log_id, [list(m) for m in p.replicas]] for p in partitions]
 
 
 def partitions_from_fields(placed: Sequence[Any], *, first: int = 0) -> tuple[PartitionInfo, ...]:
     """first: number of the first partition. Raises `TypeError` or `ValueError`."""
     return tuple(
-        PartitionInfo(number, GroupId(group), tuple(Member(*one) for one in on))
-        for number, (group, on) in enumerate(placed, start=first)
+        PartitionInfo(number, LogId(log_id), tuple(Member(*one) for one in on))
+        for number, (log_id, on) in enumerate(placed, start=first)
     )
 
 

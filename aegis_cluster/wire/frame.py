@@ -1,6 +1,6 @@
 """The frame: what Raft stores and sends, one per log index.
 
-The idea: a frame contains its group, index and term, and a checksum that covers them.
+The idea: a frame contains its log id, index and term, and a checksum that covers them.
 Layout, little endian, then the annotation, then the payload:
 
     bytes  0..3   size             whole frame, this header included
@@ -35,17 +35,17 @@ from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, BATCH_UNCOVERED_BYTES,
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from aegis_cluster.ids import GroupId, LogIndex, RecordOffset, Term
+    from aegis_cluster.ids import LogId, LogIndex, RecordOffset, Term
 
 FRAME_VERSION: Final = versions.FRAMES.newest
 FRAME_HEADER_BYTES: Final = 48
 CHAIN_BYTES: Final = 8
 CHAIN_START: Final = bytes(CHAIN_BYTES)
-"""The chain before the first frame of a group."""
+"""The chain before the first frame of a log."""
 
 _HEADER: Final = struct.Struct("<IIBBHIQQq8s")
 _COVERED: Final = struct.Struct("<QIBBHIQQq")
-"""The group, then the header without its CRC and chain."""
+"""The log id, then the header without its CRC and chain."""
 _EMPTY_HASH: Final = blake2b(digest_size=CHAIN_BYTES)
 _CRC: Final = struct.Struct("<I")
 _ORIGIN: Final = struct.Struct("<I4s")
@@ -102,7 +102,7 @@ class FrameHeader(NamedTuple):
 
 def encode_frame(
     *,
-    group: GroupId,
+    log_id: LogId,
     index: LogIndex,
     term: Term,
     kind: FrameKind,
@@ -115,14 +115,14 @@ def encode_frame(
     is_data = kind is FrameKind.DATA
     head = bytes(payload[:BATCH_UNCOVERED_BYTES]) if is_data else bytes(payload)
     header = _encode_header(
-        group, index, term, kind, time_ms, previous_chain, len(payload), annotation, head
+        log_id, index, term, kind, time_ms, previous_chain, len(payload), annotation, head
     )
     return b"".join((header, annotation, payload))
 
 
 def encode_data_frame(
     *,
-    group: GroupId,
+    log_id: LogId,
     index: LogIndex,
     term: Term,
     time_ms: int,
@@ -141,13 +141,13 @@ def encode_data_frame(
         )
     )
     header = _encode_header(
-        group, index, term, FrameKind.DATA, time_ms, previous_chain, len(batch), annotation, head
+        log_id, index, term, FrameKind.DATA, time_ms, previous_chain, len(batch), annotation, head
     )
     return b"".join((header, annotation, head, memoryview(batch)[BATCH_UNCOVERED_BYTES:]))
 
 
 def _encode_header(
-    group: GroupId,
+    log_id: LogId,
     index: LogIndex,
     term: Term,
     kind: FrameKind,
@@ -171,7 +171,7 @@ def _encode_header(
     if not possible:
         invariant(False, "a frame within its limits", size=size, index=index, term=term, kind=kind)
     covered = _COVERED.pack(
-        group, size, FRAME_VERSION, kind, len(annotation), 0, term, index, time_ms
+        log_id, size, FRAME_VERSION, kind, len(annotation), 0, term, index, time_ms
     )
     crc = crc32c(b"".join((covered, annotation, head)))
     chain = _next_chain(previous_chain, crc, kind, head)
@@ -180,7 +180,7 @@ def _encode_header(
     )
 
 
-def rewrite_frame(group: GroupId, frame: bytes, batch: bytes) -> bytes:
+def rewrite_frame(log_id: LogId, frame: bytes, batch: bytes) -> bytes:
     """Return the same frame around a batch that has lost records.
 
     The frame keeps its chain, so comparisons with other replicas still hold. The two checksums from
@@ -198,7 +198,7 @@ def rewrite_frame(group: GroupId, frame: bytes, batch: bytes) -> bytes:
     invariant(batch[:8] == payload[:8] and batch[23:27] == payload[23:27], "offsets stay")
     size = FRAME_HEADER_BYTES + len(annotation) + len(batch)
     rewritten = header._replace(size=size, annotation_size=len(annotation), flags=REWRITTEN)
-    crc = _frame_crc(group, rewritten, annotation + batch[:BATCH_UNCOVERED_BYTES])
+    crc = _frame_crc(log_id, rewritten, annotation + batch[:BATCH_UNCOVERED_BYTES])
     _, _, kind, annotation_size, *place, flags = rewritten
     head = _HEADER.pack(size, crc, FRAME_VERSION, kind, annotation_size, flags, *place)
     return b"".join((head, annotation, batch))
@@ -251,9 +251,9 @@ def frame_index(frame: Bytes) -> int:
 
 
 def check_frame(
-    group: GroupId, buffer: Bytes, position: int = 0, *, previous_chain: bytes | None
+    log_id: LogId, buffer: Bytes, position: int = 0, *, previous_chain: bytes | None
 ) -> FrameHeader:
-    """Verify one whole frame: its CRC for this group, its batch and its place in the chain.
+    """Verify one whole frame: its CRC for this log, its batch and its place in the chain.
 
     previous_chain: chain of the frame before; None skips the check of the chain.
     Raises `CorruptRecord`.
@@ -265,7 +265,7 @@ def check_frame(
         raise CorruptRecord("the log ends inside a frame", position=position, want=header.size)
     is_data = header.kind is FrameKind.DATA
     head_end = payload_start + BATCH_UNCOVERED_BYTES if is_data else end
-    crc = _frame_crc(group, header, buffer[position + FRAME_HEADER_BYTES : head_end])
+    crc = _frame_crc(log_id, header, buffer[position + FRAME_HEADER_BYTES : head_end])
     if crc != header.crc:
         raise CorruptRecord(
             "frame checksum", position=position, index=header.index, have=crc, want=header.crc
@@ -280,9 +280,9 @@ def check_frame(
     return header
 
 
-def _frame_crc(group: GroupId, header: FrameHeader, annotation_and_head: Bytes) -> int:
+def _frame_crc(log_id: LogId, header: FrameHeader, annotation_and_head: Bytes) -> int:
     covered = _COVERED.pack(
-        group,
+        log_id,
         header.size,
         FRAME_VERSION,
         header.kind,

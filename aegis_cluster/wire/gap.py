@@ -21,7 +21,7 @@ import struct
 from typing import Final, NamedTuple
 
 from aegis_cluster.errors import CorruptRecord
-from aegis_cluster.ids import GroupId, LogIndex, RecordOffset
+from aegis_cluster.ids import LogId, LogIndex, RecordOffset
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.frame import (
     CHAIN_BYTES,
@@ -55,11 +55,11 @@ class Gap(NamedTuple):
     end_offset: RecordOffset
 
 
-def encode_gap(group: GroupId, gap: Gap, last: FrameHeader) -> bytes:
+def encode_gap(log_id: LogId, gap: Gap, last: FrameHeader) -> bytes:
     """Build a gap. last: the header of the last frame that it stands for."""
     payload = _PAYLOAD.pack(gap.chain_before, last.chain, gap.first, gap.offset, gap.end_offset)
     frame = encode_frame(
-        group=group,
+        log_id=log_id,
         index=last.index,
         term=last.term,
         kind=FrameKind.GAP,
@@ -89,23 +89,23 @@ def first_index(buffer: Bytes, header: FrameHeader, position: int = 0) -> LogInd
 
 
 def check_received(
-    group: GroupId, buffer: Bytes, position: int, index: int, chain: bytes | None
+    log_id: LogId, buffer: Bytes, position: int, index: int, chain: bytes | None
 ) -> FrameHeader:
     """Verify a frame that another replica has sent for `index`. Raises `CorruptRecord`.
 
     chain: that of the frame before, if it is known.
     """
     if position + _KIND_AT < len(buffer) and buffer[position + _KIND_AT] == FrameKind.GAP:
-        header = check_frame(group, buffer, position, previous_chain=None)
+        header = check_frame(log_id, buffer, position, previous_chain=None)
         if first_index(buffer, header, position) < index <= header.index:
             return header
-    header = check_frame(group, buffer, position, previous_chain=chain)
+    header = check_frame(log_id, buffer, position, previous_chain=chain)
     if first_index(buffer, header, position) != index:
         raise CorruptRecord(f"frame {header.index} was sent as {index}")
     return header
 
 
-def without_gaps(group: GroupId, frames: bytes) -> bytes:
+def without_gaps(log_id: LogId, frames: bytes) -> bytes:
     """Return frames for a client, with a batch without records in the place of each gap.
 
     Clients of every release step over such a batch to the offset after it.
@@ -118,17 +118,17 @@ def without_gaps(group: GroupId, frames: bytes) -> bytes:
             continue
         gap = decode_gap(frames, header, position)
         if gap.offset < gap.end_offset:
-            parts.append(_as_batch(group, gap, header))
+            parts.append(_as_batch(log_id, gap, header))
     return b"".join(parts)
 
 
-def _as_batch(group: GroupId, gap: Gap, header: FrameHeader) -> bytes:
+def _as_batch(log_id: LogId, gap: Gap, header: FrameHeader) -> bytes:
     count = min(gap.end_offset - gap.offset, _BATCH_OFFSETS_MAX)
     head = (gap.end_offset - count, BATCH_HEADER_BYTES - BATCH_LENGTH_END, header.term, MAGIC)
     covered = (0, count - 1, -1, -1, -1, -1, -1, 0)
     crc = crc32c(BATCH_STRUCT.pack(*head, 0, *covered)[BATCH_UNCOVERED_BYTES:])
     return encode_frame(
-        group=group,
+        log_id=log_id,
         index=header.index,
         term=header.term,
         kind=FrameKind.DATA,

@@ -18,7 +18,7 @@ from aegis_cluster.cluster.metadata import decode_command
 from aegis_cluster.errors import ConfigError, Corruption, PeerViolation, Refused
 from aegis_cluster.event import Event
 from aegis_cluster.event.codec import from_record, to_rows
-from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, RecordOffset, Term
+from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, RecordOffset, Term
 from aegis_cluster.network import zmtp
 from aegis_cluster.node.identity import IDENTITY_NAME, read_identity
 from aegis_cluster.node.view import frames as view_frames
@@ -146,7 +146,7 @@ def _fields(read: Callable[[list[Any]], Any]) -> Callable[[bytes], Any]:
 
 def _all_frames(data: bytes) -> None:
     for position, _ in iter_frames(data):
-        check_frame(GroupId(1), data, position, previous_chain=None)
+        check_frame(LogId(1), data, position, previous_chain=None)
 
 
 def _zmtp(kind: bytes) -> Callable[[bytes], Any]:
@@ -179,7 +179,7 @@ BATCHES: Final = [
     for name in ("none", "gzip", "snappy", "lz4", "zstd")
 ]
 FRAME: Final = encode_data_frame(
-    group=GroupId(1),
+    log_id=LogId(1),
     index=LogIndex(1),
     term=Term(1),
     time_ms=1,
@@ -272,11 +272,11 @@ DECODERS: Final[dict[str, Decoder]] = {
     "frame": Decoder(decode_header, FILE, [FRAME]),
     "frames": Decoder(_all_frames, FILE, [FRAME * 3]),
     "gap": Decoder(
-        lambda data: without_gaps(GroupId(1), data),
+        lambda data: without_gaps(LogId(1), data),
         FILE,
         [
             encode_gap(
-                GroupId(1),
+                LogId(1),
                 Gap(LogIndex(1), bytes(8), RecordOffset(0), RecordOffset(9)),
                 decode_header(FRAME),
             )
@@ -306,7 +306,7 @@ DECODERS: Final[dict[str, Decoder]] = {
         FILE,
         [
             encode_segment_header(
-                SegmentHeader(GroupId(1), LogPoint(LogIndex(4), Term(1), bytes(8), RecordOffset(3)))
+                SegmentHeader(LogId(1), LogPoint(LogIndex(4), Term(1), bytes(8), RecordOffset(3)))
             )
         ],
     ),
@@ -321,9 +321,7 @@ DECODERS: Final[dict[str, Decoder]] = {
     "checkpoint": Decoder(
         decode_checkpoint, FILE, [encode_checkpoint(CheckpointState(1, 0, 1, 1, 1, ()))]
     ),
-    "sparse index": Decoder(
-        lambda data: load_index(GroupId(1), LogIndex(1), data), (), [bytes(99)]
-    ),
+    "sparse index": Decoder(lambda data: load_index(LogId(1), LogIndex(1), data), (), [bytes(99)]),
     "manifest": Decoder(
         _on_disk("1", lambda disk, path: read_manifest(disk, f"{path}/1")),
         FILE,
@@ -337,7 +335,7 @@ DECODERS: Final[dict[str, Decoder]] = {
         checked(MARKER_KIND, [1, [[1, 2]], "why"]),
     ),
     "snapshot": Decoder(
-        _on_disk(SNAPSHOT_NAME, lambda disk, path: read_snapshot(disk, path, GroupId(1))),
+        _on_disk(SNAPSHOT_NAME, lambda disk, path: read_snapshot(disk, path, LogId(1))),
         FILE,
         [encode_checked(kind=SNAPSHOT_KIND, version=2, body=EMPTY_SNAPSHOT)],
         checked(SNAPSHOT_KIND, EMPTY_SNAPSHOT, version=2),
@@ -384,9 +382,9 @@ DECODERS: Final[dict[str, Decoder]] = {
         [MsgpackForPickle.dumps([1, {"a": {1, 2}}, (b"x",)])],
     ),
     "slice of a snapshot": Decoder(
-        lambda data: decode_slice(data, GroupId(1), 0),
+        lambda data: decode_slice(data, LogId(1), 0),
         FILE,
-        [encode_slice(GroupId(1), 0, b"state")],
+        [encode_slice(LogId(1), 0, b"state")],
         checked(SLICE_KIND, [1, 0, b"state"]),
     ),
     "state": Decoder(values.unpack, FILE, [values.pack(STATE)]),

@@ -30,6 +30,12 @@ PACKAGE: Final = "aegis_cluster"
 SHARED: Final = ("errors", "ids", "broker.network.transport")
 MOVED: Final = {("0.1.0", "broker.network.transport"): "broker.transport"}
 """The names that shared modules have in a release, where they differ from today's."""
+RENAMED: Final = {
+    b"GroupId": b"LogId",
+    b"METADATA_GROUP": b"METADATA_LOG",
+    b"direct_group": b"direct_log",
+}
+"""Words of a release's source that shared modules and `StoreLimits` spell differently today."""
 
 
 def load(release: str, module: str) -> Any:
@@ -77,7 +83,10 @@ class _Renamed(MetaPathFinder):
 class _Loader(SourceFileLoader):
     def get_data(self, path: str) -> bytes:
         name = self.name.partition(".")[0]
-        return super().get_data(path).replace(PACKAGE.encode(), name.encode())
+        source = super().get_data(path).replace(PACKAGE.encode(), name.encode())
+        for then, now in RENAMED.items():
+            source = source.replace(then, now)
+        return source
 
     def path_stats(self, path: str) -> Any:
         """Prevent cached bytecode, since the files there belong to the original name."""

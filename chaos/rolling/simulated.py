@@ -17,6 +17,7 @@ import importlib
 import random
 from dataclasses import asdict, fields, replace
 from functools import cache
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
@@ -126,6 +127,7 @@ class RolledSimulation(Simulation):
     nodes: list[RolledNode]  # type: ignore[assignment]
 
     def __init__(self, seed: int, plan: Plan | None = None) -> None:
+        _give_todays_names()
         self._rolls = random.Random(f"releases {seed}")
         super().__init__(seed, plan)
         self.end = self._rolls.choice(ENDS)
@@ -214,6 +216,12 @@ def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
         old = module(OLD, place.__name__.removeprefix("aegis_cluster."))
         wanted.append((old, name, _old_config(plan) if name == "new_config" else value))
     return replaced(wanted)
+
+
+@cache
+def _give_todays_names() -> None:
+    """Let the simulator read the older program's objects by the names that today's have."""
+    module(OLD, "wire.descriptions").PartitionInfo.log_id = property(attrgetter("group"))
 
 
 def _old_config(plan: Plan) -> Any:

@@ -20,7 +20,7 @@ from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.broker.shard import Shard
 from aegis_cluster.broker.upkeep.compaction import compact_here
 from aegis_cluster.config import NodeAddress
-from aegis_cluster.ids import GroupId, Member, NodeId, ShardId
+from aegis_cluster.ids import LogId, Member, NodeId, ShardId
 from aegis_cluster.limits import KIB, RAFT_TICK_MS
 from aegis_cluster.storage.node_dir import prepare_node_dir
 from aegis_cluster.storage.store import ShardStore
@@ -234,8 +234,8 @@ class Host:
             finalized=self.finalized,
         )
 
-    def partition(self, group: int) -> Partition:
-        return self.alive.manager.partitions[GroupId(group)]
+    def partition(self, log_id: int) -> Partition:
+        return self.alive.manager.partitions[LogId(log_id)]
 
     def move(self) -> bool:
         """Do one turn of what `ShardLoop` does. Return False if there was nothing to do."""
@@ -474,35 +474,35 @@ class Cluster:
 
     # ---- looking at the cluster
 
-    def leader(self, group: int = 0) -> Host | None:
-        """Return the host that leads the group. If two believe so, the later term counts."""
+    def leader(self, log_id: int = 0) -> Host | None:
+        """Return the host that leads the log. If two believe so, the later term counts."""
         found = [
             host
             for host in self.alive
-            if group in host.alive.manager.partitions and host.partition(group).serving
+            if log_id in host.alive.manager.partitions and host.partition(log_id).serving
         ]
-        return max(found, key=lambda host: host.partition(group).replica.term, default=None)
+        return max(found, key=lambda host: host.partition(log_id).replica.term, default=None)
 
-    def elect(self, group: int = 0) -> Host:
+    def elect(self, log_id: int = 0) -> Host:
         """Wait for a leader that serves."""
-        self.until(lambda: self.leader(group) is not None, f"group {group} has a leader")
-        leader = self.leader(group)
+        self.until(lambda: self.leader(log_id) is not None, f"log {log_id} has a leader")
+        leader = self.leader(log_id)
         assert leader is not None
         return leader
 
-    def hand_over(self, group: int, to: Host) -> None:
-        """Have that host lead the group."""
-        leader = self.elect(group)
+    def hand_over(self, log_id: int, to: Host) -> None:
+        """Have that host lead the log."""
+        leader = self.elect(log_id)
         if leader is not to:
-            leader.partition(group).step_aside(self.member(to.key.node))
-        self.until(lambda: self.leader(group) is to, f"another leader of group {group}")
+            leader.partition(log_id).step_aside(self.member(to.key.node))
+        self.until(lambda: self.leader(log_id) is to, f"another leader of log {log_id}")
 
-    def followers(self, group: int = 0) -> list[Host]:
-        leader = self.elect(group)
+    def followers(self, log_id: int = 0) -> list[Host]:
+        leader = self.elect(log_id)
         return [
             host
             for host in self.alive
-            if host is not leader and group in host.alive.manager.partitions
+            if host is not leader and log_id in host.alive.manager.partitions
         ]
 
     def registered(self) -> None:
@@ -529,7 +529,7 @@ class Cluster:
         assert reply.code == 0, reply
         info = self.elect().alive.table.topics[name]
         for placed in info.partitions:
-            self.elect(placed.group)
+            self.elect(placed.log_id)
         return info
 
 
@@ -632,8 +632,8 @@ class Client:
 
     # ---- data
 
-    def produce(self, group: int, data: Part) -> int:
-        return self.send(Api.PRODUCE, [[[group, "t", 0]]], [data])
+    def produce(self, log_id: int, data: Part) -> int:
+        return self.send(Api.PRODUCE, [[[log_id, "t", 0]]], [data])
 
     def outcome(self, number: int) -> tuple[int, int] | AegisError | None:
         """Return the result of a request's only batch: offset and time, an error, or None."""
@@ -645,19 +645,19 @@ class Client:
             return result[1], result[2]
         return error_from_reply(result[0], result[1:])
 
-    def stored(self, group: int, data: Part) -> int:
+    def stored(self, log_id: int, data: Part) -> int:
         """Produce a batch, wait, and return its offset."""
-        number = self.produce(group, data)
+        number = self.produce(log_id, data)
         self.cluster.until(lambda: self.reply(number) is not None, "an acknowledgement")
         outcome = self.outcome(number)
         assert isinstance(outcome, tuple), outcome
         return outcome[0]
 
-    def read(self, group: int) -> list[bytes | None]:
-        """Read all values of a group from its leader, and check that the offsets have no gap."""
+    def read(self, log_id: int) -> list[bytes | None]:
+        """Read all values of a log from its leader, and check that the offsets have no gap."""
         found: list[Record] = []
         while True:
-            reply = self.ask(Api.FETCH, [0, [[group, len(found), 1 << 20]]])
+            reply = self.ask(Api.FETCH, [0, [[log_id, len(found), 1 << 20]]])
             (result,) = reply.fields[0]
             assert result[0] == 0, result
             more = [r for r in records_of(reply.parts[0]) if r.offset >= len(found)]

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, cast
 
 from aegis_cluster.broker.replica.campaigns import CAMPAIGNS_PER_TICK, Campaigns
-from aegis_cluster.ids import GroupId, NodeId
+from aegis_cluster.ids import LogId, NodeId
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -26,13 +26,13 @@ class FakeReplica:
 
 def replicas(count: int) -> list[Partition]:
     return [
-        cast("Partition", SimpleNamespace(group=GroupId(number), replica=FakeReplica()))
+        cast("Partition", SimpleNamespace(log_id=LogId(number), replica=FakeReplica()))
         for number in range(count)
     ]
 
 
-def groups(partitions: Iterable[Partition]) -> list[int]:
-    return sorted(one.group for one in partitions)
+def log_ids(partitions: Iterable[Partition]) -> list[int]:
+    return sorted(one.log_id for one in partitions)
 
 
 def begun(partitions: Sequence[Partition]) -> int:
@@ -42,19 +42,19 @@ def begun(partitions: Sequence[Partition]) -> int:
 def test_with_few_leaderless_replicas_all_of_them_tick() -> None:
     campaigns, waiting = Campaigns(NodeId(1)), replicas(CAMPAIGNS_PER_TICK)
     for _ in range(3):
-        assert groups(campaigns.those_to_tick(waiting)) == groups(waiting)
+        assert log_ids(campaigns.those_to_tick(waiting)) == log_ids(waiting)
 
 
 def test_with_many_leaderless_replicas_each_gets_its_turn() -> None:
     campaigns, waiting = Campaigns(NodeId(1)), replicas(5 * CAMPAIGNS_PER_TICK)
     ticks = [list(campaigns.those_to_tick(waiting)) for _ in range(5)]
     assert {len(tick) for tick in ticks} == {CAMPAIGNS_PER_TICK}
-    assert groups(one for tick in ticks for one in tick) == groups(waiting)
+    assert log_ids(one for tick in ticks for one in tick) == log_ids(waiting)
 
 
 def test_each_node_begins_with_different_replicas() -> None:
     waiting = replicas(10 * CAMPAIGNS_PER_TICK)
-    firsts = [set(groups(Campaigns(NodeId(node)).those_to_tick(waiting))) for node in (1, 2, 3)]
+    firsts = [set(log_ids(Campaigns(NodeId(node)).those_to_tick(waiting))) for node in (1, 2, 3)]
     assert not firsts[0] & firsts[1]
     assert not firsts[1] & firsts[2]
     assert not firsts[0] & firsts[2]

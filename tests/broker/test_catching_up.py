@@ -17,20 +17,20 @@ COLD = replace(SMALL, segment_bytes=16 * KIB, tail_cache_bytes=KIB)
 def test_a_segment_boundary_does_not_delay_a_lagging_follower(size: int) -> None:
     """If an append ended at the boundary, the leader would wait there for a reply."""
     cluster = Cluster(limits=COLD)
-    group = cluster.topic().partitions[0].group
-    client = Client(cluster, cluster.elect(group))
-    host = cluster.followers(group)[0]
+    log_id = cluster.topic().partitions[0].log_id
+    client = Client(cluster, cluster.elect(log_id))
+    host = cluster.followers(log_id)[0]
     cluster.kill(host)
     cluster.tick(30)
     for _ in range(60_000 // size):
-        client.produce(group, batch(bytes(size)))
+        client.produce(log_id, batch(bytes(size)))
         cluster.settle()
     cluster.tick(2)
-    leader = cluster.elect(group).partition(group)
+    leader = cluster.elect(log_id).partition(log_id)
     assert len(leader.log.segments) >= 4
     host.start()
     cluster.tick(RaftConfig().resend_ticks - 1)
-    mine = host.partition(group)
+    mine = host.partition(log_id)
     assert mine.log.last_index == leader.log.last_index, (
         "the follower has caught up before any resend"
     )

@@ -31,14 +31,14 @@ def record(number: int) -> bytes:
     return encode_batch(rows)
 
 
-def append_times(host: Host, group: int) -> list[int]:
-    log = host.partition(group).log
+def append_times(host: Host, log_id: int) -> list[int]:
+    log = host.partition(log_id).log
     frames = log.read_range(log.first_index, log.last_index, 1 << 30).data
     return [header.time_ms for _, header in iter_frames(frames) if header.kind is FrameKind.DATA]
 
 
-def at_time(client: Client, group: int, time_ms: int) -> int | None:
-    (result,) = client.ask(Api.LIST_OFFSETS, [[group], time_ms]).fields[0]
+def at_time(client: Client, log_id: int, time_ms: int) -> int | None:
+    (result,) = client.ask(Api.LIST_OFFSETS, [[log_id], time_ms]).fields[0]
     assert result[0] == 0
     found: int | None = result[4]
     return found
@@ -50,42 +50,42 @@ def test_nodes_with_clocks_two_days_apart_lose_nothing_and_keep_append_times_in_
     for host, offset in zip(cluster.hosts.values(), OFFSETS, strict=True):
         host.wall_offset_ms = offset
     (placed,) = cluster.topic(settings=TopicSettings(retention_ms=WEEK_MS)).partitions
-    group = placed.group
+    log_id = placed.log_id
     rng = random.Random(1)
     written = 0
     terms = 0
     for turn in range(9):
         leader = list(cluster.hosts.values())[turn % 3]
-        lead_with(cluster, leader, group)
+        lead_with(cluster, leader, log_id)
         client = Client(cluster, leader)
         for _ in range(5):
             leader.wall_offset_ms = rng.choice(OFFSETS)
-            assert client.stored(group, record(written)) == written
+            assert client.stored(log_id, record(written)) == written
             written += 1
-        before = leader.partition(group).replica.term
+        before = leader.partition(log_id).replica.term
         for host in cluster.alive:  # clocks jump back and forth while time passes
             host.wall_offset_ms = rng.choice(OFFSETS)
         cluster.tick(40)
-        assert leader.partition(group).replica.term == before, "a jumping clock causes no election"
+        assert leader.partition(log_id).replica.term == before, "a jumping clock causes no election"
         assert before >= terms
         terms = before
     for host in cluster.alive:
-        assert host.partition(group).log_start_offset == 0, "nothing is a week old"
-        times = append_times(host, group)
+        assert host.partition(log_id).log_start_offset == 0, "nothing is a week old"
+        times = append_times(host, log_id)
         assert len(times) == written
         assert times == sorted(times), "append times never go back"
-    client = Client(cluster, cluster.elect(group))
-    values = client.read(group)
+    client = Client(cluster, cluster.elect(log_id))
+    values = client.read(log_id)
     assert values == [b"%d" % number + VALUE for number in range(written)]
     for number in (0, 7, written - 1):
-        assert at_time(client, group, WALL_MS + 1_000 * number) == number, (
+        assert at_time(client, log_id, WALL_MS + 1_000 * number) == number, (
             "the writers' timestamps count"
         )
-    assert at_time(client, group, WALL_MS + 1_000 * written) is None
+    assert at_time(client, log_id, WALL_MS + 1_000 * written) is None
 
 
-def starts(cluster: Cluster, group: int) -> set[int]:
-    return {host.partition(group).log_start_offset for host in cluster.alive}
+def starts(cluster: Cluster, log_id: int) -> set[int]:
+    return {host.partition(log_id).log_start_offset for host in cluster.alive}
 
 
 def pass_by(cluster: Cluster, ms: int) -> None:
@@ -99,11 +99,11 @@ def weekly(cluster: Cluster, replicas: int = 3) -> tuple[int, Client]:
     """Creates a topic with a retention of one week and several segments of records."""
     settings = TopicSettings(retention_ms=WEEK_MS)
     (placed,) = cluster.topic(replicas=replicas, settings=settings).partitions
-    client = Client(cluster, cluster.elect(placed.group))
+    client = Client(cluster, cluster.elect(placed.log_id))
     for number in range(COUNT):
-        client.stored(placed.group, record(number))
-    assert len(client.host.partition(placed.group).log.segments) > 2
-    return placed.group, client
+        client.stored(placed.log_id, record(number))
+    assert len(client.host.partition(placed.log_id).log.segments) > 2
+    return placed.log_id, client
 
 
 @pytest.mark.parametrize("wrong_ms", [8 * DAY_MS, -8 * DAY_MS, 20_000 * DAY_MS])
@@ -112,21 +112,21 @@ def test_one_wrong_clock_neither_deletes_records_early_nor_keeps_them_for_ever(
     wrong_ms: int, for_good: bool
 ) -> None:
     cluster = Cluster()
-    group, client = weekly(cluster)
+    log_id, client = weekly(cluster)
     client.host.wall_offset_ms = wrong_ms
     pass_by(cluster, 3_000)
-    client.stored(group, record(COUNT))
+    client.stored(log_id, record(COUNT))
     if for_good:
         pass_by(cluster, 2 * PATIENCE_MS)
-        client.stored(group, record(COUNT + 1))
+        client.stored(log_id, record(COUNT + 1))
     else:
         client.host.wall_offset_ms = 0
-        assert abs(append_times(client.host, group)[-1] - WALL_MS - cluster.now_ms) < 10_000
+        assert abs(append_times(client.host, log_id)[-1] - WALL_MS - cluster.now_ms) < 10_000
     pass_by(cluster, 6 * DAY_MS)
-    assert starts(cluster, group) == {0}, "nothing is a week old"
-    end = client.host.partition(group).high_watermark
+    assert starts(cluster, log_id) == {0}, "nothing is a week old"
+    end = client.host.partition(log_id).high_watermark
     pass_by(cluster, 4 * DAY_MS)  # a log clock that is ahead runs slower
-    assert starts(cluster, group) == {end}, "all records are a week old"
+    assert starts(cluster, log_id) == {end}, "all records are a week old"
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -138,7 +138,7 @@ def test_records_written_before_a_boot_clock_is_corrected_keep_their_retention(
     for host in cluster.hosts.values():
         host.wall_offset_ms = -19_000 * DAY_MS
         host.start()
-    group, client = weekly(cluster, replicas=nodes)
+    log_id, client = weekly(cluster, replicas=nodes)
     cluster.tick(25)
     if restarts:
         for host in cluster.alive:
@@ -147,13 +147,13 @@ def test_records_written_before_a_boot_clock_is_corrected_keep_their_retention(
         host.wall_offset_ms = 0
         if restarts:
             host.start()
-    client = Client(cluster, cluster.elect(group))
+    client = Client(cluster, cluster.elect(log_id))
     pass_by(cluster, 2 * PATIENCE_MS)
-    assert client.stored(group, record(COUNT)) == COUNT
-    assert append_times(client.host, group)[-1] >= WALL_MS, (
+    assert client.stored(log_id, record(COUNT)) == COUNT
+    assert append_times(client.host, log_id)[-1] >= WALL_MS, (
         "append times follow the corrected clock"
     )
     pass_by(cluster, 6 * DAY_MS)
-    assert starts(cluster, group) == {0}
+    assert starts(cluster, log_id) == {0}
     pass_by(cluster, 2 * DAY_MS)
-    assert starts(cluster, group) == {COUNT + 1}
+    assert starts(cluster, log_id) == {COUNT + 1}

@@ -33,14 +33,14 @@ from aegis_cluster.broker.transactions.commands import (
     Participant,
 )
 from aegis_cluster.errors import CorruptRecord
-from aegis_cluster.ids import GroupId, ProducerId, RecordOffset, TopicPartition
+from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.wire.messages.subscriptions import Letter
 
 ONE = (ProducerId(70_000), 3)
 KEY = Key("orders", "billing")
 RULES = Rules(1_000, 3, "dead", PINNED, True)
-LOG = GroupId(300)
-ORDERS = Participant("orders", 200, GroupId(2**33))
+LOG = LogId(300)
+ORDERS = Participant("orders", 200, LogId(2**33))
 SETTLED = ((Run(LOG, 1, 2),), (Later(LOG, 2, 9, 1),), (Park(LOG, 5, "why"),), (Run(LOG, 7, 8),))
 KEY_HEX = "92a66f7264657273a762696c6c696e67"
 RULES_HEX = "95cd03e803a464656164a670696e6e6564c3"
@@ -85,7 +85,7 @@ MEMBER = groups.GroupMember(
 )
 POSITIONS = (
     groups.Position("orders", 1, LOG, RecordOffset(2**40)),
-    groups.Position("b", 0, GroupId(7), RecordOffset(0)),
+    groups.Position("b", 0, LogId(7), RecordOffset(0)),
 )
 POSITIONS_HEX = "9294a66f726465727301cd012ccf000001000000000094a162000700"
 GROUPS = {

@@ -37,15 +37,15 @@ def cluster() -> Cluster:
 
 
 @pytest.fixture
-def group(cluster: Cluster) -> int:
+def log_id(cluster: Cluster) -> int:
     (placed,) = cluster.topic(replicas=1).partitions
-    return placed.group
+    return placed.log_id
 
 
 @pytest.fixture
-def reader(cluster: Cluster, group: int) -> Client:
-    client = Client(cluster, cluster.elect(group), Listener.DATA)
-    client.stored(group, batch(b"a" * 1_000))
+def reader(cluster: Cluster, log_id: int) -> Client:
+    client = Client(cluster, cluster.elect(log_id), Listener.DATA)
+    client.stored(log_id, batch(b"a" * 1_000))
     return client
 
 
@@ -56,13 +56,13 @@ def hold(client: Client, size: int) -> None:
 
 
 def test_a_client_that_does_not_read_gets_no_more_until_it_does(
-    cluster: Cluster, reader: Client, group: int
+    cluster: Cluster, reader: Client, log_id: int
 ) -> None:
     hold(reader, CLIENT_ANSWER_BYTES_MAX)
-    waiting = reader.send(Api.FETCH, [FETCH_WAIT_MS, [[group, 0, 1_000]]])
+    waiting = reader.send(Api.FETCH, [FETCH_WAIT_MS, [[log_id, 0, 1_000]]])
     cluster.tick(5)
     assert reader.reply(waiting) is None
-    reader.stored(group, batch(b"b"))
+    reader.stored(log_id, batch(b"b"))
     assert reader.reply(waiting) is None, "new records do not change that"
     hold(reader, 0)
     cluster.tick()
@@ -72,10 +72,10 @@ def test_a_client_that_does_not_read_gets_no_more_until_it_does(
 
 
 def test_a_fetch_without_credit_ends_empty_at_its_deadline(
-    cluster: Cluster, reader: Client, group: int
+    cluster: Cluster, reader: Client, log_id: int
 ) -> None:
     hold(reader, CLIENT_ANSWER_BYTES_MAX)
-    reply = reader.ask(Api.FETCH, [200, [[group, 0, 1_000]]])
+    reply = reader.ask(Api.FETCH, [200, [[log_id, 0, 1_000]]])
     assert (reply.code, reply.parts) == (0, [b""])
     assert not reader.host.alive.clients.items_waiting
 
@@ -92,23 +92,23 @@ def test_a_client_that_does_not_read_gets_no_metadata_either(
 
 
 def test_other_clients_are_served_while_one_has_no_credit(
-    cluster: Cluster, reader: Client, group: int
+    cluster: Cluster, reader: Client, log_id: int
 ) -> None:
     hold(reader, CLIENT_ANSWER_BYTES_MAX)
-    reader.send(Api.FETCH, [FETCH_WAIT_MS, [[group, 0, 1_000]]])
+    reader.send(Api.FETCH, [FETCH_WAIT_MS, [[log_id, 0, 1_000]]])
     other = Client(cluster, reader.host, Listener.DATA)
-    assert other.read(group) == [b"a" * 1_000]
+    assert other.read(log_id) == [b"a" * 1_000]
 
 
 def test_a_cold_fetch_of_many_partitions_reads_no_more_than_its_budget(
-    cluster: Cluster, reader: Client, group: int
+    cluster: Cluster, reader: Client, log_id: int
 ) -> None:
     """Each read returns at least one frame, so the budget must cover all partitions together."""
-    partition = reader.host.partition(group)
+    partition = reader.host.partition(log_id)
     for _ in range(40):  # until the first ones are out of the cache
-        reader.stored(group, batch(b"x" * 15_000))
+        reader.stored(log_id, batch(b"x" * 15_000))
     assert partition.log.read_cached(partition.log.first_index, partition.applied, 1) is None
-    items = [[group, 0, 1] for _ in range(100)]
+    items = [[log_id, 0, 1] for _ in range(100)]
     reply = reader.ask(Api.FETCH, [0, items])
     assert reply.code == 0
     assert len([part for part in reply.parts if part]) == 1
@@ -116,17 +116,17 @@ def test_a_cold_fetch_of_many_partitions_reads_no_more_than_its_budget(
 
 
 def test_partitions_in_waiting_fetches_are_limited(
-    reader: Client, group: int, monkeypatch: pytest.MonkeyPatch
+    reader: Client, log_id: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(clients_module, "FETCH_ITEMS", Share(6, 100, 0, 0))
-    reader.send(Api.FETCH, [FETCH_WAIT_MS, [[group, 1, 1_000]] * 4])
-    refused = reader.refusal(Api.FETCH, [FETCH_WAIT_MS, [[group, 1, 1_000]] * 4])
+    reader.send(Api.FETCH, [FETCH_WAIT_MS, [[log_id, 1, 1_000]] * 4])
+    refused = reader.refusal(Api.FETCH, [FETCH_WAIT_MS, [[log_id, 1, 1_000]] * 4])
     assert isinstance(refused, Throttled)
-    assert reader.ask(Api.FETCH, [0, [[group, 0, 1_000]]]).code == 0
+    assert reader.ask(Api.FETCH, [0, [[log_id, 0, 1_000]]]).code == 0
 
 
-def test_breaking_the_protocol_restores_no_credit(reader: Client, group: int) -> None:
-    reader.send(Api.FETCH, [FETCH_WAIT_MS, [[group, 1, 1_000]] * 4])
+def test_breaking_the_protocol_restores_no_credit(reader: Client, log_id: int) -> None:
+    reader.send(Api.FETCH, [FETCH_WAIT_MS, [[log_id, 1, 1_000]] * 4])
     reader.raw([b"junk"])
     assert isinstance(reader.refusal(Api.STATUS), NotReady)
     before = reader.host.alive.clients.items_waiting
@@ -135,9 +135,9 @@ def test_breaking_the_protocol_restores_no_credit(reader: Client, group: int) ->
 
 
 def test_a_malformed_produce_request_does_not_count_as_in_flight(
-    reader: Client, group: int
+    reader: Client, log_id: int
 ) -> None:
-    reader.send(Api.PRODUCE, [[[group, "t", 0]], Acks.QUORUM, 7], [batch(b"b")])
+    reader.send(Api.PRODUCE, [[[log_id, "t", 0]], Acks.QUORUM, 7], [batch(b"b")])
     assert reader.host.alive.clients.in_flight_bytes == 0
 
 
@@ -210,12 +210,12 @@ def test_bytes_count_until_their_commit_even_if_they_are_acknowledged_sooner(ack
     """Otherwise a producer without acks could fill the memory of a leader without followers."""
     cluster = Cluster(3)
     (placed,) = cluster.topic(replicas=3).partitions
-    leader = cluster.elect(placed.group)
+    leader = cluster.elect(placed.log_id)
     client = Client(cluster, leader, Listener.DATA)
-    for host in cluster.followers(placed.group):
+    for host in cluster.followers(placed.log_id):
         host.hold_syncs = True
     data = batch(b"a")
-    fields = [[[placed.group, "t", 0]], acks]
+    fields = [[[placed.log_id, "t", 0]], acks]
     assert client.ask(Api.PRODUCE, fields, [data]).code == 0
     assert leader.alive.clients.in_flight_bytes == len(data)
     for host in cluster.alive:

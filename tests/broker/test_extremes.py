@@ -48,14 +48,14 @@ class World:
         self.logs = {
             name: self.cluster.topic(name, replicas=1, settings=TopicSettings(kind=kind))
             .partitions[0]
-            .group
+            .log_id
             for name, kind in kinds.items()
         }
         client = Client(self.cluster, self.cluster.elect())
         for topic in INTERNAL_TOPICS:
             assert client.ask(Api.INTERNAL_TOPIC, [topic]).code == 0
             for placed in client.host.alive.table.topics[topic].partitions:
-                self.cluster.elect(placed.group)
+                self.cluster.elect(placed.log_id)
         log = self.logs["t"]
         client.stored(log, batch(b"a", b"b", b"c"))
         client.ask(Api.SUBSCRIPTION_OPEN, ["t", "s", "have", "token", RULES, [[log, 0]], True])
@@ -148,13 +148,13 @@ def test_a_setting_without_its_number_is_refused_but_accepted_in_an_old_log() ->
     """Release 0.1.0 wrote `before` to the log unchecked, and stopped when it applied it."""
     cluster = Cluster(1)
     log = cluster.topic("e", replicas=1, settings=TopicSettings(kind="eventstore")).partitions[0]
-    client = Client(cluster, cluster.elect(log.group))
+    client = Client(cluster, cluster.elect(log.log_id))
     said = StreamEvents(SETTINGS_PREFIX + "s", 0, bytes(16), {BEFORE: None, MAX_COUNT: 7})
     row = [said.stream, ANY, said.ids, said.marks]
-    refusal = client.refusal(Api.EVENT_APPEND, [[[log.group, [row]]]], [batch(b"x")])
+    refusal = client.refusal(Api.EVENT_APPEND, [[[log.log_id, [row]]]], [batch(b"x")])
     assert isinstance(refusal, PeerViolation)
     data = batch(b"x")
-    partition = client.host.partition(log.group)
+    partition = client.host.partition(log.log_id)
     partition.append(data, batch_header(data), encode_annotation([said]))
     cluster.tick(2)
     assert partition.state.of(EventFold).settings("s") == StreamSettings(max_count=7)

@@ -24,7 +24,7 @@ from aegis_cluster.wire.protocol import Api
 from tests.broker.harness import Client, Cluster, batch
 
 if TYPE_CHECKING:
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from tests.broker.harness import Host
 
 OLD, NEW = (7, "old"), (8, "new")
@@ -36,15 +36,15 @@ class Feed:
     def __init__(self, nodes: int = 3, replicas: int = 3) -> None:
         self.cluster = Cluster(nodes=nodes)
         info = self.cluster.topic("feed", replicas=replicas, settings=TopicSettings(kind="cdc"))
-        self.group: GroupId = info.partitions[0].group
+        self.log_id: LogId = info.partitions[0].log_id
 
     @property
     def leader(self) -> Host:
-        return self.cluster.elect(self.group)
+        return self.cluster.elect(self.log_id)
 
     def ask(self, api: Api, *fields: Any, data: bytes | None = None) -> list[Any] | AegisError:
         parts = [] if data is None else [data]
-        reply = Client(self.cluster, self.leader).ask(api, [self.group, *fields], parts)
+        reply = Client(self.cluster, self.leader).ask(api, [self.log_id, *fields], parts)
         return reply.fields if reply.code == 0 else error_from_reply(reply.code, reply.fields)
 
     def fence(self, holder: tuple[int, str]) -> list[Any] | AegisError:
@@ -64,7 +64,7 @@ class Feed:
         return self.ask(Api.FEED_READ)
 
     def values(self) -> list[bytes | None]:
-        return Client(self.cluster, self.leader).read(self.group)
+        return Client(self.cluster, self.leader).read(self.log_id)
 
 
 def test_positions_rise_and_only_the_newest_fence_moves_them() -> None:
@@ -108,7 +108,7 @@ def test_a_repeat_of_an_uncommitted_append_waits_and_is_refused_if_it_is_lost() 
     leader = feed.leader
     client = Client(feed.cluster, leader)
     feed.cluster.isolate(leader.key.node)
-    fields = [feed.group, *OLD, 9, 0, None]
+    fields = [feed.log_id, *OLD, 9, 0, None]
     own = client.send(Api.FEED_APPEND, fields, [batch(b"a")], ms_left=60_000)
     repeat = client.send(Api.FEED_APPEND, fields, [batch(b"a")], ms_left=60_000)
     assert client.reply(own) is None
@@ -126,12 +126,12 @@ def test_a_repeat_of_an_uncommitted_append_waits_and_is_refused_if_it_is_lost() 
 def test_only_feed_requests_write_to_a_feed_and_to_nothing_else() -> None:
     feed = Feed(nodes=1, replicas=1)
     client = Client(feed.cluster, feed.leader)
-    number = client.produce(feed.group, batch(b"x"))
+    number = client.produce(feed.log_id, batch(b"x"))
     feed.cluster.until(lambda: client.reply(number) is not None, "an answer")
     assert isinstance(client.outcome(number), InvalidTopic)
-    plain = feed.cluster.topic("plain", replicas=1).partitions[0].group
+    plain = feed.cluster.topic("plain", replicas=1).partitions[0].log_id
     assert isinstance(client.refusal(Api.FEED_FENCE, [plain, *OLD]), InvalidTopic)
-    assert isinstance(client.refusal(Api.FEED_FENCE, [feed.group, -1, "w"]), PeerViolation)
+    assert isinstance(client.refusal(Api.FEED_FENCE, [feed.log_id, -1, "w"]), PeerViolation)
 
 
 @pytest.mark.parametrize("point", [FeedPoint(), FeedPoint(3, "w", 2, 1, b"m")])

@@ -41,181 +41,181 @@ def new_feed(*, is_finalized=True):
     cluster = Cluster(limits=LIMITS)
     if is_finalized:
         finalize(cluster)
-    return Feed(cluster, cluster.topic(settings=COMPACTED).partitions[0].group)
+    return Feed(cluster, cluster.topic(settings=COMPACTED).partitions[0].log_id)
 
 
-def closed_kinds(host, group):
-    log = host.partition(group).log
+def closed_kinds(host, log_id):
+    log = host.partition(log_id).log
     end = log.segments[-1].header.before.index
     return [one.kind for _, one in iter_frames(log.read_range(1, end, 10**7).data)] if end else []
 
 
-def is_small(host, group):
-    kinds = closed_kinds(host, group)
-    is_joined = len(host.partition(group).log.segments) == 2
+def is_small(host, log_id):
+    kinds = closed_kinds(host, log_id)
+    is_joined = len(host.partition(log_id).log.segments) == 2
     return is_joined and FrameKind.GAP in kinds and kinds.count(FrameKind.DATA) <= KEYS + 1
 
 
 def shrink(feed):
-    feed.cluster.until(all_have(feed.cluster, feed.group, is_small), "all replicas shrink", 1_000)
+    feed.cluster.until(all_have(feed.cluster, feed.log_id, is_small), "all replicas shrink", 1_000)
 
 
 def settle(feed):
-    def is_settled(host, group):
-        partition = host.partition(group)
+    def is_settled(host, log_id):
+        partition = host.partition(log_id)
         return partition.settled.clean_to >= partition.log.segments[-1].header.before.offset
 
     shrink(feed)
-    feed.cluster.until(all_have(feed.cluster, feed.group, is_settled), "it is settled", 1_000)
+    feed.cluster.until(all_have(feed.cluster, feed.log_id, is_settled), "it is settled", 1_000)
 
 
 def test_a_topic_shrinks_after_finalize_without_another_write():
     feed = new_feed(is_finalized=False)
-    cluster, group = feed.cluster, feed.group
+    cluster, log_id = feed.cluster, feed.log_id
     feed.fill(60)
-    cluster.until(all_have(cluster, group), "all compact")
+    cluster.until(all_have(cluster, log_id), "all compact")
     pass_time(cluster, 3 * compaction.EVERY_MS)
     for host in cluster.alive:
-        assert set(closed_kinds(host, group)) == {FrameKind.NOOP, FrameKind.DATA}
-        assert len(host.partition(group).log.segments) > 4
-        assert not host.partition(group).settled.held
+        assert set(closed_kinds(host, log_id)) == {FrameKind.NOOP, FrameKind.DATA}
+        assert len(host.partition(log_id).log.segments) > 4
+        assert not host.partition(log_id).settled.held
     finalize(cluster)
     shrink(feed)
-    assert [values(host, group) for host in cluster.alive] == [feed.wanted] * 3
+    assert [values(host, log_id) for host in cluster.alive] == [feed.wanted] * 3
 
 
 def test_a_replica_that_was_away_keeps_its_vote_and_knows_the_producers(feed):
-    cluster, group = feed.cluster, feed.group
+    cluster, log_id = feed.cluster, feed.log_id
     feed.fill(7)
-    away = cluster.followers(group)[0]
+    away = cluster.followers(log_id)[0]
     cluster.kill(away)
     once = encode_batch([(1, b"key-0", b"", [])], producer_id=8, producer_epoch=0, base_sequence=0)
-    offset = Client(cluster, cluster.elect(group)).stored(group, once)
+    offset = Client(cluster, cluster.elect(log_id)).stored(log_id, once)
     for number in range(50):
         data = encode_batch([(1, b"key-%d" % (number % KEYS), VALUE, [])])
-        Client(cluster, cluster.elect(group)).stored(group, data)
+        Client(cluster, cluster.elect(log_id)).stored(log_id, data)
         if number == 20:
-            lead_with(cluster, cluster.followers(group)[0], group)
+            lead_with(cluster, cluster.followers(log_id)[0], log_id)
     shrink(feed)
-    assert offset not in stored(cluster.elect(group), group)
+    assert offset not in stored(cluster.elect(log_id), log_id)
     away.start()
 
     def has_caught_up():
-        assert not away.partition(group).replica.damaged
-        return holds_there(away, cluster, group)
+        assert not away.partition(log_id).replica.damaged
+        return holds_there(away, cluster, log_id)
 
     cluster.until(has_caught_up, "it catches up")
     cluster.power_off(away, random.Random(1))
     away.start()
     cluster.until(has_caught_up, "it has the state on its disk")
-    lead_with(cluster, away, group)
-    assert Client(cluster, away).stored(group, once) == offset, "a repeat is known"
+    lead_with(cluster, away, log_id)
+    assert Client(cluster, away).stored(log_id, once) == offset, "a repeat is known"
 
 
 def test_terms_are_forgotten_and_a_new_member_copies_what_is_left(feed):
-    cluster, group = feed.cluster, feed.group
+    cluster, log_id = feed.cluster, feed.log_id
     for _ in range(6):
         feed.fill(8)
-        lead_with(cluster, cluster.followers(group)[0], group)
+        lead_with(cluster, cluster.followers(log_id)[0], log_id)
     feed.fill(20)
     settle(feed)
     for host in cluster.alive:
-        partition = host.partition(group)
+        partition = host.partition(log_id)
         assert len(partition.log.term_runs()) == len(partition.replica.log.term_runs) == 1
-    new = cluster.followers(group)[0]
+    new = cluster.followers(log_id)[0]
     cluster.wipe(new.key.node)
     new.start()
     states = set()
 
     def has_joined():
-        if partition := new.alive.manager.partitions.get(group):
+        if partition := new.alive.manager.partitions.get(log_id):
             states.add(partition.damage)
             assert not new.alive.repairs.report()
-        return partition and partition.replica.is_voter and holds_there(new, cluster, group)
+        return partition and partition.replica.is_voter and holds_there(new, cluster, log_id)
 
     cluster.until(has_joined, "a new member gets the rest", 1_000)
     assert states == {None, JOINING}
-    lead_with(cluster, new, group)
+    lead_with(cluster, new, log_id)
     feed.put(b"key-0", b"new")
-    assert values(new, group) == feed.wanted
+    assert values(new, log_id) == feed.wanted
 
 
 def test_a_replica_that_was_not_asked_copies_its_log_anew(feed):
     """A former member may return with values whose tombstones are gone."""
-    cluster, group = feed.cluster, feed.group
+    cluster, log_id = feed.cluster, feed.log_id
     feed.fill(30)
     settle(feed)
-    leader, (other, former) = cluster.elect(group), cluster.followers(group)
-    partition = leader.partition(group)
+    leader, (other, former) = cluster.elect(log_id), cluster.followers(log_id)
+    partition = leader.partition(log_id)
     nodes = (leader.key.node, other.key.node)
     partition.append_position(
         partition.settled._replace(held=partition.applied, nodes=nodes).encode()
     )
-    cluster.until(lambda: former.partition(group).damage == JOINING, "it notices")
-    cluster.until(settled(cluster, group), "it is back", 1_000)
-    assert [host.store.installs(group) for host in (leader, other, former)] == [0, 0, 1]
+    cluster.until(lambda: former.partition(log_id).damage == JOINING, "it notices")
+    cluster.until(settled(cluster, log_id), "it is back", 1_000)
+    assert [host.store.installs(log_id) for host in (leader, other, former)] == [0, 0, 1]
 
 
 def test_a_replica_with_gaps_and_without_its_snapshot_is_rebuilt(feed):
-    cluster, group = feed.cluster, feed.group
+    cluster, log_id = feed.cluster, feed.log_id
     feed.fill(30)
     settle(feed)
-    host = cluster.followers(group)[0]
-    path = snapshot_path(host.partition(group).log.directory)
+    host = cluster.followers(log_id)[0]
+    path = snapshot_path(host.partition(log_id).log.directory)
     cluster.kill(host)
     host.disk.remove(path)
     host.start()
-    cluster.until(lambda: "snapshot is missing" in str(host.partition(group).damage), "it notices")
-    cluster.until(settled(cluster, group), "it is rebuilt", 1_000)
+    cluster.until(lambda: "snapshot is missing" in str(host.partition(log_id).damage), "it notices")
+    cluster.until(settled(cluster, log_id), "it is rebuilt", 1_000)
 
 
 @pytest.mark.parametrize("is_finalized", [True, False])
 def test_an_old_tombstone_stays_for_its_time_after_its_first_pass(is_finalized):
     feed = new_feed(is_finalized=is_finalized)
-    cluster, group = feed.cluster, feed.group
+    cluster, log_id = feed.cluster, feed.log_id
     feed.put(b"gone", b"value")
     feed.put(b"gone", None)
     cluster.now_ms += 3 * COMPACTED.tombstone_retention_ms
     cluster.tick(20)
     feed.fill(20)
-    cluster.until(lambda: all(0 not in stored(one, group) for one in cluster.alive), "a pass")
+    cluster.until(lambda: all(0 not in stored(one, log_id) for one in cluster.alive), "a pass")
     passed_ms = cluster.now_ms
     pass_time(cluster, 3 * compaction.EVERY_MS)
     for host in cluster.alive if is_finalized else ():
         cluster.kill(host)
         host.start()
-        cluster.until(settled(cluster, group), "it is back")
-        lead_with(cluster, host, group)
+        cluster.until(settled(cluster, log_id), "it is back")
+        lead_with(cluster, host, log_id)
     cluster.now_ms = passed_ms + COMPACTED.tombstone_retention_ms - 8_000
     pass_time(cluster, 7_000)
-    assert all(1 in stored(host, group) for host in cluster.alive)
-    hosts = cluster.alive if is_finalized else [cluster.elect(group)]
-    cluster.until(lambda: all(1 not in stored(one, group) for one in hosts), "now it goes", 300)
+    assert all(1 in stored(host, log_id) for host in cluster.alive)
+    hosts = cluster.alive if is_finalized else [cluster.elect(log_id)]
+    cluster.until(lambda: all(1 not in stored(one, log_id) for one in hosts), "now it goes", 300)
 
 
 def test_a_large_last_segment_is_compacted_once_writes_have_stopped(feed, monkeypatch):
     monkeypatch.setattr(compaction, "QUIET_BYTES", 1_000)
     feed.fill(23)
     feed.cluster.until(
-        all_have(feed.cluster, feed.group, lambda host, group: len(stored(host, group)) == KEYS),
+        all_have(feed.cluster, feed.log_id, lambda host, log_id: len(stored(host, log_id)) == KEYS),
         "only the latest records are left",
         1_000,
     )
 
 
 def test_a_copy_goes_on_when_its_source_is_compacted_beyond_the_state(feed, monkeypatch):
-    cluster, group = feed.cluster, feed.group
+    cluster, log_id = feed.cluster, feed.log_id
     feed.fill(30)
     settle(feed)
-    new = cluster.followers(group)[0]
+    new = cluster.followers(log_id)[0]
     cluster.wipe(new.key.node)
     with monkeypatch.context() as patch:
         patch.setattr(Repairs, "_go_on", lambda *_: None)
         new.start()
         repairs = new.alive.repairs._repairs
-        cluster.until(lambda: group in repairs and repairs[group].copied, "it has the state")
+        cluster.until(lambda: log_id in repairs and repairs[log_id].copied, "it has the state")
         feed.fill(30)
-        cluster.until(lambda: is_small(cluster.elect(group), group), "the leader compacts")
-    cluster.until(lambda: holds_there(new, cluster, group), "it has all", 1_000)
-    assert new.store.installs(group) == 1
-    assert values(new, group) == feed.wanted
+        cluster.until(lambda: is_small(cluster.elect(log_id), log_id), "the leader compacts")
+    cluster.until(lambda: holds_there(new, cluster, log_id), "it has all", 1_000)
+    assert new.store.installs(log_id) == 1
+    assert values(new, log_id) == feed.wanted

@@ -12,15 +12,15 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
 
 
-def partition(group: int, *, last_index: int, commit_index: int) -> Partition:
+def partition(log_id: int, *, last_index: int, commit_index: int) -> Partition:
     log = SimpleNamespace(last_index=last_index)
     replica = SimpleNamespace(log=log, commit_index=commit_index)
-    return cast("Partition", SimpleNamespace(group=group, replica=replica))
+    return cast("Partition", SimpleNamespace(log_id=log_id, replica=replica))
 
 
 def test_only_a_commit_that_still_waits_is_late() -> None:
     hurry = SlowCommits()
-    quick, slow = (partition(group, last_index=5, commit_index=4) for group in (1, 2))
+    quick, slow = (partition(log_id, last_index=5, commit_index=4) for log_id in (1, 2))
     assert hurry.due_ms is None
     hurry.watch(quick, 10)
     hurry.watch(slow, 11)
@@ -36,10 +36,10 @@ def test_only_a_commit_that_still_waits_is_late() -> None:
 def test_every_replica_learns_of_a_commit_without_another_entry() -> None:
     """A replica that gets entries only after their commit applies them before it syncs them."""
     cluster = Cluster()
-    group = cluster.topic().partitions[0].group
-    client = Client(cluster, cluster.elect(group))
+    log_id = cluster.topic().partitions[0].log_id
+    client = Client(cluster, cluster.elect(log_id))
     for _ in range(3):
-        client.stored(group, batch(b"x"))
+        client.stored(log_id, batch(b"x"))
     cluster.tick(5)
-    replicas = [host.partition(group) for host in cluster.alive]
+    replicas = [host.partition(log_id) for host in cluster.alive]
     assert {one.log.commit_index for one in replicas} == {replicas[0].log.last_index}

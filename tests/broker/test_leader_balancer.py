@@ -12,23 +12,23 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-def leaders(cluster: Cluster, groups: Sequence[int]) -> list[int]:
-    found = [cluster.leader(group) for group in groups]
+def leaders(cluster: Cluster, log_ids: Sequence[int]) -> list[int]:
+    found = [cluster.leader(log_id) for log_id in log_ids]
     return [0 if host is None else host.key.node for host in found]
 
 
 def test_a_restarted_node_leads_its_preferred_partitions_again() -> None:
     cluster = Cluster(3)
     info = cluster.topic("orders", partitions=6)
-    groups = [placed.group for placed in info.partitions]
+    log_ids = [placed.log_id for placed in info.partitions]
     preferred = [placed.replicas[0].node for placed in info.partitions]
-    cluster.until(lambda: leaders(cluster, groups) == preferred, "every preferred replica leads")
+    cluster.until(lambda: leaders(cluster, log_ids) == preferred, "every preferred replica leads")
     away = cluster.host(2)
     cluster.kill(away)
-    cluster.until(lambda: all(leaders(cluster, groups)), "others lead what it led")
-    assert 2 not in leaders(cluster, groups)
+    cluster.until(lambda: all(leaders(cluster, log_ids)), "others lead what it led")
+    assert 2 not in leaders(cluster, log_ids)
     away.start()
     steady = STEADY_MS // RAFT_TICK_MS
     cluster.tick(steady // 2)
-    assert 2 not in leaders(cluster, groups)
-    cluster.until(lambda: leaders(cluster, groups) == preferred, "it leads again", 4 * steady)
+    assert 2 not in leaders(cluster, log_ids)
+    cluster.until(lambda: leaders(cluster, log_ids) == preferred, "it leads again", 4 * steady)

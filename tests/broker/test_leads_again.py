@@ -13,7 +13,7 @@ import pytest
 from aegis_cluster.broker import command_log
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.replica.state import PartitionState
-from aegis_cluster.ids import METADATA_GROUP
+from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.event_frames import NO_STREAM
 from aegis_cluster.wire.partitioner import partition_for
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
 @dataclass
 class Write:
-    """A client's request to the leader of one group, and a check that a replica has applied it."""
+    """A client's request to the leader of one log, and a check that a replica has applied it."""
 
     cluster: Cluster
-    group: int
+    log_id: int
     api: Api
     fields: Sequence[Any]
     is_there: Callable[[Partition], bool]
@@ -49,31 +49,33 @@ class Write:
 
 def a_batch() -> Write:
     cluster = Cluster()
-    group = cluster.topic().partitions[0].group
+    log_id = cluster.topic().partitions[0].log_id
     data = batch(b"once", producer=(7, 0, 0))
-    fields = [[[group, "t", 0]]]
-    return Write(cluster, group, Api.PRODUCE, fields, lambda p: p.high_watermark == 1, [data], True)
+    fields = [[[log_id, "t", 0]]]
+    return Write(
+        cluster, log_id, Api.PRODUCE, fields, lambda p: p.high_watermark == 1, [data], True
+    )
 
 
 def events() -> Write:
     cluster = Cluster()
-    group = cluster.topic(settings=TopicSettings(kind="eventstore")).partitions[0].group
-    fields = [[[group, [["a", NO_STREAM, bytes(16), None]]]]]
+    log_id = cluster.topic(settings=TopicSettings(kind="eventstore")).partitions[0].log_id
+    fields = [[[log_id, [["a", NO_STREAM, bytes(16), None]]]]]
 
     def is_there(partition: Partition) -> bool:
         return partition.state.of(EventFold).stream("a") is not None
 
-    return Write(cluster, group, Api.EVENT_APPEND, fields, is_there, [batch(b"once")], True)
+    return Write(cluster, log_id, Api.EVENT_APPEND, fields, is_there, [batch(b"once")], True)
 
 
 def a_change() -> Write:
     cluster = Cluster()
-    group = cluster.topic(settings=TopicSettings(kind="cdc")).partitions[0].group
-    leader = Client(cluster, cluster.elect(group))
-    assert leader.ask(Api.FEED_FENCE, [group, 1, "me"]).code == 0
-    fields = [group, 1, "me", 5, 0, None]
+    log_id = cluster.topic(settings=TopicSettings(kind="cdc")).partitions[0].log_id
+    leader = Client(cluster, cluster.elect(log_id))
+    assert leader.ask(Api.FEED_FENCE, [log_id, 1, "me"]).code == 0
+    fields = [log_id, 1, "me", 5, 0, None]
     return Write(
-        cluster, group, Api.FEED_APPEND, fields, lambda p: p.high_watermark == 1, [batch(b"once")]
+        cluster, log_id, Api.FEED_APPEND, fields, lambda p: p.high_watermark == 1, [batch(b"once")]
     )
 
 
@@ -85,32 +87,32 @@ def a_topic() -> Write:
         fold: Any = partition.state.fold
         return "new" in fold.table.topics
 
-    return Write(cluster, METADATA_GROUP, Api.CREATE_TOPIC, topic_fields("new"), is_there)
+    return Write(cluster, METADATA_LOG, Api.CREATE_TOPIC, topic_fields("new"), is_there)
 
 
 def of_the_clusters_own(topic: str, name: str) -> tuple[Cluster, int]:
-    """Returns a cluster with this internal topic, and the group that is responsible for `name`."""
+    """Returns a cluster with this internal topic, and the log that is responsible for `name`."""
     cluster = Cluster()
     cluster.topic()
     assert Client(cluster, cluster.elect()).ask(Api.INTERNAL_TOPIC, [topic]).code == 0
     placed = cluster.elect().alive.table.topics[topic].partitions
-    return cluster, placed[partition_for(name.encode(), len(placed))].group
+    return cluster, placed[partition_for(name.encode(), len(placed))].log_id
 
 
 def a_member() -> Write:
-    cluster, group = of_the_clusters_own("__groups", "g")
+    cluster, log_id = of_the_clusters_own("__groups", "g")
     fields = ["g", "me", "session", False, ["t"], 60_000, "here", 0, {}]
 
     def is_there(partition: Partition) -> bool:
         fold: Any = partition.state.fold
         return "g" in fold.table.groups
 
-    return Write(cluster, group, Api.GROUP_BEAT, fields, is_there)
+    return Write(cluster, log_id, Api.GROUP_BEAT, fields, is_there)
 
 
 def a_transactional_id() -> Write:
-    cluster, group = of_the_clusters_own("__transactions", "x")
-    leader = Client(cluster, cluster.elect(group))
+    cluster, log_id = of_the_clusters_own("__transactions", "x")
+    leader = Client(cluster, cluster.elect(log_id))
     assert leader.ask(Api.INIT_PRODUCER).code == 0, "the node has producer ids"
     fields = ["x", 60_000, "here", "token", None]
 
@@ -118,12 +120,12 @@ def a_transactional_id() -> Write:
         fold: Any = partition.state.fold
         return "x" in fold.table.transactions
 
-    return Write(cluster, group, Api.TRANSACTION_INIT, fields, is_there)
+    return Write(cluster, log_id, Api.TRANSACTION_INIT, fields, is_there)
 
 
 def a_subscription() -> Write:
-    cluster, group = of_the_clusters_own("__subscriptions", "t\0s")
-    log = cluster.elect().alive.table.topics["t"].partitions[0].group
+    cluster, log_id = of_the_clusters_own("__subscriptions", "t\0s")
+    log = cluster.elect().alive.table.topics["t"].partitions[0].log_id
     rules = [1_000, 3, "", "round_robin", False]
     fields = ["t", "s", "have", "token", rules, [[log, 0]], True]
 
@@ -131,7 +133,7 @@ def a_subscription() -> Write:
         fold: Any = partition.state.fold
         return ("t", "s") in fold.table.subscriptions
 
-    return Write(cluster, group, Api.SUBSCRIPTION_OPEN, fields, is_there)
+    return Write(cluster, log_id, Api.SUBSCRIPTION_OPEN, fields, is_there)
 
 
 WRITES = [a_batch, events, a_change, a_topic, a_member, a_transactional_id, a_subscription]
@@ -139,21 +141,21 @@ WRITES = [a_batch, events, a_change, a_topic, a_member, a_transactional_id, a_su
 
 def check_is_done_again(make: Callable[[], Write]) -> None:
     write = make()
-    cluster, group = write.cluster, write.group
-    leader = cluster.elect(group)
-    mine = leader.partition(group)
+    cluster, log_id = write.cluster, write.log_id
+    leader = cluster.elect(log_id)
+    mine = leader.partition(log_id)
     cluster.isolate(leader.key.node)
     before = mine.log.last_index
     write.send(Client(cluster, leader))
     cluster.settle()
     end = mine.log.last_index
     assert end > before, "the entry to be lost was appended"
-    cluster.until(lambda: cluster.leader(group) not in (None, leader), "another leader")
+    cluster.until(lambda: cluster.leader(log_id) not in (None, leader), "another leader")
     cluster.heal()
     cluster.until(lambda: not mine.leads and mine.applied >= end, "the old one has followed")
     assert not write.is_there(mine), "the entry is lost"
 
-    cluster.hand_over(group, leader)
+    cluster.hand_over(log_id, leader)
     client = Client(cluster, leader)
     again = write.send(client)
     cluster.until(lambda: client.reply(again) is not None, "an answer")

@@ -22,22 +22,22 @@ def awake(host: Host) -> int:
     return len(host.alive.manager._awake)
 
 
-def all_led(cluster: Cluster, groups: Sequence[int]) -> bool:
-    return all(cluster.leader(group) is not None for group in groups)
+def all_led(cluster: Cluster, log_ids: Sequence[int]) -> bool:
+    return all(cluster.leader(log_id) is not None for log_id in log_ids)
 
 
 @pytest.mark.slow
 def test_many_partitions_are_opened_elected_silenced_and_removed() -> None:
     assert MANY > CAMPAIGNS_PER_TICK
     cluster = Cluster()
-    groups = [placed.group for placed in cluster.topic("many", partitions=MANY).partitions]
-    cluster.until(lambda: all_led(cluster, groups), "every partition has a leader")
+    log_ids = [placed.log_id for placed in cluster.topic("many", partitions=MANY).partitions]
+    cluster.until(lambda: all_led(cluster, log_ids), "every partition has a leader")
     hosts = cluster.alive
     cluster.tick(2 * LOOK_AT_ALL_TICKS)
     cluster.until(lambda: max(map(awake, hosts)) < 10, "idle replicas fall silent")
-    lost = cluster.elect(groups[0])
+    lost = cluster.elect(log_ids[0])
     cluster.kill(lost)
-    cluster.until(lambda: all_led(cluster, groups), "others lead what it led", 60)
+    cluster.until(lambda: all_led(cluster, log_ids), "others lead what it led", 60)
     lost.start()
     client = Client(cluster, cluster.elect())
     assert client.ask(Api.DELETE_TOPIC, ["many"]).code == 0

@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster.broker.metadata.requests import MetadataRequests
 from aegis_cluster.broker.reconcile.members import metadata_members, next_step
 from aegis_cluster.cluster.metadata import ReplaceMember, decode_command, encode_command
-from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId
+from aegis_cluster.ids import LogId, LogIndex, Member, NodeId
 from aegis_cluster.raft.voters import Membership
 from aegis_cluster.wire.descriptions import NodeInfo
 from aegis_cluster.wire.protocol import Api
@@ -79,10 +79,10 @@ def test_a_small_cluster_keeps_its_metadata_on_three_nodes_once_there_are_three(
     assert metadata_members(now, registered(*nodes)) == list(wanted)
 
 
-def is_member(host: Host, group: int) -> bool:
-    if GroupId(group) not in host.alive.manager.partitions:
+def is_member(host: Host, log_id: int) -> bool:
+    if LogId(log_id) not in host.alive.manager.partitions:
         return False
-    partition = host.partition(group)
+    partition = host.partition(log_id)
     me, members = host.alive.context.me, partition.replica.membership
     return me in members.voters and len(members.members) == 3 and partition.applied > 0
 
@@ -90,13 +90,13 @@ def is_member(host: Host, group: int) -> bool:
 @pytest.mark.parametrize("shards", [1, 2])
 def test_a_wiped_node_becomes_a_voter_again_everywhere(shards: int) -> None:
     cluster = Cluster(shards=shards)
-    groups = [placed.group for placed in cluster.topic(partitions=3).partitions]
+    log_ids = [placed.log_id for placed in cluster.topic(partitions=3).partitions]
     lost = cluster.topic("single", replicas=1).partitions[0]
     cluster.registered()
-    for group in groups:
-        client = Client(cluster, cluster.elect(group))
+    for log_id in log_ids:
+        client = Client(cluster, cluster.elect(log_id))
         for value in VALUES:
-            client.stored(group, batch(value))
+            client.stored(log_id, batch(value))
     node = lost.replicas[0].node
     cluster.wipe(node)
     cluster.tick(40)
@@ -106,7 +106,7 @@ def test_a_wiped_node_becomes_a_voter_again_everywhere(shards: int) -> None:
 
     def all_there() -> bool:
         return is_member(hosts[0], 0) and all(
-            is_member(cluster.host(node, group % shards), group) for group in groups
+            is_member(cluster.host(node, log_id % shards), log_id) for log_id in log_ids
         )
 
     cluster.until(all_there, "the new member votes everywhere", 2_000)
@@ -118,8 +118,8 @@ def test_a_wiped_node_becomes_a_voter_again_everywhere(shards: int) -> None:
         if other != node:
             for host in [host for host in cluster.hosts.values() if host.key.node == other]:
                 cluster.kill(host)
-            for group in groups:
-                assert Client(cluster, cluster.elect(group)).read(group) == VALUES
+            for log_id in log_ids:
+                assert Client(cluster, cluster.elect(log_id)).read(log_id) == VALUES
             for host in [host for host in cluster.hosts.values() if host.key.node == other]:
                 host.start()
             cluster.tick(60)
@@ -127,67 +127,67 @@ def test_a_wiped_node_becomes_a_voter_again_everywhere(shards: int) -> None:
         cluster.kill(host)
         host.start()
     cluster.until(all_there, "after a restart of all", 2_000)
-    assert cluster.topic("later").partitions[0].group > lost.group
+    assert cluster.topic("later").partitions[0].log_id > lost.log_id
 
 
 def test_replacing_a_lost_member_never_needs_three_live_voters() -> None:
-    """If another node dies meanwhile, the group continues or needs only that node's return."""
+    """If another node dies meanwhile, the log continues or needs only that node's return."""
     cluster = Cluster()
-    group = cluster.topic().partitions[0].group
-    client = Client(cluster, cluster.elect(group))
+    log_id = cluster.topic().partitions[0].log_id
+    client = Client(cluster, cluster.elect(log_id))
     for value in VALUES:
-        client.stored(group, batch(value))
+        client.stored(log_id, batch(value))
     cluster.wipe(3)
     cluster.tick(40)
     cluster.host(3).start()
     seen: set[tuple[int, bool]] = set()
 
     def replaced() -> bool:
-        for number in (0, group):
+        for number in (0, log_id):
             for host in cluster.alive:
-                if GroupId(number) in host.alive.manager.partitions:
+                if LogId(number) in host.alive.manager.partitions:
                     voters = host.partition(number).replica.membership.voters
                     seen.add((len(voters), cluster.member(NodeId(3)) in voters))
-        return all(is_member(cluster.host(3), number) for number in (0, group))
+        return all(is_member(cluster.host(3), number) for number in (0, log_id))
 
     cluster.until(replaced, "the new member votes", 2_000)
     assert seen == {(3, False), (2, False), (3, True)}
     cluster.kill(cluster.host(1))
-    assert Client(cluster, cluster.elect(group)).read(group) == VALUES
+    assert Client(cluster, cluster.elect(log_id)).read(log_id) == VALUES
 
 
 def test_two_wiped_nodes_of_three_are_reported_and_the_last_log_is_kept() -> None:
     cluster = Cluster()
-    group = cluster.topic().partitions[0].group
-    client = Client(cluster, cluster.elect(group))
+    log_id = cluster.topic().partitions[0].log_id
+    client = Client(cluster, cluster.elect(log_id))
     for value in VALUES:
-        client.stored(group, batch(value))
+        client.stored(log_id, batch(value))
     cluster.tick(10)
     kept = cluster.host(1)
-    before = kept.partition(group).log.last_index
+    before = kept.partition(log_id).log.last_index
     for node in (2, 3):
         cluster.wipe(node)
     for node in (2, 3):
         cluster.host(node).start()
     cluster.tick(400)
     assert cluster.leader(0) is None
-    assert cluster.leader(group) is None
+    assert cluster.leader(log_id) is None
     said = {one["group"]: one["why"] for one in kept.alive.damaged}
     assert "2 of its 3 voters came back with empty data directories" in said[0]
-    assert "2 of its 3 voters" in said[group]
-    assert "`aegis log salvage t/0`" in said[group]
+    assert "2 of its 3 voters" in said[log_id]
+    assert "`aegis log salvage t/0`" in said[log_id]
     assert "salvage" not in said[0]
     assert "waits to join" in cluster.host(2).alive.damaged[0]["why"]
-    assert kept.partition(group).log.last_index == before
-    assert all(group not in cluster.host(n).alive.manager.partitions for n in (2, 3))
+    assert kept.partition(log_id).log.last_index == before
+    assert all(log_id not in cluster.host(n).alive.manager.partitions for n in (2, 3))
 
 
 def test_replacing_a_member_keeps_the_founders_of_a_partition() -> None:
     cluster = Cluster()
     cluster.topic()
     table = cluster.elect().alive.table.copy()
-    group = table.topics["t"].partitions[0].group
-    first = table.founders_of(group)
+    log_id = table.topics["t"].partitions[0].log_id
+    first = table.founders_of(log_id)
     old = table.nodes[NodeId(2)]
     new = cluster.member(NodeId(2))._replace(incarnation="new")
     command = ReplaceMember(replace(old, incarnation="new"), old.member)
@@ -195,21 +195,21 @@ def test_replacing_a_member_keeps_the_founders_of_a_partition() -> None:
     table.apply(LogIndex(table.index + 1), command)
     again = reloaded(table)
     for one in (table, again):
-        assert one.founders_of(group) == first
+        assert one.founders_of(log_id) == first
         assert new in one.topics["t"].partitions[0].replicas
         assert old.member not in one.topics["t"].partitions[0].replicas
 
 
-def test_a_removed_member_does_not_disturb_its_group() -> None:
+def test_a_removed_member_does_not_disturb_the_others() -> None:
     """It must not ask for votes for ever, even if it never learns of its removal."""
     cluster = Cluster(3)
     (placed,) = cluster.topic().partitions
-    client = Client(cluster, cluster.elect(placed.group))
-    assert client.stored(placed.group, batch(b"before")) == 0
+    client = Client(cluster, cluster.elect(placed.log_id))
+    assert client.stored(placed.log_id, batch(b"before")) == 0
     controller = Client(cluster, cluster.elect())
     assert controller.ask(Api.ALTER_TOPIC, ["t", None, {}, 1]).code == 0
     leader = cluster.host(1)
-    replica = leader.partition(placed.group).replica
+    replica = leader.partition(placed.log_id).replica
     cluster.until(lambda: replica.membership == Membership.of((cluster.member(NodeId(1)),)), "one")
     cluster.until(lambda: replica.quiet, "silence")
     awake = 0
@@ -217,30 +217,30 @@ def test_a_removed_member_does_not_disturb_its_group() -> None:
         cluster.tick()
         awake += not replica.quiet
     assert awake < 300
-    assert Client(cluster, leader).stored(placed.group, batch(b"after")) == 1
+    assert Client(cluster, leader).stored(placed.log_id, batch(b"after")) == 1
 
 
-def room_of(host: Host, group: int) -> int:
-    return sum(host.disk.open(path).size() for path in segments(host, group))
+def room_of(host: Host, log_id: int) -> int:
+    return sum(host.disk.open(path).size() for path in segments(host, log_id))
 
 
 @pytest.mark.parametrize("led_by", [1, 2])
 def test_a_removed_replica_frees_its_disk_space_and_can_be_added_again(led_by: int) -> None:
     """A leader may remove itself; a follower learns of its removal from others."""
     cluster = Cluster(3)
-    group, values = filled(cluster)
-    placed = cluster.elect().alive.table.partition_of(GroupId(group))
+    log_id, values = filled(cluster)
+    placed = cluster.elect().alive.table.partition_of(LogId(log_id))
     assert placed is not None
     kept, *removed = [cluster.host(member.node) for member in placed[1].replicas]
-    cluster.hand_over(group, kept if led_by == 1 else removed[0])
+    cluster.hand_over(log_id, kept if led_by == 1 else removed[0])
     controller = Client(cluster, cluster.elect())
     assert controller.ask(Api.ALTER_TOPIC, ["t", None, {}, 1]).code == 0
 
     def is_given_back() -> bool:
-        return all(room_of(host, group) < 1_000 for host in removed)
+        return all(room_of(host, log_id) < 1_000 for host in removed)
 
     cluster.until(is_given_back, "the logs are gone")
-    assert Client(cluster, cluster.elect(group)).stored(group, batch(b"more")) == len(values)
+    assert Client(cluster, cluster.elect(log_id)).stored(log_id, batch(b"more")) == len(values)
     for host in removed:
         cluster.kill(host)
         host.start()
@@ -249,10 +249,10 @@ def test_a_removed_replica_frees_its_disk_space_and_can_be_added_again(led_by: i
     assert all(host.alive.damaged == [] for host in cluster.alive)
     controller = Client(cluster, cluster.elect())
     assert controller.ask(Api.ALTER_TOPIC, ["t", None, {}, 3]).code == 0
-    cluster.until(lambda: all(is_member(host, group) for host in cluster.alive), "they are back")
-    cluster.until(lambda: all(holds_all(h, cluster, group) for h in removed), "with everything")
+    cluster.until(lambda: all(is_member(host, log_id) for host in cluster.alive), "they are back")
+    cluster.until(lambda: all(holds_all(h, cluster, log_id) for h in removed), "with everything")
     cluster.kill(kept)
-    assert Client(cluster, cluster.elect(group)).read(group) == [*values, b"more"]
+    assert Client(cluster, cluster.elect(log_id)).read(log_id) == [*values, b"more"]
 
 
 def test_a_partition_that_moves_to_a_dead_node_elects_a_leader_without_delay() -> None:
@@ -265,11 +265,11 @@ def test_a_partition_that_moves_to_a_dead_node_elects_a_leader_without_delay() -
     assert controller.ask(Api.ALTER_TOPIC, ["t", None, {}, 1]).code == 0
     cluster.kill(wanted)
     for host in cluster.alive:
-        assert len(host.partition(placed.group).replica.membership.voters) == 3, (
+        assert len(host.partition(placed.log_id).replica.membership.voters) == 3, (
             "the move has not begun"
         )
-    cluster.until(lambda: cluster.leader(placed.group) is not None, "a leader", 5)
-    assert Client(cluster, cluster.elect(placed.group)).stored(placed.group, batch(b"a")) == 0
+    cluster.until(lambda: cluster.leader(placed.log_id) is not None, "a leader", 5)
+    assert Client(cluster, cluster.elect(placed.log_id)).stored(placed.log_id, batch(b"a")) == 0
 
 
 def test_a_founder_starts_a_partition_that_has_been_placed_elsewhere(
@@ -286,8 +286,8 @@ def test_a_founder_starts_a_partition_that_has_been_placed_elsewhere(
     assert controller.ask(Api.ALTER_TOPIC, ["t", None, {}, 1]).code == 0
     away.start()
     for placed in cluster.elect().alive.table.topics["t"].partitions:
-        leader = cluster.elect(placed.group)
-        assert Client(cluster, leader).stored(placed.group, batch(b"first")) == 0
-        replica = leader.partition(placed.group).replica
+        leader = cluster.elect(placed.log_id)
+        assert Client(cluster, leader).stored(placed.log_id, batch(b"first")) == 0
+        replica = leader.partition(placed.log_id).replica
         wanted = Membership.of(placed.replicas)
         cluster.until(lambda replica=replica, wanted=wanted: replica.membership == wanted, "one")  # type: ignore[misc]

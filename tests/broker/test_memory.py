@@ -87,25 +87,25 @@ def attributes(one: object) -> Iterator[tuple[str, object]]:
 
 
 def writes_and_reads(cluster: Cluster, number: int) -> None:
-    group = cluster.elect().alive.table.topics["t"].partitions[0].group
-    client = Client(cluster, cluster.elect(group))
-    client.stored(group, batch(b"x"))
-    assert client.ask(Api.LIST_OFFSETS, [[group]]).code == 0
-    end = client.host.partition(group).high_watermark
-    client.send(Api.FETCH, [2_000, [[group, end, 1_000]]])
+    log_id = cluster.elect().alive.table.topics["t"].partitions[0].log_id
+    client = Client(cluster, cluster.elect(log_id))
+    client.stored(log_id, batch(b"x"))
+    assert client.ask(Api.LIST_OFFSETS, [[log_id]]).code == 0
+    end = client.host.partition(log_id).high_watermark
+    client.send(Api.FETCH, [2_000, [[log_id, end, 1_000]]])
     client.send(Api.METADATA, [10**6, ["t"]], ms_left=2_000)
 
 
 def a_leader_that_loses_what_it_was_asked(cluster: Cluster, number: int) -> None:
-    group = cluster.elect().alive.table.topics["t"].partitions[0].group
-    leader = cluster.elect(group)
+    log_id = cluster.elect().alive.table.topics["t"].partitions[0].log_id
+    leader = cluster.elect(log_id)
     client = Client(cluster, leader)
     cluster.isolate(leader.key.node)
-    client.produce(group, batch(b"x"))
-    client.send(Api.LIST_OFFSETS, [[group]])
-    client.send(Api.FETCH, [2_000, [[group, 10**6, 1_000]]])
+    client.produce(log_id, batch(b"x"))
+    client.send(Api.LIST_OFFSETS, [[log_id]])
+    client.send(Api.FETCH, [2_000, [[log_id, 10**6, 1_000]]])
     client.send(Api.CREATE_TOPIC, topic_fields("never"), ms_left=1_000)
-    cluster.until(lambda: cluster.leader(group) not in (None, leader), "another leader")
+    cluster.until(lambda: cluster.leader(log_id) not in (None, leader), "another leader")
     cluster.heal()
 
 
@@ -122,18 +122,18 @@ def members_that_come_and_go(cluster: Cluster, number: int) -> None:
 
 
 def transactions_that_end_or_do_not(cluster: Cluster, number: int) -> None:
-    group = cluster.elect().alive.table.topics["t"].partitions[0].group
+    log_id = cluster.elect().alive.table.topics["t"].partitions[0].log_id
     producer = transactions.Producer(cluster)
     producer.begin(f"token {number}")
     assert producer.join(["t", 0]) is None
-    assert not isinstance(producer.write(group, b"x"), AegisError)
+    assert not isinstance(producer.write(log_id, b"x"), AegisError)
     if number % 2:
         producer.end(committed=number % 4 == 1)
 
 
 def consumers_that_settle_or_die(cluster: Cluster, number: int) -> None:
     table = cluster.elect().alive.table
-    log = table.topics["t"].partitions[0].group
+    log = table.topics["t"].partitions[0].log_id
     place = transactions.place(cluster, "__subscriptions", "t\0s")
     client = Client(cluster, cluster.elect(place))
     opened = client.ask(Api.SUBSCRIPTION_OPEN, ["t", "s", "have", "token", RULES, [[log, 0]], True])
@@ -148,17 +148,17 @@ def consumers_that_settle_or_die(cluster: Cluster, number: int) -> None:
 
 
 def topics_that_come_and_go(cluster: Cluster, number: int) -> None:
-    group = cluster.topic("passing").partitions[0].group
-    client = Client(cluster, cluster.elect(group))
-    client.stored(group, batch(b"x"))
-    client.send(Api.FETCH, [2_000, [[group, 1, 1_000]]])
+    log_id = cluster.topic("passing").partitions[0].log_id
+    client = Client(cluster, cluster.elect(log_id))
+    client.stored(log_id, batch(b"x"))
+    client.send(Api.FETCH, [2_000, [[log_id, 1, 1_000]]])
     assert Client(cluster, cluster.elect()).ask(Api.DELETE_TOPIC, ["passing"]).code == 0
 
 
 def snapshots_that_nobody_fetches_whole(cluster: Cluster, number: int) -> None:
-    group = cluster.elect().alive.table.topics["t"].partitions[0].group
-    server = cluster.elect(group).alive.snapshot_server
-    server.handle(Asked(), CopySnapshot(group, 0, 0, True))
+    log_id = cluster.elect().alive.table.topics["t"].partitions[0].log_id
+    server = cluster.elect(log_id).alive.snapshot_server
+    server.handle(Asked(), CopySnapshot(log_id, 0, 0, True))
 
 
 EXCHANGES = [

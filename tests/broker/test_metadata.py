@@ -36,11 +36,11 @@ def controller(cluster: Cluster) -> Client:
 
 def test_a_topic_is_opened_on_all_of_its_replicas(cluster: Cluster, controller: Client) -> None:
     info = cluster.topic(partitions=4)
-    assert len({placed.group for placed in info.partitions}) == 4
+    assert len({placed.log_id for placed in info.partitions}) == 4
     cluster.tick(2)
     for host in cluster.alive:
         for placed in info.partitions:
-            assert placed.group in host.alive.manager.partitions
+            assert placed.log_id in host.alive.manager.partitions
 
 
 def test_a_repeated_creation_succeeds_and_a_conflicting_one_does_not(controller: Client) -> None:
@@ -85,14 +85,14 @@ def test_a_topic_with_an_invalid_name_or_size_is_refused(
 
 def test_a_deleted_topic_is_gone_everywhere(cluster: Cluster, controller: Client) -> None:
     (placed,) = cluster.topic().partitions
-    leader = Client(cluster, cluster.elect(placed.group))
-    leader.stored(placed.group, batch(b"a"))
-    poll = leader.send(Api.FETCH, [20_000, [[placed.group, 1, 1_000]]], ms_left=20_000)
+    leader = Client(cluster, cluster.elect(placed.log_id))
+    leader.stored(placed.log_id, batch(b"a"))
+    poll = leader.send(Api.FETCH, [20_000, [[placed.log_id, 1, 1_000]]], ms_left=20_000)
     assert controller.ask(Api.DELETE_TOPIC, ["t"]).code == 0
     cluster.tick(4)
-    assert all(placed.group not in host.alive.manager.partitions for host in cluster.alive)
+    assert all(placed.log_id not in host.alive.manager.partitions for host in cluster.alive)
     assert isinstance(controller.refusal(Api.DELETE_TOPIC, ["t"]), TopicNotFound)
-    number = leader.produce(placed.group, batch(b"b"))
+    number = leader.produce(placed.log_id, batch(b"b"))
     assert isinstance(leader.outcome(number), NotLeader)
     cluster.tick(10)
     assert leader.reply(poll) is not None, "a waiting reader is answered well before its deadline"
@@ -102,28 +102,28 @@ def test_a_pending_write_to_a_deleted_topic_is_answered(
     cluster: Cluster, controller: Client
 ) -> None:
     (placed,) = cluster.topic().partitions
-    leader = Client(cluster, cluster.elect(placed.group))
-    for host in cluster.followers(placed.group):
+    leader = Client(cluster, cluster.elect(placed.log_id))
+    for host in cluster.followers(placed.log_id):
         host.hold_syncs = True
-    number = leader.produce(placed.group, batch(b"a"))
+    number = leader.produce(placed.log_id, batch(b"a"))
     cluster.settle()
     assert leader.reply(number) is None
-    leader.host.alive.manager.remove(placed.group)
+    leader.host.alive.manager.remove(placed.log_id)
     assert leader.outcome(number) is not None
     assert leader.host.alive.clients.in_flight_bytes == 0
 
 
 def test_altered_settings_apply_on_leaders_at_once(cluster: Cluster, controller: Client) -> None:
     (placed,) = cluster.topic().partitions
-    leader = Client(cluster, cluster.elect(placed.group))
-    leader.stored(placed.group, batch(bytes(50_000)))
+    leader = Client(cluster, cluster.elect(placed.log_id))
+    leader.stored(placed.log_id, batch(bytes(50_000)))
     assert controller.ask(Api.ALTER_TOPIC, ["t", None, {"max_message_bytes": 9_000}]).code == 0
     cluster.tick(2)
-    refused = leader.outcome(leader.produce(placed.group, batch(bytes(50_000))))
+    refused = leader.outcome(leader.produce(placed.log_id, batch(bytes(50_000))))
     assert isinstance(refused, MessageTooLarge)
     assert controller.ask(Api.ALTER_TOPIC, ["t", None, {"max_message_bytes": 90_000}]).code == 0
     cluster.tick(2)
-    leader.stored(placed.group, batch(bytes(50_000)))
+    leader.stored(placed.log_id, batch(bytes(50_000)))
 
 
 def test_added_partitions_are_opened_and_elect_leaders(
@@ -136,21 +136,21 @@ def test_added_partitions_are_opened_and_elect_leaders(
     info = controller.host.alive.table.topics["t"]
     assert len(info.partitions) == 5
     for placed in info.partitions:
-        leader = Client(cluster, cluster.elect(placed.group))
-        leader.stored(placed.group, batch(b"a"))
+        leader = Client(cluster, cluster.elect(placed.log_id))
+        leader.stored(placed.log_id, batch(b"a"))
     assert isinstance(controller.refusal(Api.ALTER_TOPIC, ["t", 4, {}]), InvalidTopic)
     assert isinstance(controller.refusal(Api.ALTER_TOPIC, ["u", 4, {}]), TopicNotFound)
 
 
 def test_a_recreated_topic_is_empty(cluster: Cluster, controller: Client) -> None:
     (old,) = cluster.topic().partitions
-    Client(cluster, cluster.elect(old.group)).stored(old.group, batch(b"old"))
+    Client(cluster, cluster.elect(old.log_id)).stored(old.log_id, batch(b"old"))
     controller.ask(Api.DELETE_TOPIC, ["t"])
     controller.ask(Api.CREATE_TOPIC, topic_fields("t", token="anew"))
     cluster.tick(4)
     (new,) = controller.host.alive.table.topics["t"].partitions
-    assert new.group > old.group
-    assert Client(cluster, cluster.elect(new.group)).read(new.group) == []
+    assert new.log_id > old.log_id
+    assert Client(cluster, cluster.elect(new.log_id)).read(new.log_id) == []
 
 
 def test_a_replica_that_missed_a_deletion_is_removed_later(cluster: Cluster) -> None:
@@ -160,10 +160,10 @@ def test_a_replica_that_missed_a_deletion_is_removed_later(cluster: Cluster) -> 
     cluster.until(lambda: cluster.leader() is not None, "a controller")
     Client(cluster, cluster.elect()).ask(Api.DELETE_TOPIC, ["t"])
     sleeper.start()
-    assert placed.group in sleeper.alive.manager.partitions, (
+    assert placed.log_id in sleeper.alive.manager.partitions, (
         "a replica stays until its deletion is known"
     )
-    cluster.until(lambda: placed.group not in sleeper.alive.manager.partitions, "it is removed")
+    cluster.until(lambda: placed.log_id not in sleeper.alive.manager.partitions, "it is removed")
 
 
 def test_only_the_controller_accepts_commands(cluster: Cluster) -> None:
@@ -247,9 +247,9 @@ def test_the_second_shard_follows_the_metadata_as_a_reader() -> None:
     cluster.until(lambda: "t" in second.alive.table.topics, "it has read of the topic")
     assert list(second.alive.table.slices()) == list(cluster.host(1).alive.table.slices())
     for placed in info.partitions:
-        leader = cluster.elect(placed.group)
-        assert leader.key.shard == placed.group % 2
-        assert Client(cluster, leader).stored(placed.group, batch(b"x")) == 0
+        leader = cluster.elect(placed.log_id)
+        assert leader.key.shard == placed.log_id % 2
+        assert Client(cluster, leader).stored(placed.log_id, batch(b"x")) == 0
     assert _ids(cluster, second, 1) != _ids(cluster, cluster.host(1), 1)
     refusal = Client(cluster, second).refusal(Api.CREATE_TOPIC, topic_fields("u"))
     assert isinstance(refusal, NotLeader)

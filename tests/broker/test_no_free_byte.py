@@ -20,12 +20,12 @@ RECORDS = 60
 
 def filled(nodes):
     cluster = Cluster(nodes, limits=LIMITS)
-    group = cluster.topic("old", replicas=nodes, settings=TopicSettings()).partitions[0].group
-    client = Client(cluster, cluster.elect(group))
+    log_id = cluster.topic("old", replicas=nodes, settings=TopicSettings()).partitions[0].log_id
+    client = Client(cluster, cluster.elect(log_id))
     for _ in range(RECORDS):
-        client.stored(group, batch(bytes(1_000)))
+        client.stored(log_id, batch(bytes(1_000)))
     cluster.tick(20)
-    return cluster, group
+    return cluster, log_id
 
 
 def starve(cluster, hosts, ticks=60):
@@ -63,10 +63,10 @@ def shorten_size(cluster, _):
     alter(cluster, retention_bytes=8 * KIB)
 
 
-def delete_records(cluster, group):
+def delete_records(cluster, log_id):
     def is_done():
-        leader = cluster.leader(group)
-        return leader and Client(cluster, leader).ask(Api.DELETE_RECORDS, [group, 55]).code == 0
+        leader = cluster.leader(log_id)
+        return leader and Client(cluster, leader).ask(Api.DELETE_RECORDS, [log_id, 55]).code == 0
 
     cluster.until(is_done, "the records are deleted")
 
@@ -77,34 +77,34 @@ WAYS = pytest.mark.parametrize("way", [delete_topic, shorten_time, shorten_size,
 @WAYS
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.simulation)])
 def test_room_is_made_after_a_start_on_full_disks(way, nodes):
-    cluster, group = filled(nodes)
+    cluster, log_id = filled(nodes)
     starve(cluster, cluster.alive)
     for host in cluster.alive:
         cluster.kill(host)
         host.start()
     starve(cluster, cluster.alive)
-    way(cluster, group)
+    way(cluster, log_id)
     assert is_freed(cluster, cluster.alive)
 
 
 @WAYS
 @pytest.mark.simulation
 def test_room_is_made_on_a_full_follower_that_lags(way):
-    cluster, group = filled(3)
-    full = cluster.followers(group)[0]
+    cluster, log_id = filled(3)
+    full = cluster.followers(log_id)[0]
     starve(cluster, [full])
-    Client(cluster, cluster.elect(group)).stored(group, batch(b"not on the full disk"))
-    way(cluster, group)
+    Client(cluster, cluster.elect(log_id)).stored(log_id, batch(b"not on the full disk"))
+    way(cluster, log_id)
     assert is_freed(cluster, [full])
 
 
 @pytest.mark.simulation
 def test_room_is_made_behind_messages_that_full_followers_have_not_taken():
-    cluster, group = filled(3)
-    leader, followers = cluster.elect(group), cluster.followers(group)
+    cluster, log_id = filled(3)
+    leader, followers = cluster.elect(log_id), cluster.followers(log_id)
     cluster.isolate(leader.key.node)
     client = Client(cluster, leader)
-    client.produce(group, batch(b"accepted in the last moment"))
+    client.produce(log_id, batch(b"accepted in the last moment"))
     for host in followers:
         host.disk.capacity = host.disk.used()
         host.store.checkpoint_due(cluster.now_ms + LIMITS.checkpoint_interval_ms)
@@ -112,28 +112,28 @@ def test_room_is_made_behind_messages_that_full_followers_have_not_taken():
     cluster.settle()
     cluster.heal()
     starve(cluster, followers, 100)
-    number = client.produce(group, batch(b"refused"))
+    number = client.produce(log_id, batch(b"refused"))
     cluster.until(lambda: client.reply(number) is not None, "an answer")
     assert isinstance(client.outcome(number), DiskFull)
-    shorten_size(cluster, group)
+    shorten_size(cluster, log_id)
     assert is_freed(cluster, followers)
 
 
 @WAYS
 def test_a_node_starts_and_makes_room_without_a_reserve(way):
     """Releases up to 0.2 leave a full disk like this."""
-    cluster, group = filled(1)
+    cluster, log_id = filled(1)
     (host,) = cluster.alive
     cluster.kill(host)
     host.disk.cut(f"{DIRECTORY}/shards/0/reserve", 0)
     host.disk.capacity = host.disk.used()
     host.start()
     starve(cluster, [host])
-    way(cluster, group)
+    way(cluster, log_id)
     assert is_freed(cluster, [host])
     host.disk.capacity = None
     cluster.until(lambda: not host.store.disk_full, "it has room again")
-    other = cluster.topic("new", replicas=1).partitions[0].group
+    other = cluster.topic("new", replicas=1).partitions[0].log_id
     assert Client(cluster, host).stored(other, batch(bytes(5 * KIB))) == 0
 
 
@@ -144,7 +144,7 @@ def test_more_logs_make_room_than_the_reserve_could_serve_at_once(monkeypatch):
     (host,) = cluster.alive
     client = Client(cluster, host)
     for placed in cluster.topic("old", partitions=40, replicas=1).partitions:
-        client.stored(placed.group, batch(bytes(2_000)))
+        client.stored(placed.log_id, batch(bytes(2_000)))
         cluster.tick(2)
     starve(cluster, [host])
     shorten_time(cluster, None)
@@ -152,25 +152,25 @@ def test_more_logs_make_room_than_the_reserve_could_serve_at_once(monkeypatch):
 
 
 def test_offsets_and_new_partitions_leave_half_of_the_reserve():
-    cluster, group = filled(1)
+    cluster, log_id = filled(1)
     (host,) = cluster.alive
     client = Client(cluster, host)
     assert client.ask(Api.INTERNAL_TOPIC, ["__groups"]).code == 0
     placed = host.alive.table.topics["__groups"].partitions
-    cluster.elect(placed[partition_for(b"g", len(placed))].group)
+    cluster.elect(placed[partition_for(b"g", len(placed))].log_id)
     starve(cluster, [host])
     commits = 0
     while not host.store.is_exhausted:
         commits += 1
-        rows = [["old", number, commits, group] for number in range(50)]
+        rows = [["old", number, commits, log_id] for number in range(50)]
         assert client.ask(Api.GROUP_COMMIT, ["g", "", "", 0, 0, rows]).code == 0
         starve(cluster, [host], 1)
     assert commits > 10
-    refusal = client.refusal(Api.GROUP_COMMIT, ["g", "", "", 0, 0, [["old", 0, 0, group]]])
+    refusal = client.refusal(Api.GROUP_COMMIT, ["g", "", "", 0, 0, [["old", 0, 0, log_id]]])
     assert isinstance(refusal, Throttled)
     assert "is full" in str(refusal)
     assert client.ask(Api.CREATE_TOPIC, topic_fields("wide", 100, 1)).code == 0
-    delete_topic(cluster, group)
+    delete_topic(cluster, log_id)
     assert is_freed(cluster, [host])
     host.disk.capacity = None
-    cluster.elect(host.alive.table.topics["wide"].partitions[-1].group)
+    cluster.elect(host.alive.table.topics["wide"].partitions[-1].log_id)

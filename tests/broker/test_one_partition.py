@@ -16,8 +16,8 @@ from tests.broker.harness import Client, Cluster, batch, topic_fields
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_frame_that_cannot_be_applied_stops_only_its_partition(nodes: int) -> None:
     cluster = Cluster(nodes)
-    bad = cluster.topic("bad", replicas=nodes).partitions[0].group
-    good = cluster.topic("good", replicas=nodes).partitions[0].group
+    bad = cluster.topic("bad", replicas=nodes).partitions[0].log_id
+    good = cluster.topic("good", replicas=nodes).partitions[0].log_id
     poison = batch(b"poison")
     leader = cluster.elect(bad)
     leader.partition(bad).append(poison, batch_header(poison), b"no annotation of ours")
@@ -55,7 +55,7 @@ def test_a_replica_that_the_file_system_refuses_stops_only_itself() -> None:
     long = "x" * 249
     client = Client(cluster, cluster.elect())
     assert client.ask(Api.CREATE_TOPIC, topic_fields(long, 2, 1)).code == 0
-    good = cluster.topic("good", replicas=1).partitions[0].group
+    good = cluster.topic("good", replicas=1).partitions[0].log_id
     for _ in range(2):
         client = Client(cluster, cluster.elect(good))
         client.stored(good, batch(b"x"))

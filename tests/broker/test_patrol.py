@@ -8,11 +8,11 @@ from aegis_cluster.broker.replica.patrol import CHECKS_MAX, REPLICAS_PER_CHECK, 
 
 
 def patrol_of(count):
-    return Patrol({group: SimpleNamespace(group=group) for group in range(count)})
+    return Patrol({log_id: SimpleNamespace(log_id=log_id) for log_id in range(count)})
 
 
 def due(patrol, **options):
-    return [one.group for one in patrol.due(**options)]
+    return [one.log_id for one in patrol.due(**options)]
 
 
 def test_a_check_sees_all_of_a_few_replicas():
@@ -24,7 +24,7 @@ def test_a_check_sees_all_of_a_few_replicas():
 def test_many_replicas_take_turns(count):
     patrol = patrol_of(count)
     checks = [due(patrol) for _ in range(CHECKS_MAX)]
-    assert {group for check in checks for group in check} == set(range(count))
+    assert {log_id for check in checks for log_id in check} == set(range(count))
     assert max(map(len, checks)) <= max(REPLICAS_PER_CHECK, count // CHECKS_MAX)
 
 

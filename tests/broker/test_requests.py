@@ -51,15 +51,15 @@ def cluster() -> Cluster:
 
 
 @pytest.fixture
-def group(cluster: Cluster) -> int:
+def log_id(cluster: Cluster) -> int:
     (placed,) = cluster.topic().partitions
-    return placed.group
+    return placed.log_id
 
 
 @pytest.fixture
-def client(cluster: Cluster, group: int) -> Client:
+def client(cluster: Cluster, log_id: int) -> Client:
     """A client that has greeted the leader of the topic's only partition."""
-    return Client(cluster, cluster.elect(group))
+    return Client(cluster, cluster.elect(log_id))
 
 
 # ---- hello
@@ -133,20 +133,20 @@ def test_a_client_can_continue_after_an_unknown_api_or_version(cluster: Cluster)
     ids=["empty", "zeros", "short", "long", "checksum", "batch size", "message size"],
 )
 def test_a_batch_that_is_invalid_or_too_large_is_refused(
-    client: Client, group: int, data: bytes, error: type[Exception]
+    client: Client, log_id: int, data: bytes, error: type[Exception]
 ) -> None:
-    number = client.produce(group, data)
+    number = client.produce(log_id, data)
     assert isinstance(client.outcome(number), error)
-    assert client.stored(group, batch(b"good")) == 0
+    assert client.stored(log_id, batch(b"good")) == 0
     assert client.host.alive.clients.in_flight_bytes == 0
 
 
-def test_one_bad_batch_does_not_stop_the_others_of_its_request(client: Client, group: int) -> None:
+def test_one_bad_batch_does_not_stop_the_others_of_its_request(client: Client, log_id: int) -> None:
     parts = [batch(b"a"), b"junk", batch(b"b"), batch(b"c")]
-    items = [[group], [group], [9_999], [group]]
+    items = [[log_id], [log_id], [9_999], [log_id]]
     results = client.ask(Api.PRODUCE, [items], parts).fields[0]
     assert [result[0] for result in results] == [0, Code.INVALID_BATCH, Code.NOT_LEADER, 0]
-    assert client.read(group) == [b"a", b"c"]
+    assert client.read(log_id) == [b"a", b"c"]
 
 
 @pytest.mark.parametrize(
@@ -160,72 +160,72 @@ def test_a_malformed_produce_request_breaks_the_protocol(
     assert client.host.alive.clients.in_flight_bytes == 0
 
 
-def test_sequence_gaps_and_older_producer_epochs_are_refused(client: Client, group: int) -> None:
-    assert client.stored(group, batch(b"a", producer=(5, 1, 0))) == 0
-    gap = client.produce(group, batch(b"c", producer=(5, 1, 2)))
+def test_sequence_gaps_and_older_producer_epochs_are_refused(client: Client, log_id: int) -> None:
+    assert client.stored(log_id, batch(b"a", producer=(5, 1, 0))) == 0
+    gap = client.produce(log_id, batch(b"c", producer=(5, 1, 2)))
     assert isinstance(client.outcome(gap), OutOfOrderSequence)
-    fenced = client.produce(group, batch(b"x", producer=(5, 0, 1)))
+    fenced = client.produce(log_id, batch(b"x", producer=(5, 0, 1)))
     assert isinstance(client.outcome(fenced), ProducerFenced)
-    assert client.stored(group, batch(b"b", producer=(5, 1, 1))) == 1
+    assert client.stored(log_id, batch(b"b", producer=(5, 1, 1))) == 1
 
 
-def test_a_compressed_batch_is_read_back(cluster: Cluster, client: Client, group: int) -> None:
+def test_a_compressed_batch_is_read_back(cluster: Cluster, client: Client, log_id: int) -> None:
     rows = [(WALL_MS, b"k", b"%d" % n * 50, [("h", b"v")]) for n in range(100)]
-    assert client.stored(group, encode_batch(rows, compression="lz4")) == 0
-    assert client.read(group) == [row[2] for row in rows]
+    assert client.stored(log_id, encode_batch(rows, compression="lz4")) == 0
+    assert client.read(log_id) == [row[2] for row in rows]
 
 
 # ---- limits of one client
 
 
 def test_a_client_with_too_many_bytes_in_flight_is_throttled_alone(
-    cluster: Cluster, client: Client, group: int, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, client: Client, log_id: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = batch(b"x" * 1_000)
     monkeypatch.setattr(clients_module, "IN_FLIGHT", Share(3 * len(data), 1 << 20, 0, 0))
     for host in cluster.alive:
         host.hold_syncs = True
-    waiting = [client.produce(group, data) for _ in range(3)]
+    waiting = [client.produce(log_id, data) for _ in range(3)]
     cluster.settle()
-    refused = client.reply(client.produce(group, data))
+    refused = client.reply(client.produce(log_id, data))
     assert refused is not None
     assert isinstance(error_from_reply(refused.code, refused.fields), Throttled)
     other = Client(cluster, client.host)
-    waiting_too = other.produce(group, data)
+    waiting_too = other.produce(log_id, data)
     assert other.reply(waiting_too) is None, "other clients are still served"
     for host in cluster.alive:
         host.hold_syncs = False
     cluster.tick(3)
     assert [client.outcome(number) is not None for number in waiting] == [True] * 3
-    assert client.stored(group, data) == 4
+    assert client.stored(log_id, data) == 4
     assert client.host.alive.clients.in_flight_bytes == 0
 
 
 def test_a_single_request_may_exceed_the_limit_of_bytes_in_flight(
-    client: Client, group: int, monkeypatch: pytest.MonkeyPatch
+    client: Client, log_id: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(clients_module, "IN_FLIGHT", Share(10, 1_000, 0, 0))
-    assert client.stored(group, batch(b"longer than ten")) == 0
+    assert client.stored(log_id, batch(b"longer than ten")) == 0
 
 
-def test_the_waiting_fetches_of_a_client_are_limited(client: Client, group: int) -> None:
-    fetch = [5_000, [[group, 0, 1_000]]]
+def test_the_waiting_fetches_of_a_client_are_limited(client: Client, log_id: int) -> None:
+    fetch = [5_000, [[log_id, 0, 1_000]]]
     numbers = [client.send(Api.FETCH, fetch) for _ in range(FETCHES_WAITING_PER_CLIENT_MAX)]
     assert isinstance(client.refusal(Api.FETCH, fetch), Throttled)
-    client.stored(group, batch(b"a"))
+    client.stored(log_id, batch(b"a"))
     assert all(client.reply(number) is not None for number in numbers)
     assert client.ask(Api.FETCH, fetch).code == 0
 
 
 def test_a_shard_with_too_many_bytes_in_flight_still_answers_fetches(
-    cluster: Cluster, client: Client, group: int, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, client: Client, log_id: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(clients_module, "IN_FLIGHT", Share(10, 10, 0, 0))
     cluster.isolate(client.host.key.node)
-    waiting = client.produce(group, batch(b"a"))
+    waiting = client.produce(log_id, batch(b"a"))
     other = Client(cluster, client.host, Listener.DATA)
-    assert isinstance(other.refusal(Api.PRODUCE, [[[group, "t", 0]]], [batch(b"b")]), Throttled)
-    assert other.ask(Api.FETCH, [0, [[group, 0, 1_000]]]).code == 0
+    assert isinstance(other.refusal(Api.PRODUCE, [[[log_id, "t", 0]]], [batch(b"b")]), Throttled)
+    assert other.ask(Api.FETCH, [0, [[log_id, 0, 1_000]]]).code == 0
     cluster.heal()
     cluster.until(lambda: client.reply(waiting) is not None, "an answer")
     assert client.host.alive.clients.in_flight_bytes == 0
@@ -235,14 +235,14 @@ def test_a_shard_with_too_many_bytes_in_flight_still_answers_fetches(
 
 
 def test_a_long_poll_returns_with_the_commit_and_not_before(
-    cluster: Cluster, client: Client, group: int
+    cluster: Cluster, client: Client, log_id: int
 ) -> None:
-    waiting = client.send(Api.FETCH, [5_000, [[group, 0, 1_000]]])
+    waiting = client.send(Api.FETCH, [5_000, [[log_id, 0, 1_000]]])
     cluster.tick(3)
     assert client.reply(waiting) is None
-    for host in cluster.followers(group):
+    for host in cluster.followers(log_id):
         host.hold_syncs = True
-    written = client.produce(group, batch(b"a"))
+    written = client.produce(log_id, batch(b"a"))
     cluster.tick(2)
     assert client.reply(waiting) is None, "uncommitted records are not returned"
     for host in cluster.alive:
@@ -256,9 +256,9 @@ def test_a_long_poll_returns_with_the_commit_and_not_before(
 
 
 def test_a_long_poll_returns_empty_at_its_deadline(
-    cluster: Cluster, client: Client, group: int
+    cluster: Cluster, client: Client, log_id: int
 ) -> None:
-    number = client.send(Api.FETCH, [200, [[group, 0, 1_000]]])
+    number = client.send(Api.FETCH, [200, [[log_id, 0, 1_000]]])
     cluster.tick(3)
     assert client.reply(number) is None
     cluster.tick(2)
@@ -266,15 +266,15 @@ def test_a_long_poll_returns_empty_at_its_deadline(
     assert reply is not None
     assert reply.fields[0] == [[0, 0, 0, 0, [], 0]]
     assert reply.parts == [b""]
-    short = client.send(Api.FETCH, [5_000, [[group, 0, 1_000]]], ms_left=100)
+    short = client.send(Api.FETCH, [5_000, [[log_id, 0, 1_000]]], ms_left=100)
     cluster.tick(3)
     assert client.reply(short) is not None, "the deadline of the request counts too"
 
 
 def test_a_long_poll_ends_when_leadership_moves(
-    cluster: Cluster, client: Client, group: int
+    cluster: Cluster, client: Client, log_id: int
 ) -> None:
-    number = client.send(Api.FETCH, [20_000, [[group, 0, 1_000]]], ms_left=20_000)
+    number = client.send(Api.FETCH, [20_000, [[log_id, 0, 1_000]]], ms_left=20_000)
     Client(cluster, client.host).ask(Api.STEP_DOWN)
     cluster.tick(2)
     reply = client.reply(number)
@@ -283,46 +283,46 @@ def test_a_long_poll_ends_when_leadership_moves(
 
 
 def test_a_fetch_stays_within_its_budget_but_returns_at_least_one_record(
-    client: Client, group: int
+    client: Client, log_id: int
 ) -> None:
     for _ in range(10):
-        client.stored(group, batch(b"x" * 500))
-    reply = client.ask(Api.FETCH, [0, [[group, 0, 1_500]]])
+        client.stored(log_id, batch(b"x" * 500))
+    reply = client.ask(Api.FETCH, [0, [[log_id, 0, 1_500]]])
     assert 1 <= len(records_of(reply.parts[0])) <= 3
     assert len(reply.parts[0]) <= 1_500
-    reply = client.ask(Api.FETCH, [0, [[group, 4, 1]]])
+    reply = client.ask(Api.FETCH, [0, [[log_id, 4, 1]]])
     assert [record.offset for record in records_of(reply.parts[0])] == [4], (
         "at least one record is returned"
     )
 
 
-def test_offsets_outside_of_the_log_are_refused(client: Client, group: int) -> None:
-    client.stored(group, batch(b"a"))
-    (result,) = client.ask(Api.FETCH, [1_000, [[group, 2, 1_000]]]).fields[0]
+def test_offsets_outside_of_the_log_are_refused(client: Client, log_id: int) -> None:
+    client.stored(log_id, batch(b"a"))
+    (result,) = client.ask(Api.FETCH, [1_000, [[log_id, 2, 1_000]]]).fields[0]
     error = error_from_reply(result[0], result[1:])
     assert isinstance(error, OffsetOutOfRange)
     assert (error.details["log_start"], error.details["high_watermark"]) == (0, 1)
 
 
-def test_cold_frames_are_read_from_the_disk(cluster: Cluster, client: Client, group: int) -> None:
+def test_cold_frames_are_read_from_the_disk(cluster: Cluster, client: Client, log_id: int) -> None:
     for number in range(5):
-        client.stored(group, batch(b"%d" % number))
+        client.stored(log_id, batch(b"%d" % number))
     for host in cluster.alive:
         cluster.kill(host)
     for host in cluster.hosts.values():
         host.start()
-    reader = Client(cluster, cluster.elect(group))
-    assert reader.read(group) == [b"0", b"1", b"2", b"3", b"4"]
+    reader = Client(cluster, cluster.elect(log_id))
+    assert reader.read(log_id) == [b"0", b"1", b"2", b"3", b"4"]
 
 
 # ---- offsets
 
 
-def test_offsets_are_confirmed_by_a_majority(cluster: Cluster, client: Client, group: int) -> None:
-    client.stored(group, batch(b"a", b"b"))
-    assert client.ask(Api.LIST_OFFSETS, [[group]]).fields == [[[0, 0, 2, 2]]]
+def test_offsets_are_confirmed_by_a_majority(cluster: Cluster, client: Client, log_id: int) -> None:
+    client.stored(log_id, batch(b"a", b"b"))
+    assert client.ask(Api.LIST_OFFSETS, [[log_id]]).fields == [[[0, 0, 2, 2]]]
     cluster.isolate(client.host.key.node)
-    number = client.send(Api.LIST_OFFSETS, [[group]])
+    number = client.send(Api.LIST_OFFSETS, [[log_id]])
     cluster.tick(2)
     assert client.reply(number) is None
     cluster.until(lambda: client.reply(number) is not None, "an answer once it leads no more")
@@ -331,12 +331,12 @@ def test_offsets_are_confirmed_by_a_majority(cluster: Cluster, client: Client, g
     assert reply.fields[0][0][0] == Code.NOT_LEADER
 
 
-def test_offsets_are_found_by_time(client: Client, group: int) -> None:
+def test_offsets_are_found_by_time(client: Client, log_id: int) -> None:
     for seconds in (10, 30, 20):
-        client.stored(group, encode_batch([(1000 * seconds, None, b"x", [])] * 2))
+        client.stored(log_id, encode_batch([(1000 * seconds, None, b"x", [])] * 2))
 
     def ask(time_ms: int | None) -> list[int | None]:
-        found: list[int | None] = client.ask(Api.LIST_OFFSETS, [[group], time_ms]).fields[0][0]
+        found: list[int | None] = client.ask(Api.LIST_OFFSETS, [[log_id], time_ms]).fields[0][0]
         return found
 
     assert ask(None) == [0, 0, 6, 6]
@@ -344,8 +344,8 @@ def test_offsets_are_found_by_time(client: Client, group: int) -> None:
         assert ask(time_ms) == [0, 0, 6, 6, wanted]
 
 
-def test_offsets_of_unknown_partitions_are_refused_one_by_one(client: Client, group: int) -> None:
-    results = client.ask(Api.LIST_OFFSETS, [[group, 9_999]]).fields[0]
+def test_offsets_of_unknown_partitions_are_refused_one_by_one(client: Client, log_id: int) -> None:
+    results = client.ask(Api.LIST_OFFSETS, [[log_id, 9_999]]).fields[0]
     assert results[0][0] == 0
     assert isinstance(error_from_reply(results[1][0], results[1][1:]), NotLeader)
     assert client.ask(Api.LIST_OFFSETS, [[]]).fields == [[]]
@@ -355,7 +355,7 @@ def test_offsets_of_unknown_partitions_are_refused_one_by_one(client: Client, gr
 
 
 def test_metadata_names_nodes_topics_and_leaders(
-    cluster: Cluster, client: Client, group: int
+    cluster: Cluster, client: Client, log_id: int
 ) -> None:
     reply = client.ask(Api.METADATA, [0, None])
     cluster_id, index, controller, nodes, topics, release = reply.fields
@@ -366,7 +366,7 @@ def test_metadata_names_nodes_topics_and_leaders(
     assert [node[0] for node in nodes] == [1, 2, 3]
     _, leaders, terms = topics[0]
     assert leaders == [client.host.key.node]
-    assert terms == [client.host.alive.manager.partitions[group].replica.term]
+    assert terms == [client.host.alive.manager.partitions[log_id].replica.term]
     assert list(metadata_of(reply)) == ["t"]
     assert metadata_of(client.ask(Api.METADATA, [0, ["t", "unknown"]])).keys() == {"t"}
     assert metadata_of(client.ask(Api.METADATA, [0, []])) == {}
@@ -405,15 +405,15 @@ def test_waiting_requests_are_limited_and_expire(
 
 
 def test_cold_reads_share_one_budget(
-    cluster: Cluster, client: Client, group: int, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, client: Client, log_id: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for _ in range(10):
-        client.stored(group, batch(b"x" * 500))
+        client.stored(log_id, batch(b"x" * 500))
     for host in cluster.alive:
         cluster.kill(host)
     for host in cluster.hosts.values():
         host.start()
     monkeypatch.setattr(fetch_module, "FETCH_BYTES_MAX", 2_000)
-    reader = Client(cluster, cluster.elect(group))
-    reply = reader.ask(Api.FETCH, [0, [[group, 0, 1_500]] * 20])
+    reader = Client(cluster, cluster.elect(log_id))
+    reply = reader.ask(Api.FETCH, [0, [[log_id, 0, 1_500]] * 20])
     assert 500 < sum(map(len, reply.parts)) <= 2_000

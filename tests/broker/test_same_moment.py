@@ -75,11 +75,11 @@ def come_and_check(moment: Moment) -> None:
 
 def a_transaction(cluster: Cluster) -> Moment:
     """A transaction is committed, aborted by an operator and by its timeout, and begun again."""
-    group = cluster.elect().alive.table.topics["t"].partitions[0].group
+    log_id = cluster.elect().alive.table.topics["t"].partitions[0].log_id
     producer = Producer(cluster)
     producer.begin()
     assert producer.join(["t", 0]) is None
-    assert producer.write(group, b"x")
+    assert producer.write(log_id, b"x")
     return Moment(
         producer.coordinator,
         TRANSACTION_MS,

@@ -19,12 +19,12 @@ from tests.broker.harness import Client, Cluster, Host, batch
 
 def test_a_follower_applies_after_many_frames_or_the_next_heartbeat() -> None:
     cluster = Cluster()
-    group = cluster.topic().partitions[0].group
-    client = Client(cluster, cluster.elect(group))
-    followers = [host.partition(group) for host in cluster.followers(group)]
+    log_id = cluster.topic().partitions[0].log_id
+    client = Client(cluster, cluster.elect(log_id))
+    followers = [host.partition(log_id) for host in cluster.followers(log_id)]
     lags = set()
     for number in range(3 * FOLLOWER_APPLIES_FRAMES - 5):
-        sent = client.produce(group, batch(b"1"))
+        sent = client.produce(log_id, batch(b"1"))
         cluster.settle()
         assert client.outcome(sent)[0] == number
         lags |= {one.replica.commit_index - one.applied for one in followers}
@@ -43,16 +43,16 @@ def pause_ms(cluster: Cluster, host: Host) -> int:
 @pytest.mark.parametrize("work", ["a write", "a waiting fetch"])
 def test_an_idle_shard_ticks_seldom_until_it_has_work(work: str) -> None:
     cluster = Cluster()
-    group = cluster.topic().partitions[0].group
-    leader = cluster.elect(group)
+    log_id = cluster.topic().partitions[0].log_id
+    leader = cluster.elect(log_id)
     client = Client(cluster, leader)
     cluster.until(lambda: leader.alive.manager.is_quiet, "quiet replicas")
     cluster.tick(IDLE_MS // RAFT_TICK_MS)
     assert pause_ms(cluster, leader) == IDLE_TICK_MS
     if work == "a write":
-        client.produce(group, batch(b"1"))
+        client.produce(log_id, batch(b"1"))
     else:
-        fetch = Fetch(5_000, [FetchItem(group, 0, 1_000)])
+        fetch = Fetch(5_000, [FetchItem(log_id, 0, 1_000)])
         client.send(fetch.api, list(fetch))
     cluster.settle()
     assert pause_ms(cluster, leader) == RAFT_TICK_MS

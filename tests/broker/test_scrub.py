@@ -26,7 +26,7 @@ def passes(host: Host) -> int:
 
 def test_a_scrub_pass_reads_and_reports_everything_stored() -> None:
     cluster = Cluster()
-    group, _ = filled(cluster)
+    log_id, _ = filled(cluster)
     before = {host: passes(host) for host in cluster.alive}
     cluster.until(
         lambda: all(passes(host) >= before[host] + 2 for host in cluster.alive), "a whole pass", 500
@@ -41,23 +41,23 @@ def test_a_scrub_pass_reads_and_reports_everything_stored() -> None:
         assert found["stored_bytes"] == stored
         assert 0.9 * stored <= found["last_pass_bytes"] <= stored
         assert found["damage_found"] == 0
-    reply = Client(cluster, cluster.elect(group)).ask(Api.STATUS)
+    reply = Client(cluster, cluster.elect(log_id)).ask(Api.STATUS)
     assert reply.fields[0]["scrub"]["passes"] >= 1
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_damage_that_no_client_reads_is_found_and_repaired(role: str) -> None:
     cluster = Cluster()
-    group, values = filled(cluster)
-    leader = cluster.elect(group)
-    host = leader if role == "leader" else cluster.followers(group)[0]
+    log_id, values = filled(cluster)
+    leader = cluster.elect(log_id)
+    host = leader if role == "leader" else cluster.followers(log_id)[0]
     cluster.until(lambda: passes(host) > 0, "a first pass", 500)
-    host.disk.flip_bit(segments(host, group)[0], 5_000)
+    host.disk.flip_bit(segments(host, log_id)[0], 5_000)
     cluster.until(
         lambda: host.alive.scrub.report()["damage_found"] == 1, "the next pass finds it", 2_000
     )
-    cluster.until(lambda: holds_all(host, cluster, group), "it is rebuilt", 2_000)
-    assert Client(cluster, cluster.elect(group)).read(group) == values
+    cluster.until(lambda: holds_all(host, cluster, log_id), "it is rebuilt", 2_000)
+    assert Client(cluster, cluster.elect(log_id)).read(log_id) == values
 
 
 def test_scrubbing_reads_one_small_piece_at_a_time() -> None:

@@ -16,7 +16,7 @@ from aegis_cluster.broker.replica.producers import SLICE_PRODUCERS, ProducerTabl
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.cluster.metadata_table import SLICE_ENTRIES, MetadataTable, TableLoader
 from aegis_cluster.errors import CorruptLog, NotReady, Throttled
-from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, RecordOffset
+from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, RecordOffset
 from aegis_cluster.limits import KIB, SNAPSHOT_CAPTURES_MAX
 from aegis_cluster.storage.files.checked_file import pack_body
 from aegis_cluster.storage.files.snapshot import decode_slice
@@ -79,15 +79,15 @@ def test_slices_show_one_moment_whatever_is_applied_meanwhile() -> None:
 
 
 def test_a_table_of_any_size_is_split_into_bounded_slices() -> None:
-    table, group = MetadataTable(), 1
+    table, log_id = MetadataTable(), 1
     for number, count in enumerate((1, 3 * SLICE_ENTRIES + 2, 5, SLICE_ENTRIES)):
         placed = tuple(
-            PartitionInfo(place, GroupId(group + place), (Member(NodeId(1), "one"),))
+            PartitionInfo(place, LogId(log_id + place), (Member(NodeId(1), "one"),))
             for place in range(count)
         )
-        group += count
+        log_id += count
         table._add_topic(TopicInfo(f"topic-{number}", TopicSettings(), placed, "token"))
-        table._founders[GroupId(group - 1)] = (Member(NodeId(9), "nine"),)
+        table._founders[LogId(log_id - 1)] = (Member(NodeId(9), "nine"),)
     table.index = LogIndex(77)
     pieces = table.slices()
     loader = TableLoader()
@@ -99,22 +99,22 @@ def test_a_table_of_any_size_is_split_into_bounded_slices() -> None:
         assert size <= SLICE_ENTRIES + 1
         loader.add(piece)
     assert list(loader.table.slices()) == before
-    for placed_group in range(1, group):
-        found = loader.table.partition_of(GroupId(placed_group))
+    for earlier in range(1, log_id):
+        found = loader.table.partition_of(LogId(earlier))
         assert found is not None
-        assert found[1].group == placed_group
+        assert found[1].log_id == earlier
         assert found[0].partitions[found[1].partition] == found[1]
 
 
 def test_many_small_messages_make_a_snapshot_due(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(partition_module, "TOPIC_SNAPSHOT_FRAMES", 20)
     cluster = Cluster(1)
-    group = cluster.topic(replicas=1).partitions[0].group
-    host = cluster.elect(group)
+    log_id = cluster.topic(replicas=1).partitions[0].log_id
+    host = cluster.elect(log_id)
     client = Client(cluster, host)
     for number in range(30):
-        assert client.stored(group, batch(b"%d" % number)) == number
-    cluster.until(lambda: host.partition(group).snapshot_index >= 20, "a snapshot")
+        assert client.stored(log_id, batch(b"%d" % number)) == number
+    cluster.until(lambda: host.partition(log_id).snapshot_index >= 20, "a snapshot")
 
 
 def test_malformed_slices_are_refused_and_change_nothing() -> None:
@@ -138,26 +138,26 @@ def test_malformed_slices_are_refused_and_change_nothing() -> None:
 def test_a_snapshot_written_between_appends_is_complete(seed: int) -> None:
     rng = random.Random(seed)
     cluster = Cluster()
-    group = cluster.topic().partitions[0].group
-    client = Client(cluster, cluster.elect(group))
+    log_id = cluster.topic().partitions[0].log_id
+    client = Client(cluster, cluster.elect(log_id))
     for number in range(60):
         producer = rng.randrange(1, 600)
-        client.produce(group, batch(b"%d" % number, producer=(producer, number, 0)))
+        client.produce(log_id, batch(b"%d" % number, producer=(producer, number, 0)))
         if rng.random() < 0.5:
             cluster.settle(rng.randrange(3))
         if rng.random() < 0.2:
             cluster.tick()
     cluster.tick(20)
-    expected = list(cluster.elect(group).partition(group).state.slices())
+    expected = list(cluster.elect(log_id).partition(log_id).state.slices())
     for host in cluster.alive:
-        assert host.partition(group).snapshot_index > 0
+        assert host.partition(log_id).snapshot_index > 0
     for host in cluster.hosts.values():
         cluster.power_off(host, rng)
         host.start()
-        assert host.partition(group).snapshot_index > 0, "the replica starts from its snapshot"
+        assert host.partition(log_id).snapshot_index > 0, "the replica starts from its snapshot"
     for host in cluster.alive:
-        cluster.until(lambda host=host: holds_all(host, cluster, group), "it is back")  # type: ignore[misc]
-        assert list(host.partition(group).state.slices()) == expected
+        cluster.until(lambda host=host: holds_all(host, cluster, log_id), "it is back")  # type: ignore[misc]
+        assert list(host.partition(log_id).state.slices()) == expected
 
 
 # ---- the metadata log
@@ -255,13 +255,13 @@ def test_readers_behind_the_start_of_the_metadata_log_get_a_snapshot() -> None:
 # ---- sending snapshots
 
 
-def pieces_of(cluster: Cluster, host: Host, group: int) -> list[bytes]:
+def pieces_of(cluster: Cluster, host: Host, log_id: int) -> list[bytes]:
     """Returns all pieces of a snapshot. All but the first are requested twice."""
     server = host.alive.snapshot_server
     found: list[bytes] = []
     capture = 0
     while True:
-        asked: Any = Asked(group, capture, len(found), False)
+        asked: Any = Asked(log_id, capture, len(found), False)
         for _ in range(2 if capture else 1):
             server.handle(asked, CopySnapshot(*asked.fields))
         answers = asked.answers
@@ -274,10 +274,10 @@ def pieces_of(cluster: Cluster, host: Host, group: int) -> list[bytes]:
             return found
 
 
-def fill_producers(cluster: Cluster, group: int, count: int) -> None:
-    client = Client(cluster, cluster.elect(group))
+def fill_producers(cluster: Cluster, log_id: int, count: int) -> None:
+    client = Client(cluster, cluster.elect(log_id))
     for number in range(count):
-        client.produce(group, batch(b"x" * 400, producer=(number + 1, 0, 0)))
+        client.produce(log_id, batch(b"x" * 400, producer=(number + 1, 0, 0)))
         if number % 20 == 0:
             cluster.settle()
     cluster.tick(3)
@@ -285,36 +285,36 @@ def fill_producers(cluster: Cluster, group: int, count: int) -> None:
 
 def test_a_sender_repeats_a_piece_and_refuses_to_skip_one() -> None:
     cluster = Cluster(1)
-    group = cluster.topic(replicas=1).partitions[0].group
-    fill_producers(cluster, group, 2 * SLICE_PRODUCERS + 1)
-    host = cluster.elect(group)
-    found = pieces_of(cluster, host, group)
+    log_id = cluster.topic(replicas=1).partitions[0].log_id
+    fill_producers(cluster, log_id, 2 * SLICE_PRODUCERS + 1)
+    host = cluster.elect(log_id)
+    found = pieces_of(cluster, host, log_id)
     assert len(found) == 1 + 3
     state = PartitionState()
     loader = state.loader()
     for number, piece in enumerate(found[1:]):
-        loader.add(decode_slice(piece, GroupId(group), number))
+        loader.add(decode_slice(piece, LogId(log_id), number))
     loader.finish()
-    assert list(state.slices()) == list(host.partition(group).state.slices())
+    assert list(state.slices()) == list(host.partition(log_id).state.slices())
     server = host.alive.snapshot_server
     number = server._count
     for piece_number in (0, 1, 2, 4, 99):
         with pytest.raises(NotReady, match="Another piece"):
-            server.handle(Asked(), CopySnapshot(group, number, piece_number, False))
+            server.handle(Asked(), CopySnapshot(log_id, number, piece_number, False))
     cluster.tick(250)
     with pytest.raises(NotReady, match="forgotten"):
-        server.handle(Asked(), CopySnapshot(group, number, 3, False))
+        server.handle(Asked(), CopySnapshot(log_id, number, 3, False))
 
 
 def check_a_giver_that_starts_anew() -> None:
     """A restarted sender gives captures other numbers, so receivers of an older one start over."""
     cluster = Cluster(1)
-    group = GroupId(cluster.topic(replicas=1).partitions[0].group)
-    fill_producers(cluster, group, 2 * SLICE_PRODUCERS + 1)
-    host = cluster.elect(group)
+    log_id = LogId(cluster.topic(replicas=1).partitions[0].log_id)
+    fill_producers(cluster, log_id, 2 * SLICE_PRODUCERS + 1)
+    host = cluster.elect(log_id)
 
     def ask(capture: int, piece: int) -> int:
-        asked: Any = Asked(group, capture, piece, False)
+        asked: Any = Asked(log_id, capture, piece, False)
         host.alive.snapshot_server.handle(asked, CopySnapshot(*asked.fields))
         return int(asked.answers[0][0][0])
 
@@ -322,8 +322,8 @@ def check_a_giver_that_starts_anew() -> None:
     assert ask(mine, 1) == mine
     cluster.kill(host)
     host.start()
-    cluster.elect(group)
-    fill_producers(cluster, group, SLICE_PRODUCERS)
+    cluster.elect(log_id)
+    fill_producers(cluster, log_id, SLICE_PRODUCERS)
     theirs = ask(0, 0)
     ask(theirs, 1)
     with pytest.raises(NotReady, match="forgotten"):
@@ -342,9 +342,9 @@ def test_a_restarted_sender_does_not_continue_an_older_snapshot(
 
 def test_the_number_of_snapshots_sent_at_once_is_limited() -> None:
     cluster = Cluster(1)
-    group = GroupId(cluster.topic(replicas=1).partitions[0].group)
-    server = cluster.elect(group).alive.snapshot_server
-    first: Any = Asked(group, 0, 0, False)
+    log_id = LogId(cluster.topic(replicas=1).partitions[0].log_id)
+    server = cluster.elect(log_id).alive.snapshot_server
+    first: Any = Asked(log_id, 0, 0, False)
     for _ in range(SNAPSHOT_CAPTURES_MAX):
         server.handle(first, CopySnapshot(*first.fields))
     with pytest.raises(Throttled):
@@ -359,12 +359,12 @@ def test_a_follower_behind_the_log_gets_a_snapshot_despite_faults(seed: int) -> 
     rng = random.Random(seed)
     cluster = Cluster(limits=replace(SMALL, segment_bytes=16 * KIB))
     settings = TopicSettings(retention_bytes=20_000)
-    group = cluster.topic(settings=settings).partitions[0].group
-    host = cluster.followers(group)[0]
+    log_id = cluster.topic(settings=settings).partitions[0].log_id
+    host = cluster.followers(log_id)[0]
     cluster.kill(host)
-    fill_producers(cluster, group, 3 * SLICE_PRODUCERS)
-    leader = cluster.elect(group)
-    cluster.until(lambda: leader.partition(group).log.first_index > 1, "the log is cut")
+    fill_producers(cluster, log_id, 3 * SLICE_PRODUCERS)
+    leader = cluster.elect(log_id)
+    cluster.until(lambda: leader.partition(log_id).log.first_index > 1, "the log is cut")
     host.start()
     for number in range(12):
         for _ in range(rng.randrange(1, 6)):
@@ -384,17 +384,17 @@ def test_a_follower_behind_the_log_gets_a_snapshot_despite_faults(seed: int) -> 
         elif what < 0.6:
             cluster.power_off(host, rng)
             host.start()
-        elif what < 0.7 and cluster.leader(group) not in (None, host):
-            other = cluster.elect(group)
+        elif what < 0.7 and cluster.leader(log_id) not in (None, host):
+            other = cluster.elect(log_id)
             cluster.kill(other)
             other.start()
         else:
             cluster.tick(rng.randrange(3))
-        if (leads := cluster.leader(group)) is not None:
-            Client(cluster, leads).produce(group, batch(b"y", producer=(5_000 + number, 0, 0)))
-    cluster.until(lambda: holds_all(host, cluster, group), "it has caught up", 1_000)
-    lead_with(cluster, host, group)
-    answer = Client(cluster, host).stored(group, batch(b"x" * 400, producer=(600, 0, 0)))
+        if (leads := cluster.leader(log_id)) is not None:
+            Client(cluster, leads).produce(log_id, batch(b"y", producer=(5_000 + number, 0, 0)))
+    cluster.until(lambda: holds_all(host, cluster, log_id), "it has caught up", 1_000)
+    lead_with(cluster, host, log_id)
+    answer = Client(cluster, host).stored(log_id, batch(b"x" * 400, producer=(600, 0, 0)))
     assert answer == 599, "it knows producers from the snapshot alone"
 
 
@@ -403,12 +403,12 @@ def test_a_snapshot_piece_that_was_damaged_in_transit_is_refused(
 ) -> None:
     cluster = Cluster(limits=replace(SMALL, segment_bytes=16 * KIB))
     settings = TopicSettings(retention_bytes=20_000)
-    group = cluster.topic(settings=settings).partitions[0].group
-    host = cluster.followers(group)[0]
+    log_id = cluster.topic(settings=settings).partitions[0].log_id
+    host = cluster.followers(log_id)[0]
     cluster.kill(host)
-    fill_producers(cluster, group, SLICE_PRODUCERS + 1)
-    leader = cluster.elect(group)
-    cluster.until(lambda: leader.partition(group).log.first_index > 1, "the log is cut")
+    fill_producers(cluster, log_id, SLICE_PRODUCERS + 1)
+    leader = cluster.elect(log_id)
+    cluster.until(lambda: leader.partition(log_id).log.first_index > 1, "the log is cut")
     server = leader.alive.snapshot_server
     right = server._answer
     harmed: list[int] = []
@@ -424,5 +424,5 @@ def test_a_snapshot_piece_that_was_damaged_in_transit_is_refused(
 
     monkeypatch.setattr(server, "_answer", wrong)
     host.start()
-    cluster.until(lambda: holds_all(host, cluster, group), "a second one comes in whole", 1_000)
+    cluster.until(lambda: holds_all(host, cluster, log_id), "a second one comes in whole", 1_000)
     assert harmed

@@ -133,8 +133,8 @@ def assert_serves(cluster: Cluster) -> None:
     cluster.tick(2)
     host = cluster.elect()
     info = host.alive.table.topics.get("t") or cluster.topic(replicas=1)
-    client = Client(cluster, cluster.elect(info.partitions[0].group))
-    client.stored(info.partitions[0].group, batch(b"honest"))
+    client = Client(cluster, cluster.elect(info.partitions[0].log_id))
+    client.stored(info.partitions[0].log_id, batch(b"honest"))
     assert client.ask(Api.STATUS).code == 0
     assert client.ask(Api.METADATA, [0, None]).code == 0
     clients = host.alive.clients
@@ -271,33 +271,33 @@ def test_acknowledgements_of_a_wiped_node_do_not_count() -> None:
     """A wiped node has a new incarnation, so it cannot confirm what the old one held."""
     cluster = Cluster()
     (placed,) = cluster.topic().partitions
-    leader = cluster.elect(placed.group)
+    leader = cluster.elect(placed.log_id)
     cluster.isolate(leader.key.node)
     client = Client(cluster, leader)
-    number = client.produce(placed.group, batch(b"a"))
+    number = client.produce(placed.log_id, batch(b"a"))
     cluster.settle()
-    replica = leader.partition(placed.group).replica
+    replica = leader.partition(placed.log_id).replica
     peer = Peer(cluster, leader.key.node)
     wiped = next(n for n in (1, 2, 3) if n != leader.key.node)
     peer.greet(node=wiped, incarnation="wiped")
     reply = AppendReply(replica.term, replica.log.last_index, LogIndex(0))
-    peer.send(Api.RAFT, [[[placed.group, -1, message_to_fields(reply)]]])
+    peer.send(Api.RAFT, [[[placed.log_id, -1, message_to_fields(reply)]]])
     cluster.settle()
     assert client.reply(number) is None
     peer.greet(node=wiped, incarnation=cluster.member(NodeId(wiped)).incarnation)
-    peer.send(Api.RAFT, [[[placed.group, -1, message_to_fields(reply)]]])
+    peer.send(Api.RAFT, [[[placed.log_id, -1, message_to_fields(reply)]]])
     cluster.settle()
     assert isinstance(client.outcome(number), tuple), (
         "the same reply counts from the right incarnation"
     )
 
 
-@pytest.mark.parametrize("group", ["metadata", "topic"])
-def test_a_second_leader_in_the_same_term_is_not_followed(group: str) -> None:
+@pytest.mark.parametrize("kind", ["metadata", "topic"])
+def test_a_second_leader_in_the_same_term_is_not_followed(kind: str) -> None:
     """Two leaders in one term must not stop the shard."""
     cluster = Cluster()
     cluster.registered()
-    number = 0 if group == "metadata" else cluster.topic().partitions[0].group
+    number = 0 if kind == "metadata" else cluster.topic().partitions[0].log_id
     leader = cluster.elect(number)
     term = leader.partition(number).replica.term
     for host in cluster.hosts.values():

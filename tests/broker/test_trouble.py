@@ -29,7 +29,7 @@ class Trouble:
         self.cluster = Cluster(seed=seed)
         limit = self.rng.choice([None, 100_000])
         settings = TopicSettings(retention_bytes=limit)
-        self.group = self.cluster.topic(settings=settings).partitions[0].group
+        self.log_id = self.cluster.topic(settings=settings).partitions[0].log_id
         self.acknowledged: dict[int, bytes] = {}
         self.down: Host | None = None
         self.sick: Host | None = None
@@ -45,15 +45,15 @@ class Trouble:
         self.start()
         self.whole()
         for host in list(self.cluster.alive):
-            lead_with(self.cluster, host, self.group)
+            lead_with(self.cluster, host, self.log_id)
             self.check(host)
 
     def write(self) -> None:
-        client = Client(self.cluster, self.cluster.elect(self.group))
+        client = Client(self.cluster, self.cluster.elect(self.log_id))
         numbers = {}
         for _ in range(self.rng.randint(1, 30)):
             value = self.rng.randbytes(self.rng.choice([10, 3_000]))
-            numbers[client.produce(self.group, batch(value))] = value
+            numbers[client.produce(self.log_id, batch(value))] = value
             if self.rng.random() < 0.2:
                 self.cluster.settle(self.rng.randint(1, 5))
         self.cluster.tick(4)
@@ -125,17 +125,17 @@ class Trouble:
 
     def is_well(self) -> bool:
         return all(
-            group in host.alive.manager.partitions
-            and self.cluster.leader(group) is not None
-            and holds_all(host, self.cluster, group)
-            and host.alive.context.me in host.partition(group).replica.membership.voters
-            and len(host.partition(group).replica.membership.members) == 3
+            log_id in host.alive.manager.partitions
+            and self.cluster.leader(log_id) is not None
+            and holds_all(host, self.cluster, log_id)
+            and host.alive.context.me in host.partition(log_id).replica.membership.voters
+            and len(host.partition(log_id).replica.membership.members) == 3
             for host in self.cluster.alive
-            for group in (0, self.group)
+            for log_id in (0, self.log_id)
         )
 
     def check(self, host: Host) -> None:
-        start = host.partition(self.group).log_start_offset
+        start = host.partition(self.log_id).log_start_offset
         found = dict(self.read(host, start))
         wanted = {at: value for at, value in self.acknowledged.items() if at >= start}
         assert wanted.items() <= found.items()
@@ -143,7 +143,7 @@ class Trouble:
     def read(self, host: Host, offset: int) -> Iterator[tuple[int, bytes | None]]:
         client = Client(self.cluster, host)
         while True:
-            reply = client.ask(Api.FETCH, [0, [[self.group, offset, 1 << 20]]])
+            reply = client.ask(Api.FETCH, [0, [[self.log_id, offset, 1 << 20]]])
             (result,) = reply.fields[0]
             assert result[0] == 0, result
             more = [one for one in records_of(reply.parts[0]) if one.offset >= offset]

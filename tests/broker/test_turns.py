@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, cast
 
-from aegis_cluster.ids import GroupId
+from aegis_cluster.ids import LogId
 from tests.broker.harness import Cluster
 
 if TYPE_CHECKING:
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 class FakePartition:
     """Runs a function where a replica would step."""
 
-    def __init__(self, group: int, step: Callable[[], object]) -> None:
-        self.group = GroupId(group)
+    def __init__(self, log_id: int, step: Callable[[], object]) -> None:
+        self.log_id = LogId(log_id)
         self.step = step
         self.replica = SimpleNamespace(quiet=True, relies_on_few=False)
 
@@ -32,11 +32,11 @@ def test_a_replica_removed_during_a_turn_is_not_stepped() -> None:
 
     def remove() -> None:
         stepped.append(97)
-        del manager.partitions[removed.group]
+        del manager.partitions[removed.log_id]
 
     for fake in (FakePartition(97, remove), removed):
         partition = cast("Partition", fake)
-        manager.partitions[fake.group] = partition
+        manager.partitions[fake.log_id] = partition
         manager.due(partition)
     manager.turn(0)
     assert stepped == [97]

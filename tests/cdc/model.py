@@ -18,7 +18,7 @@ from aegis_cluster.cdc.events import Delete, Insert, Truncate, Update
 from aegis_cluster.cdc.mirror.mirror import Mirror, SQLiteTarget, _complete
 from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
 from aegis_cluster.client.message import from_record
-from aegis_cluster.ids import GroupId
+from aegis_cluster.ids import LogId
 from aegis_cluster.wire.batch import decode_batch
 from aegis_cluster.wire.descriptions import PartitionInfo, TopicInfo, TopicSettings
 from tests.waiting import PATIENCE_S, wait_until
@@ -46,7 +46,7 @@ class MemoryFeed:
     """Partitions are lists of records; `crash` is called before every frame."""
 
     def __init__(self, partitions: int, crash: Callable[[], bool]) -> None:
-        placed = tuple(PartitionInfo(n, GroupId(n + 1), ()) for n in range(partitions))
+        placed = tuple(PartitionInfo(n, LogId(n + 1), ()) for n in range(partitions))
         self.info = TopicInfo("shop", SETTINGS, placed)
         self.tables = [FeedTable() for _ in placed]
         self.records: list[list[ReceivedMessage]] = [[] for _ in placed]

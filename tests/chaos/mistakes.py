@@ -28,7 +28,7 @@ from aegis_cluster.raft.messages import AppendReply, AppendRequest, Envelope, Pr
 from aegis_cluster.raft.replica import Replica
 from aegis_cluster.raft.voters import MembershipHistory
 from aegis_cluster.storage.log import scan
-from aegis_cluster.storage.recovery.judge import GroupFiles
+from aegis_cluster.storage.recovery.judge import LogFiles
 from aegis_cluster.storage.recovery.log import LogRecovery
 from aegis_cluster.storage.store import ShardStore
 from aegis_cluster.storage.types import HardState, Snapshot
@@ -38,7 +38,7 @@ from aegis_cluster.wire.frame import decode_header, encode_frame, frame_payload,
 if TYPE_CHECKING:
     import pytest
 
-    from aegis_cluster.ids import GroupId, Member
+    from aegis_cluster.ids import LogId, Member
     from aegis_cluster.raft.messages import Entry, Message, VoteRequest
     from aegis_cluster.storage.compaction.job import Hidden
     from aegis_cluster.storage.journal.rounds import Round
@@ -51,8 +51,8 @@ def vote_is_not_persisted(patch: pytest.MonkeyPatch) -> None:
     """After a restart, a node may vote a second time in the same term."""
     right = ShardStore.set_hard_state
 
-    def set_hard_state(self: ShardStore, group: GroupId, state: HardState) -> None:
-        right(self, group, HardState(state.term, None))
+    def set_hard_state(self: ShardStore, log_id: LogId, state: HardState) -> None:
+        right(self, log_id, HardState(state.term, None))
 
     patch.setattr(ShardStore, "set_hard_state", set_hard_state)
 
@@ -60,8 +60,8 @@ def vote_is_not_persisted(patch: pytest.MonkeyPatch) -> None:
 def term_is_not_persisted(patch: pytest.MonkeyPatch) -> None:
     """A node stores neither its term nor its vote, so a restart loses both."""
 
-    def set_hard_state(self: ShardStore, group: GroupId, state: HardState) -> None:
-        self._touch(self._get(group))
+    def set_hard_state(self: ShardStore, log_id: LogId, state: HardState) -> None:
+        self._touch(self._get(log_id))
 
     patch.setattr(ShardStore, "set_hard_state", set_hard_state)
 
@@ -196,8 +196,8 @@ def reads_before_its_noop(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Partition, "serving", property(lambda self: self.leads))
 
 
-def quiet_group_never_wakes(patch: pytest.MonkeyPatch) -> None:
-    """A group that is quiet, and sends no heartbeats, does not restart its timers."""
+def quiet_log_never_wakes(patch: pytest.MonkeyPatch) -> None:
+    """A log that is quiet, and sends no heartbeats, does not restart its timers."""
     patch.setattr(Replica, "_wake", lambda self: None)
     patch.setattr(Leadership, "wake", lambda self: None)
 
@@ -237,7 +237,7 @@ def members_change_before_the_noop(patch: pytest.MonkeyPatch) -> None:
 
 
 def living_voters_are_removed_beside_dead_ones(patch: pytest.MonkeyPatch) -> None:
-    """The remaining live voters are not a majority, so the group stops for ever."""
+    """The remaining live voters are not a majority, so the log stops for ever."""
     patch.setattr(Leadership, "_check_majority", lambda self, membership: None)
 
 
@@ -285,7 +285,7 @@ def a_restart_goes_by_the_first_members(patch: pytest.MonkeyPatch) -> None:
 def a_torn_tail_is_accepted(patch: pytest.MonkeyPatch) -> None:
     """Recovery accepts a frame with a wrong checksum."""
 
-    def check(group: GroupId, data: Any, position: int = 0, **_: Any) -> Any:
+    def check(log_id: LogId, data: Any, position: int = 0, **_: Any) -> Any:
         return decode_header(data, position)
 
     patch.setattr(scan, "check_frame", check)
@@ -305,10 +305,10 @@ def damage_is_cut_as_a_torn_tail(patch: pytest.MonkeyPatch) -> None:
 def a_log_that_lost_its_end_begins_after_its_snapshot(patch: pytest.MonkeyPatch) -> None:
     """The earliest offset moves, so readers are refused records that other replicas still have."""
 
-    def restarts_after(self: GroupFiles, snapshot: Snapshot) -> bool:
+    def restarts_after(self: LogFiles, snapshot: Snapshot) -> bool:
         return snapshot.at > (self.state.durable.index if self.state else 0)
 
-    patch.setattr(GroupFiles, "_restarts_after", restarts_after)
+    patch.setattr(LogFiles, "_restarts_after", restarts_after)
 
 
 def a_wiped_node_votes_under_its_old_name(patch: pytest.MonkeyPatch) -> None:
@@ -401,7 +401,7 @@ def _restamped(partition: Partition, frames: bytes, chain: bytes) -> bytes:
     made = []
     for position, header in iter_frames(frames):
         frame = encode_frame(
-            group=partition.group,
+            log_id=partition.log_id,
             index=header.index,
             term=header.term,
             kind=header.kind,
@@ -508,9 +508,9 @@ def numbers_of_deleted_partitions_are_given_out_again(patch: pytest.MonkeyPatch)
     right = MetadataTable._drop_topic
 
     def drop(self: MetadataTable, name: str) -> None:
-        first = self.topics[name].partitions[0].group
+        first = self.topics[name].partitions[0].log_id
         right(self, name)
-        self.next_group = first
+        self.next_log_id = first
 
     patch.setattr(MetadataTable, "_drop_topic", drop)
 

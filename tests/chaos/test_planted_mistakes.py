@@ -61,7 +61,7 @@ MISTAKES: Final[list[tuple[Mistake, Faults]]] = [
     (planted.believes_the_leaders_commit_index, OLD_LEADER),
     (planted.stale_read_from_an_old_leader, OLD_LEADER),
     (planted.reads_before_its_noop, OLD_LEADER),
-    (planted.quiet_group_never_wakes, QUIET),
+    (planted.quiet_log_never_wakes, QUIET),
     (planted.lost_appends_are_never_sent_again, None),
     (planted.old_frames_are_restamped_by_a_new_leader, None),
     (planted.producer_table_is_left_out_of_snapshots, None),

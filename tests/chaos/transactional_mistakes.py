@@ -90,7 +90,7 @@ def compaction_drops_markers(patch: pytest.MonkeyPatch) -> None:
             if batch.is_control and batch.count:
                 emptied = with_records(bytes(payload), [])
                 assert emptied is not None
-                return rewrite_frame(self._job.group, bytes(frame), emptied), 1
+                return rewrite_frame(self._job.log_id, bytes(frame), emptied), 1
         return right_left(self, header, frame, may_go=may_go)
 
     def end_transaction(self: PartitionState, header: Any, batch: Any, payload: Any) -> Any:

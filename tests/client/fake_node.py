@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.errors import AegisError, NotLeader
-from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, Term
+from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, Term
 from aegis_cluster.testing.simulator.event_loop import SimulatedLoop
 from aegis_cluster.wire.batch import decode_batch
 from aegis_cluster.wire.codes import error_to_reply
@@ -53,11 +53,10 @@ TIME_MS = 1_700_000_000_000
 
 
 def topic_info(
-    name: str = "t", *, partitions: int = 1, first_group: int = 1, max_message_bytes: int = 1_000
+    name: str = "t", *, partitions: int = 1, first_log: int = 1, max_message_bytes: int = 1_000
 ) -> TopicInfo:
     placed = tuple(
-        PartitionInfo(number, GroupId(first_group + number), (MEMBER,))
-        for number in range(partitions)
+        PartitionInfo(number, LogId(first_log + number), (MEMBER,)) for number in range(partitions)
     )
     return TopicInfo(name, TopicSettings(max_message_bytes=max_message_bytes), placed)
 
@@ -76,7 +75,7 @@ class FakeNode:
         self.topics = {topic.name: topic for topic in topics}
         self.frames: dict[int, list[bytes]] = {}
         self.produced: list[list[tuple[int, list[bytes | None]]]] = []
-        """For each produce request, the group and the values of each batch."""
+        """For each produce request, the log and the values of each batch."""
         self.requests: list[Request] = []
         self.answers: dict[Api, Answer] = {
             Api.HELLO: self.hello,
@@ -145,19 +144,19 @@ class FakeNode:
 
     def produce(self, request: Request) -> list[Any]:
         items = request.fields[0]
-        groups = [item[0] for item in items]
-        results = [self.append(g, bytes(p)) for g, p in zip(groups, request.parts, strict=True)]
+        log_ids = [item[0] for item in items]
+        results = [self.append(g, bytes(p)) for g, p in zip(log_ids, request.parts, strict=True)]
         values = [[r.value for r in decode_batch(part)] for part in request.parts]
-        self.produced.append(list(zip(groups, values, strict=True)))
+        self.produced.append(list(zip(log_ids, values, strict=True)))
         return [[[0, offset, TIME_MS] for offset in results]]
 
-    def append(self, group: int, batch: bytes) -> int:
+    def append(self, log_id: int, batch: bytes) -> int:
         """Append a batch to a log, and return its first offset."""
-        frames = self.frames.setdefault(group, [])
-        offset = self.end(group)
+        frames = self.frames.setdefault(log_id, [])
+        offset = self.end(log_id)
         frames.append(
             encode_data_frame(
-                group=GroupId(group),
+                log_id=LogId(log_id),
                 index=LogIndex(len(frames) + 1),
                 term=Term(1),
                 time_ms=TIME_MS,
@@ -168,23 +167,23 @@ class FakeNode:
         )
         return offset
 
-    def end(self, group: int) -> int:
-        frames = self.frames.get(group)
+    def end(self, log_id: int) -> int:
+        frames = self.frames.get(log_id)
         return _offsets(frames[-1])[1] if frames else 0
 
     async def fetch(self, request: Request) -> tuple[list[Any], list[Part]]:
         """Wait for new messages, as a leader does, but for 20 ms at most."""
         wait_ms, items = request.fields[:2]
-        if not any(offset < self.end(group) for group, offset, _ in items):
+        if not any(offset < self.end(log_id) for log_id, offset, _ in items):
             await asyncio.sleep(min(wait_ms, 20) / 1000)
         parts: list[Part] = []
-        for group, offset, _ in items:
-            frames = self.frames.get(group, [])
+        for log_id, offset, _ in items:
+            frames = self.frames.get(log_id, [])
             parts.append(b"".join(frame for frame in frames if _offsets(frame)[1] > offset))
-        return [[[0, self.end(group), 0] for group, _, _ in items]], parts
+        return [[[0, self.end(log_id), 0] for log_id, _, _ in items]], parts
 
     def list_offsets(self, request: Request) -> list[Any]:
-        return [[[0, 0, self.end(group), self.end(group)] for group in request.fields[0]]]
+        return [[[0, 0, self.end(log_id), self.end(log_id)] for log_id in request.fields[0]]]
 
 
 def _offsets(frame: bytes) -> tuple[int, int]:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Rules
     from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
     from aegis_cluster.client.subscriptions.holdings import Lease
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.subscriptions import SubscriptionRequest
 
 TRIP_S: Final = 0.001
@@ -259,7 +259,7 @@ class _Calls(SubscriptionCalls):
 class _Reader:
     """Finds every message of the topic."""
 
-    async def read(self, log: GroupId, first: int, end: int, deadline: float) -> list[Record]:
+    async def read(self, log: LogId, first: int, end: int, deadline: float) -> list[Record]:
         return [Record(offset, 0, None, None, []) for offset in range(first, end)]
 
 

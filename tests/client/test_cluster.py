@@ -19,7 +19,7 @@ from aegis_cluster.errors import (
     SubscriptionNotFound,
     Throttled,
 )
-from aegis_cluster.ids import GroupId, TopicPartition
+from aegis_cluster.ids import LogId, TopicPartition
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import FakeNode, fake_node, run, topic_info, until
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 def test_outdated_metadata_do_not_make_a_topic_look_deleted() -> None:
     async def test() -> None:
-        async with fake_node(topic_info("t"), topic_info("u", first_group=5)) as node:
+        async with fake_node(topic_info("t"), topic_info("u", first_log=5)) as node:
             gate, index = asyncio.Event(), 1
 
             async def metadata(request: Request) -> Any:
@@ -76,7 +76,7 @@ def test_a_throttled_request_is_retried(api: Api) -> None:
 @pytest.mark.parametrize("what", ["group", "subscription"])
 def test_a_retried_deletion_that_finds_nothing_succeeds(what: str) -> None:
     """The first try deleted it, and only the answer was lost."""
-    own = [topic_info(name, first_group=9) for name in ("__groups", "__subscriptions")]
+    own = [topic_info(name, first_log=9) for name in ("__groups", "__subscriptions")]
 
     async def test() -> None:
         async with fake_node(topic_info("t"), *own) as node:
@@ -105,7 +105,7 @@ def test_a_retried_deletion_that_finds_nothing_succeeds(what: str) -> None:
 @pytest.mark.parametrize("lost", [False, True])
 def test_a_refused_commit_is_unknown_after_a_lost_answer(lost: bool) -> None:
     async def test() -> None:
-        async with fake_node(topic_info("t"), topic_info("__groups", first_group=9)) as node:
+        async with fake_node(topic_info("t"), topic_info("__groups", first_log=9)) as node:
             errors: list[AegisError] = [OutcomeUnknown("Leadership was lost.")] if lost else []
             errors += [MemberFenced("No member any more.")]
 
@@ -115,7 +115,7 @@ def test_a_refused_commit_is_unknown_after_a_lost_answer(lost: bool) -> None:
             node.answers[Api.GROUP_COMMIT] = refuse
             async with StreamingEngine.connect(node.endpoint, request_timeout=5) as engine:
                 place = TopicPartition("t", 0)
-                positions, logs = {place: 1}, {place: GroupId(1)}
+                positions, logs = {place: 1}, {place: LogId(1)}
                 with pytest.raises(OutcomeUnknown if lost else MemberFenced, match="No member"):
                     await commit_positions(
                         engine.cluster, "g", positions, logs, engine.deadline(5), member="m"
@@ -147,7 +147,7 @@ def test_a_deletion_is_not_repeated_after_the_topic_was_created_again() -> None:
         async with fake_node(topic_info("t")) as node:
 
             def lost(_: Request) -> Any:
-                node.topics["t"] = topic_info("t", first_group=9)  # another client creates it
+                node.topics["t"] = topic_info("t", first_log=9)  # another client creates it
                 raise OutcomeUnknown("Leadership was lost.")
 
             node.answers[Api.DELETE_TOPIC] = lost

@@ -644,7 +644,7 @@ def test_reading_from_latest_gets_only_new_messages() -> None:
 def test_a_reader_can_start_while_its_topic_gets_more_partitions() -> None:
     async def test() -> None:
         async with (
-            fake_node(topic_info("a"), topic_info("b", first_group=5)) as node,
+            fake_node(topic_info("a"), topic_info("b", first_log=5)) as node,
             engine_at(node) as engine,
         ):
             gate = asyncio.Event()
@@ -657,7 +657,7 @@ def test_a_reader_can_start_while_its_topic_gets_more_partitions() -> None:
             subscriber = engine.subscribe(["a", "b"], EARLIEST)
             entering = asyncio.create_task(subscriber.__aenter__())
             await until(lambda: node.count(Api.LIST_OFFSETS) == 1)
-            node.topics["b"] = topic_info("b", first_group=5, partitions=2)
+            node.topics["b"] = topic_info("b", first_log=5, partitions=2)
             await engine.describe_topic("b")
             gate.set()
             await entering

@@ -29,7 +29,7 @@ def test_a_read_fails_if_its_store_was_created_again_with_other_partitions(
         counts = iter([4, later])
 
         async def topic(*_: Any) -> Any:
-            partitions = [SimpleNamespace(group=n) for n in range(next(counts))]
+            partitions = [SimpleNamespace(log_id=n) for n in range(next(counts))]
             return SimpleNamespace(name="events", partitions=partitions)
 
         async def refresh(*_: Any) -> None: ...

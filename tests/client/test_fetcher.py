@@ -14,7 +14,7 @@ from aegis_cluster.client.read.fetcher import BUFFER_BYTES_MAX, Fetcher
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import OffsetOutOfRange
-from aegis_cluster.ids import GroupId, Member, NodeId, TopicPartition
+from aegis_cluster.ids import LogId, Member, NodeId, TopicPartition
 from aegis_cluster.limits import FRAME_BYTES_MAX, KIB, MIB
 from aegis_cluster.wire.batch import decode_columns, encode_batch
 from aegis_cluster.wire.codes import Code
@@ -107,8 +107,8 @@ def test_an_unreadable_partition_blocks_no_other_after_it_is_paused_or_given_up(
 
             async def fetch(request: Request) -> Any:
                 (results,), parts = await FakeNode.fetch(node, request)
-                for slot, (group, _, _) in enumerate(request.fields[1]):
-                    if group == 1:
+                for slot, (log_id, _, _) in enumerate(request.fields[1]):
+                    if log_id == 1:
                         results[slot] = [int(Code.OFFSET_OUT_OF_RANGE), "beyond", {}]
                 return [results], parts
 
@@ -137,7 +137,7 @@ def test_reading_continues_after_all_replicas_of_a_partition_moved() -> None:
 
     async def test() -> None:
         far = Member(NodeId(2), "two")
-        info = replace(topic_info(), partitions=(PartitionInfo(0, GroupId(1), (far,)),))
+        info = replace(topic_info(), partitions=(PartitionInfo(0, LogId(1), (far,)),))
         async with fake_node(info) as node:
 
             def metadata(request: Request) -> list[Any]:

@@ -28,7 +28,7 @@ def test_a_refusal_of_an_earlier_session_does_not_affect_the_new_one(
 
     async def test() -> None:
         async with (
-            fake_node(topic_info("t"), topic_info("__groups", first_group=9)) as node,
+            fake_node(topic_info("t"), topic_info("__groups", first_log=9)) as node,
             StreamingEngine.connect(node.endpoint) as engine,
         ):
             gate = asyncio.Event()

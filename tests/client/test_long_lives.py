@@ -61,8 +61,8 @@ def test_a_client_forgets_the_partitions_of_deleted_topics():
                 assert {place.topic for place in member._logs} == {"stays", "last"}
                 assert not member._revoked
             metadata = engine.cluster.metadata
-            groups = {one.group for info in metadata.topics.values() for one in info.partitions}
-            assert {*metadata.leaders, *metadata._asked, *metadata._failed} <= groups
+            log_ids = {one.log_id for info in metadata.topics.values() for one in info.partitions}
+            assert {*metadata.leaders, *metadata._asked, *metadata._failed} <= log_ids
             assert list(engine._publisher._lanes._lanes) == [("last", 0)]
 
     with simulated(nodes=1) as world:

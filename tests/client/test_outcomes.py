@@ -32,7 +32,7 @@ from aegis_cluster.errors import (
     WrongExpectedVersion,
 )
 from aegis_cluster.event.link import EventLink
-from aegis_cluster.ids import GroupId, TopicPartition
+from aegis_cluster.ids import LogId, TopicPartition
 from aegis_cluster.wire.messages.subscriptions import SettleMessages
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import fake_node, run, topic_info
@@ -64,7 +64,7 @@ def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def commit(engine: StreamingEngine, deadline: float) -> Awaitable[None]:
     place = TopicPartition("t", 0)
-    positions, logs = {place: 1}, {place: GroupId(1)}
+    positions, logs = {place: 1}, {place: LogId(1)}
     return commit_positions(engine.cluster, "g", positions, logs, deadline, member="m")
 
 
@@ -118,7 +118,7 @@ def told(write: Write, tries: list[AegisError]) -> type[BaseException]:
 
     async def test() -> None:
         names = ("t", "__groups", "__transactions", "__subscriptions")
-        topics = [topic_info(name, first_group=9 * n + 1) for n, name in enumerate(names)]
+        topics = [topic_info(name, first_log=9 * n + 1) for n, name in enumerate(names)]
         async with fake_node(*topics) as node:
             loop, left, later = asyncio.get_running_loop(), list(tries), [0.0]
 

@@ -13,7 +13,7 @@ from aegis_cluster.client.connection import cluster as cluster_module
 from aegis_cluster.client.publish import batches
 from aegis_cluster.client.publish.batches import Columns, Producer, ProducerOptions
 from aegis_cluster.errors import Misuse, OutcomeUnknown, RequestTimeout, TopicNotFound
-from aegis_cluster.ids import GroupId, Member, NodeId
+from aegis_cluster.ids import LogId, Member, NodeId
 from aegis_cluster.wire.codes import Code
 from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo, node_to_fields
 from aegis_cluster.wire.protocol import Api
@@ -53,7 +53,7 @@ def test_a_record_ends_although_its_topic_was_created_again(ended: str) -> None:
     """The record is not sent yet when the next one goes to the new topic."""
 
     async def test() -> None:
-        old, new = topic_info(), topic_info(first_group=9)
+        old, new = topic_info(), topic_info(first_log=9)
         async with fake_node(old) as node, StreamingEngine.connect(node.endpoint) as engine:
             node.answers[Api.PRODUCE] = mute
             cluster = engine.cluster
@@ -78,7 +78,7 @@ def test_a_record_ends_although_its_topic_has_fewer_partitions_now() -> None:
         old = topic_info(partitions=2)
         async with fake_node(old) as node, StreamingEngine.connect(node.endpoint) as engine:
             node.answers[Api.PRODUCE] = no_leader
-            node.topics["t"] = topic_info(first_group=9)
+            node.topics["t"] = topic_info(first_log=9)
             cluster = engine.cluster
             producer = Producer(cluster, ProducerOptions())
             await producer.start(cluster.deadline(5))
@@ -230,7 +230,7 @@ def test_a_partition_that_has_moved_is_found_while_others_are_busy() -> None:
 
     async def test() -> None:
         far = Member(NodeId(2), "two")
-        moves = replace(topic_info("moves"), partitions=(PartitionInfo(0, GroupId(5), (far,)),))
+        moves = replace(topic_info("moves"), partitions=(PartitionInfo(0, LogId(5), (far,)),))
         async with fake_node(topic_info(), moves) as node:
 
             def metadata(request: Request) -> list[Any]:
@@ -246,7 +246,7 @@ def test_a_partition_that_has_moved_is_found_while_others_are_busy() -> None:
                 engine.producer(ProducerConfig()) as producer,
             ):
                 pending = await producer.send("moves", Message(payload=0), timeout=8)
-                node.topics["moves"] = topic_info("moves", first_group=5)
+                node.topics["moves"] = topic_info("moves", first_log=5)
                 while not pending.done:
                     await (await producer.send("t", Message(payload=1)))
                 assert (await pending).offset == 0

@@ -10,11 +10,11 @@ import pytest
 from aegis_cluster.client.subscriptions import record_reader
 from aegis_cluster.client.subscriptions.record_reader import Kept, LeaseReader
 from aegis_cluster.errors import CorruptRecord
-from aegis_cluster.ids import GroupId
+from aegis_cluster.ids import LogId
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.records import RecordColumns
 
-LOG = GroupId(1)
+LOG = LogId(1)
 
 
 def batch(*offsets: int) -> RecordColumns:
@@ -31,7 +31,7 @@ class Reader(LeaseReader):
         self.stored = stored
         self.fetched: list[int] = []
 
-    async def _fetch(self, log: GroupId, offset: int, deadline: float) -> tuple[list[Kept], int]:
+    async def _fetch(self, log: LogId, offset: int, deadline: float) -> tuple[list[Kept], int]:
         self.fetched.append(offset)
         found = next(one for one in self.stored if one.last_offset >= offset)
         return [Kept(found)], found.last_offset + 1

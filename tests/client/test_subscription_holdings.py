@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.client.subscriptions.holdings import Holdings, Lease, Portion
-from aegis_cluster.ids import GroupId
+from aegis_cluster.ids import LogId
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -17,7 +17,7 @@ LOCK_S = 8.0
 
 
 def lease(offset: int) -> Lease:
-    return Lease(GroupId(1), offset, 1, 1)
+    return Lease(LogId(1), offset, 1, 1)
 
 
 def offsets(leases: Iterable[Lease]) -> list[int]:

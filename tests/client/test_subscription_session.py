@@ -16,7 +16,7 @@ from tests.client.subscription_world import play, without_scouts
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Rules
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from tests.client.subscription_world import Consumer, Given, World
 
 ONCE = PLAIN._replace(max_deliveries=1)
@@ -263,7 +263,7 @@ def test_a_partition_that_cannot_be_read_delays_no_other(
         one = world.consumer()
         is_away = True
 
-        async def read(log: GroupId, first: int, end: int, deadline: float) -> list[Record]:
+        async def read(log: LogId, first: int, end: int, deadline: float) -> list[Record]:
             if is_away and first % 2:
                 await asyncio.sleep(deadline - asyncio.get_running_loop().time())
                 raise RequestTimeout("nobody leads it")

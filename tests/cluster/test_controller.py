@@ -35,7 +35,7 @@ from aegis_cluster.errors import (
     TopicNotFound,
     UnsupportedVersion,
 )
-from aegis_cluster.ids import GROUPS_TOPIC, GroupId, LogIndex, NodeId, ProducerId
+from aegis_cluster.ids import GROUPS_TOPIC, LogId, LogIndex, NodeId, ProducerId
 from aegis_cluster.wire.descriptions import EVENT_STORE, NodeInfo, TopicSettings
 
 if TYPE_CHECKING:
@@ -149,14 +149,14 @@ def test_leaders_of_many_small_topics_are_spread_evenly() -> None:
     assert leaders == {1: 3, 2: 3, 3: 3}
 
 
-def test_group_numbers_are_never_reused() -> None:
+def test_log_numbers_are_never_reused() -> None:
     table = table_of(3)
     first = create(table, partitions=4)
     table.apply(LogIndex(10), first)
     table.apply(LogIndex(11), DeleteTopic("orders"))
     second = create(table, partitions=4)
-    groups = {placed.group for placed in first.info.partitions}
-    assert groups.isdisjoint(placed.group for placed in second.info.partitions)
+    log_ids = {placed.log_id for placed in first.info.partitions}
+    assert log_ids.isdisjoint(placed.log_id for placed in second.info.partitions)
 
 
 @pytest.mark.parametrize(
@@ -208,13 +208,13 @@ def test_altering_some_settings_keeps_the_others() -> None:
     table.apply(LogIndex(11), command)
     info = table.topics["orders"]
     assert info.settings == TopicSettings(retention_ms=7, retention_bytes=5, compression="lz4")
-    assert table.partition_of(info.partitions[0].group) == (info, info.partitions[0])
+    assert table.partition_of(info.partitions[0].log_id) == (info, info.partitions[0])
     assert altered(table, changes={"retention_ms": 7}) is None, (
         "a repeated change gave another command"
     )
 
 
-def test_added_partitions_get_the_next_numbers_and_groups_of_their_own() -> None:
+def test_added_partitions_get_the_next_numbers_and_logs_of_their_own() -> None:
     table = table_of(3)
     table.apply(LogIndex(10), create(table, partitions=2, replicas=2))
     table.apply(LogIndex(11), create(table, "other", partitions=3))
@@ -226,12 +226,12 @@ def test_added_partitions_get_the_next_numbers_and_groups_of_their_own() -> None
     assert info.partitions[:2] == before.partitions
     assert [placed.partition for placed in info.partitions] == [0, 1, 2, 3, 4]
     assert {len(placed.replicas) for placed in info.partitions} == {2}
-    groups = [p.group for topic in table.topics.values() for p in topic.partitions]
-    assert len(set(groups)) == len(groups) == 8
-    assert table.next_group > max(groups)
+    log_ids = [p.log_id for topic in table.topics.values() for p in topic.partitions]
+    assert len(set(log_ids)) == len(log_ids) == 8
+    assert table.next_log_id > max(log_ids)
     again = reloaded(table)
     assert list(again.slices()) == list(table.slices())
-    assert again.partition_of(info.partitions[4].group) == (info, info.partitions[4])
+    assert again.partition_of(info.partitions[4].log_id) == (info, info.partitions[4])
 
 
 @pytest.mark.parametrize(
@@ -284,17 +284,17 @@ def test_deleting_a_missing_topic_is_refused() -> None:
 def test_replicas_move_to_the_requested_nodes() -> None:
     table = table_of(4)
     table.apply(LogIndex(10), create(table, partitions=2))
-    group = table.topics["orders"].partitions[1].group
+    log_id = table.topics["orders"].partitions[1].log_id
     first = table.topics["orders"].partitions[1].replicas
     nodes = [NodeId(4), NodeId(2)]
     command = controller.place_replicas(table, topic="orders", partition=1, nodes=nodes)
     assert command is not None
     table.apply(LogIndex(table.index + 1), command)
-    placed = table.partition_of(group)
+    placed = table.partition_of(log_id)
     assert placed is not None
     assert [member.node for member in placed[1].replicas] == nodes
     assert table.topics["orders"].partitions[1] == placed[1]
-    assert table.founders_of(group) == first
+    assert table.founders_of(log_id) == first
     assert controller.place_replicas(table, topic="orders", partition=1, nodes=nodes) is None
 
 
@@ -330,7 +330,7 @@ def test_the_number_of_replicas_can_be_raised_and_lowered() -> None:
     for old, new in zip(before, info.partitions, strict=True):
         assert new.replicas[0] == old.replicas[0], "the first replica was moved"
         assert len(set(new.replicas)) == 3
-        assert table.founders_of(new.group) == old.replicas, (
+        assert table.founders_of(new.log_id) == old.replicas, (
             "a new replica counts as a founder, but must join as a learner"
         )
     held = Counter(member for placed in info.partitions for member in placed.replicas)
@@ -416,8 +416,8 @@ def test_the_metadata_table_survives_a_snapshot() -> None:
     table.apply(LogIndex(11), controller.grant_producer_ids(table))
     again = reloaded(table)
     assert list(again.slices()) == list(table.slices())
-    group = table.topics["orders"].partitions[2].group
-    assert again.partition_of(group) == table.partition_of(group)
+    log_id = table.topics["orders"].partitions[2].log_id
+    assert again.partition_of(log_id) == table.partition_of(log_id)
 
 
 @pytest.mark.parametrize(
@@ -431,7 +431,7 @@ def test_the_metadata_table_survives_a_snapshot() -> None:
             "orders", TopicSettings(), moved=create(table_of(3), partitions=2).info.partitions
         ),
         DeleteTopic("orders"),
-        PlaceReplicas(GroupId(3), (node(1).member, node(2).member)),
+        PlaceReplicas(LogId(3), (node(1).member, node(2).member)),
         GrantProducerIds(ProducerId(1), 1000),
     ],
 )

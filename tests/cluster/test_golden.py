@@ -16,7 +16,7 @@ from aegis_cluster.cluster.metadata import (
     decode_command,
     encode_command,
 )
-from aegis_cluster.ids import GroupId, Member, NodeId, ProducerId
+from aegis_cluster.ids import LogId, Member, NodeId, ProducerId
 from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo, TopicInfo, TopicSettings
 from aegis_cluster.wire.messages.users import Credential, User
 
@@ -33,7 +33,7 @@ GOLDEN_V1: dict[str, Command] = {
         TopicInfo(
             "orders",
             TopicSettings("topic", 604_800_000, None, "delete", "lz4", 1_000_000),
-            (PartitionInfo(0, GroupId(7), (MEMBER,)),),
+            (PartitionInfo(0, LogId(7), (MEMBER,)),),
             "token",
         )
     ),

@@ -105,7 +105,7 @@ def test_every_call_ends_in_time_once_the_only_node_is_dead(kind: str | int) -> 
     """The engine knows topics and leaders. Then the node is mute, gone, or answers nonsense."""
 
     async def test() -> None:
-        topics = topic_info("t"), topic_info("u", first_group=5)
+        topics = topic_info("t"), topic_info("u", first_log=5)
         async with (
             fake_node(*topics) as node,
             StreamingEngine.connect(node.endpoint, request_timeout=10) as engine,

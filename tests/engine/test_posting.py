@@ -279,7 +279,7 @@ def test_a_topic_that_is_not_known_yet_is_found_first() -> None:
     async def test() -> None:
         async with fake_node(topic_info()) as node:
             async with StreamingEngine.connect(node.endpoint) as engine:
-                node.topics["later"] = topic_info("later", first_group=9, max_message_bytes=100)
+                node.topics["later"] = topic_info("later", first_log=9, max_message_bytes=100)
                 producer = engine.producer()
                 for size in (10, 200, 20):  # the second one is refused when the limit is known
                     producer.post("later", b"x" * size)
@@ -305,7 +305,7 @@ def test_messages_that_wait_for_their_topic_take_no_more_room_than_they_need() -
                 await is_found.wait()
                 return node.metadata(request)
 
-            node.topics["later"] = topic_info("later", first_group=9)
+            node.topics["later"] = topic_info("later", first_log=9)
             node.answers[Api.METADATA] = metadata
             producer = engine.producer(buffer_size="8MB")
             for number in range(100):
@@ -329,7 +329,7 @@ def test_each_message_has_its_own_time_until_the_topic_is_found() -> None:
             fake_node(topic_info()) as node,
             StreamingEngine.connect(node.endpoint) as engine,
         ):
-            node.topics["later"] = topic_info("later", first_group=9)
+            node.topics["later"] = topic_info("later", first_log=9)
             node.answers[Api.METADATA] = mute
             hurried = engine.producer(request_timeout=0.05)
             hurried.post("later", b"first")

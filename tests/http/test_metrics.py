@@ -123,7 +123,7 @@ def test_every_lagging_partition_has_an_age(tmp_path, monkeypatch):
             cluster, deadline = engine.cluster, engine.deadline(None)
             info = await cluster.topic("t", deadline)
             for partition, before in ((0, 5), (1, None)):
-                request = DeleteRecords(info.partitions[partition].group, before)
+                request = DeleteRecords(info.partitions[partition].log_id, before)
                 await cluster.ask(cluster.metadata.address_of(info, 0).endpoint, request, deadline)
             metrics = collector.Collector(engine.session)
             offsets = {TopicPartition("t", one): 1 for one in range(3)}

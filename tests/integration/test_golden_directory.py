@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster.client.message import ReceivedMessage
-    from aegis_cluster.storage.recovery.shard import RecoveredGroup
+    from aegis_cluster.storage.recovery.shard import RecoveredLog
 
 
 def test_the_golden_archive_is_small_and_its_record_counts_are_as_expected() -> None:
@@ -63,7 +63,7 @@ def test_storage_opens_the_golden_directory_and_finds_every_record(tmp_path: Pat
     }
 
 
-def _messages(found: RecoveredGroup) -> list[ReceivedMessage]:
+def _messages(found: RecoveredLog) -> list[ReceivedMessage]:
     entry, log = found.entry, found.log
     messages: list[ReceivedMessage] = []
     index = log.first_index

@@ -177,7 +177,7 @@ def test_memory_is_bounded_when_clients_request_much_and_read_nothing(
         async with nodes.engine() as engine:
             growth = Growth(shards_of(nodes))
             info = engine.cluster.metadata.topic("big")
-            groups = [place.group for place in info.partitions]
+            groups = [place.log_id for place in info.partitions]
             with many_that_never_read(nodes, groups, count=200):
                 longest = await honest(engine, 8, growth.look)
                 found = await asyncio.wait_for(engine.history("big", 5, timeout=20), 20)
@@ -267,7 +267,7 @@ def test_memory_is_bounded_with_a_stopped_follower_and_writers_that_do_not_wait(
             growth = Growth({leader: shards_of(nodes)[leader]})
             ends = threading.Event()
             endpoint = f"tcp://{config.host}:{config.base_port + 2}"
-            arguments = (endpoint, info.partitions[0].group, FLOOD_BYTES, ends)
+            arguments = (endpoint, info.partitions[0].log_id, FLOOD_BYTES, ends)
             threads = [threading.Thread(target=flood, args=arguments) for _ in range(2)]
             stopped = nodes.processes(follower)
             for process in stopped:

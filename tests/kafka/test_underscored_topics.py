@@ -73,5 +73,5 @@ def test_it_is_refused_while_nodes_may_go_back_to_a_release_that_takes_it_for_it
     reply = Client(cluster, cluster.elect()).ask(Api.CREATE_TOPIC, topic_fields(NAME))
     assert "aegis cluster finalize" in reply.fields[0]
     finalize(cluster)
-    group = cluster.topic(NAME).partitions[0].group
-    assert Client(cluster, cluster.elect(group)).stored(group, batch(b"1")) == 0
+    log_id = cluster.topic(NAME).partitions[0].log_id
+    assert Client(cluster, cluster.elect(log_id)).stored(log_id, batch(b"1")) == 0

@@ -1,6 +1,6 @@
 """Random steps run on a shard's store and on a simple model of it, which are compared.
 
-For each group the model has the current frames, the older versions of the log that a crash may
+For each log the model has the current frames, the older versions of the log that a crash may
 restore because no later truncation is durable yet, and the hard states. After every crash the store
 must have one of these versions, cut at or above the durable index.
 """
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import StorageFailed
-from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, RecordOffset, Term
+from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, RecordOffset, Term
 from aegis_cluster.storage.node_dir import prepare_node_dir
 from aegis_cluster.storage.store import ShardStore
 from aegis_cluster.storage.types import LOG_BEGIN, NO_HARD_STATE, HardState, LogPoint
@@ -23,7 +23,7 @@ from tests.storage.support import (
     VOTERS,
     after,
     batch,
-    create_group,
+    create_log,
     data_frame,
     install,
     new_disk,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.storage.journal.rounds import Checkpoint, Round
     from aegis_cluster.storage.log.partition_log import PartitionLog
-    from aegis_cluster.storage.recovery.shard import RecoveredGroup
+    from aegis_cluster.storage.recovery.shard import RecoveredLog
 
 
 @dataclass(slots=True)
@@ -66,8 +66,8 @@ class Version:
 
 
 @dataclass(slots=True)
-class ModelGroup:
-    """One group of the model."""
+class ModelLog:
+    """One log of the model."""
 
     now: Version = field(default_factory=Version)
     older: list[tuple[int, Version]] = field(default_factory=list)
@@ -87,15 +87,15 @@ class Machine:
         self.store_class = store_class
         self.disk: SimulatedDisk = new_disk(shards=1)
         self.shards = 1
-        self.groups: dict[GroupId, ModelGroup] = {}
-        self.next_group = 0
+        self.logs: dict[LogId, ModelLog] = {}
+        self.next_log_id = 0
         self.staging = 0
-        self.rounds: list[tuple[Round, int, frozenset[GroupId]]] = []
-        """(round, staging number at its begin, groups with work left for later rounds)."""
+        self.rounds: list[tuple[Round, int, frozenset[LogId]]] = []
+        """(round, staging number at its begin, logs with work left for later rounds)."""
         self.checkpoint: Checkpoint | None = None
         self.now_ms = 0
-        self.creating: GroupId | None = None
-        self.removing: GroupId | None = None
+        self.creating: LogId | None = None
+        self.removing: LogId | None = None
         self.open()
 
     # Start and crash
@@ -115,12 +115,12 @@ class Machine:
     def recover(self) -> None:
         prepare_node_dir(self.disk, NODE, self.shards, limits=SMALL)
         self.stores: list[ShardStore] = []
-        found: dict[GroupId, RecoveredGroup] = {}
+        found: dict[LogId, RecoveredLog] = {}
         for shard in range(self.shards):
             store = self.store_class(
                 self.disk, NODE, shard, clock_ms=lambda: self.now_ms, limits=SMALL
             )
-            found.update({one.entry.group: one for one in store.recover()})
+            found.update({one.entry.log_id: one for one in store.recover()})
             self.stores.append(store)
         self.disk.before = None
         self.compare(found)
@@ -154,26 +154,26 @@ class Machine:
 
     # Comparing
 
-    def compare(self, found: dict[GroupId, RecoveredGroup]) -> None:
+    def compare(self, found: dict[LogId, RecoveredLog]) -> None:
         """Check that the model allows the recovered state, and continue the model from there."""
         if self.creating is not None and self.creating not in found:
-            self.groups.pop(self.creating, None)
+            self.logs.pop(self.creating, None)
         if self.removing is not None and self.removing not in found:
-            self.groups.pop(self.removing, None)
+            self.logs.pop(self.removing, None)
         self.creating = self.removing = None
-        assert found.keys() == self.groups.keys()
-        for group, one in found.items():
-            self.compare_group(self.groups[group], one)
+        assert found.keys() == self.logs.keys()
+        for log_id, one in found.items():
+            self.compare_log(self.logs[log_id], one)
 
-    def compare_group(self, model: ModelGroup, one: RecoveredGroup) -> None:
+    def compare_log(self, model: ModelLog, one: RecoveredLog) -> None:
         log = one.log
         assert one.log.damage is None, one.log.damage
         frames = read_all(log)
-        self.check_chain(one.entry.group, log.begin, frames)
+        self.check_chain(one.entry.log_id, log.begin, frames)
         versions = [version for _, version in model.older] + [model.now]
         fitting = [version for version in versions if version.holds(log.first_index, frames)]
-        assert fitting, f"group {one.entry.group}: invented {log.first_index}..{log.last_index}"
-        assert log.last_index >= model.durable, f"group {one.entry.group} lost durable frames"
+        assert fitting, f"log {one.entry.log_id}: invented {log.first_index}..{log.last_index}"
+        assert log.last_index >= model.durable, f"log {one.entry.log_id} lost durable frames"
         assert log.durable_index == log.last_index
         self.compare_hard_state(model, one)
         assert log.commit_index <= log.last_index
@@ -184,7 +184,7 @@ class Machine:
         model.hard_state = one.hard_state
         model.hard_states = [(0, one.hard_state)]
 
-    def compare_hard_state(self, model: ModelGroup, one: RecoveredGroup) -> None:
+    def compare_hard_state(self, model: ModelLog, one: RecoveredLog) -> None:
         raised = one.hard_state == (one.log.last_term, None)
         known = [state for _, state in model.hard_states]
         assert raised or one.hard_state in known, (
@@ -192,17 +192,17 @@ class Machine:
         )
         assert one.hard_state.term >= known[0].term
 
-    def check_chain(self, group: GroupId, begin: LogPoint, frames: list[bytes]) -> None:
+    def check_chain(self, log_id: LogId, begin: LogPoint, frames: list[bytes]) -> None:
         point = begin
         for frame in frames:
-            header = check_frame(group, frame, previous_chain=point.chain)
+            header = check_frame(log_id, frame, previous_chain=point.chain)
             assert header.index == point.index + 1
             point = after(point, frame)
 
     # Steps
 
-    def store_of(self, group: GroupId) -> ShardStore:
-        return self.stores[group % self.shards]
+    def store_of(self, log_id: LogId) -> ShardStore:
+        return self.stores[log_id % self.shards]
 
     def step(self) -> None:
         """One random step; a planted crash or failure may end it."""
@@ -236,137 +236,137 @@ class Machine:
                     raise AssertionError("a failed store went on")
         self.die()
 
-    def any_group(self) -> GroupId | None:
-        return self.rng.choice(sorted(self.groups)) if self.groups else None
+    def any_log(self) -> LogId | None:
+        return self.rng.choice(sorted(self.logs)) if self.logs else None
 
     def step_create(self) -> None:
-        if len(self.groups) >= 5:
+        if len(self.logs) >= 5:
             return
-        group = GroupId(self.next_group)
-        self.next_group += 1
-        self.creating = group
-        self.groups[group] = ModelGroup()
-        create_group(self.store_of(group), group, f"topic-{group}", 0, VOTERS)
+        log_id = LogId(self.next_log_id)
+        self.next_log_id += 1
+        self.creating = log_id
+        self.logs[log_id] = ModelLog()
+        create_log(self.store_of(log_id), log_id, f"topic-{log_id}", 0, VOTERS)
         self.creating = None
 
     def step_remove(self) -> None:
-        group = self.any_group()
-        if group is None or self.rng.random() < 0.7:
+        log_id = self.any_log()
+        if log_id is None or self.rng.random() < 0.7:
             return
-        self.removing = group
-        self.store_of(group).remove_group(group)
-        del self.groups[group]
+        self.removing = log_id
+        self.store_of(log_id).remove_log(log_id)
+        del self.logs[log_id]
         self.removing = None
 
     def step_append(self) -> None:
-        group = self.any_group()
-        if group is None:
+        log_id = self.any_log()
+        if log_id is None:
             return
-        model = self.groups[group]
+        model = self.logs[log_id]
         point = model.now.point(model.now.last)
         term = max(point.term, model.hard_state.term, 1)
         frames = []
         for _ in range(self.rng.choice((1, 1, 2, 5))):
-            frames.append(self.random_frame(group, point, term))
+            frames.append(self.random_frame(log_id, point, term))
             point = after(point, frames[-1])
         model.now.frames += frames
-        self.store_of(group).append(group, frames)
+        self.store_of(log_id).append(log_id, frames)
 
-    def random_frame(self, group: GroupId, point: LogPoint, term: int) -> bytes:
+    def random_frame(self, log_id: LogId, point: LogPoint, term: int) -> bytes:
         kind = self.rng.choice((FrameKind.DATA,) * 6 + (FrameKind.NOOP, FrameKind.LOG_START))
         if kind is not FrameKind.DATA:
-            return plain_frame(group, point, kind, term=term)
+            return plain_frame(log_id, point, kind, term=term)
         payload = batch(
             records=self.rng.choice((1, 3)),
             size=self.rng.choice((0, 30, 300, 900)),
             time=self.rng.randrange(1_000, 1_010),
         )
-        return data_frame(group, point, term=term, payload=payload)
+        return data_frame(log_id, point, term=term, payload=payload)
 
     def step_truncate(self) -> None:
-        group = self.any_group()
-        if group is None:
+        log_id = self.any_log()
+        if log_id is None:
             return
-        model = self.groups[group]
-        first = max(model.commit, model.now.begin.index, self.log_begin(group)) + 1
+        model = self.logs[log_id]
+        first = max(model.commit, model.now.begin.index, self.log_begin(log_id)) + 1
         if first > model.now.last:
             return
         from_index = self.rng.randrange(first, model.now.last + 1)
         self.replace(model, model.now.upto(from_index - 1))
         model.durable = min(model.durable, from_index - 1)
-        self.raise_term(group)
-        self.store_of(group).truncate(group, LogIndex(from_index))
+        self.raise_term(log_id)
+        self.store_of(log_id).truncate(log_id, LogIndex(from_index))
 
-    def log_begin(self, group: GroupId) -> int:
-        return self.store_of(group).log(group).begin.index
+    def log_begin(self, log_id: LogId) -> int:
+        return self.store_of(log_id).log(log_id).begin.index
 
-    def replace(self, model: ModelGroup, version: Version) -> None:
+    def replace(self, model: ModelLog, version: Version) -> None:
         self.staging += 1
         model.older.append((self.staging, model.now))
         model.now = version
 
-    def raise_term(self, group: GroupId) -> None:
+    def raise_term(self, log_id: LogId) -> None:
         """Raise the term, because Raft replaces frames only with those of a later term."""
-        model = self.groups[group]
+        model = self.logs[log_id]
         last = model.older[-1][1]
         term = max(model.hard_state.term, last.point(last.last).term) + 1
-        self.hand_in(group, HardState(Term(term), None))
+        self.hand_in(log_id, HardState(Term(term), None))
 
     def step_hard_state(self) -> None:
-        group = self.any_group()
-        if group is None:
+        log_id = self.any_log()
+        if log_id is None:
             return
-        now = self.groups[group].hard_state
+        now = self.logs[log_id].hard_state
         vote = self.rng.choice((None, *VOTERS, Member(NodeId(3), "three")))
-        self.hand_in(group, HardState(Term(now.term + 1), vote))
+        self.hand_in(log_id, HardState(Term(now.term + 1), vote))
 
-    def hand_in(self, group: GroupId, state: HardState) -> None:
-        model = self.groups[group]
+    def hand_in(self, log_id: LogId, state: HardState) -> None:
+        model = self.logs[log_id]
         self.staging += 1
         model.hard_state = state
         model.hard_states.append((self.staging, state))
-        self.store_of(group).set_hard_state(group, state)
+        self.store_of(log_id).set_hard_state(log_id, state)
 
     def step_commit(self) -> None:
-        group = self.any_group()
-        if group is None:
+        log_id = self.any_log()
+        if log_id is None:
             return
-        model = self.groups[group]
+        model = self.logs[log_id]
         if model.durable > model.commit:
             model.commit = self.rng.randrange(model.commit, model.durable) + 1
-            self.store_of(group).note_commit(group, LogIndex(model.commit))
+            self.store_of(log_id).note_commit(log_id, LogIndex(model.commit))
 
     def step_drop(self) -> None:
-        group = self.any_group()
-        if group is not None and self.rng.random() < 0.5:
-            index = LogIndex(self.groups[group].commit)
-            self.store_of(group).drop_before(group, index)
+        log_id = self.any_log()
+        if log_id is not None and self.rng.random() < 0.5:
+            index = LogIndex(self.logs[log_id].commit)
+            self.store_of(log_id).drop_before(log_id, index)
 
     def step_snapshot(self) -> None:
-        group = self.any_group()
-        if group is None:
+        log_id = self.any_log()
+        if log_id is None:
             return
-        commit = self.groups[group].commit
-        if commit >= max(1, self.log_begin(group)):
-            store = self.store_of(group)
-            save_snapshot(store, group, LogIndex(commit), {"upto": commit})
-            loaded = store.load_snapshot(group)
+        commit = self.logs[log_id].commit
+        if commit >= max(1, self.log_begin(log_id)):
+            store = self.store_of(log_id)
+            save_snapshot(store, log_id, LogIndex(commit), {"upto": commit})
+            loaded = store.load_snapshot(log_id)
             assert loaded is not None
             assert (loaded.at, loaded.body) == (commit, {"upto": commit})
 
     def step_install(self) -> None:
-        group = self.any_group()
-        if group is None or self.rng.random() < 0.5:
+        log_id = self.any_log()
+        if log_id is None or self.rng.random() < 0.5:
             return
-        model = self.groups[group]
+        model = self.logs[log_id]
         index = model.commit + self.rng.randrange(1, 30)
         chain = bytes([self.rng.randrange(256) for _ in range(8)])
         term = Term(max(model.hard_state.term, model.now.point(model.now.last).term, 1))
         begin = LogPoint(LogIndex(index), term, chain, RecordOffset(index * 3))
         self.replace(model, Version(begin))
         model.durable = min(model.durable, index)
-        self.raise_term(group)
-        install(self.store_of(group), group, begin, "fold")
+        self.raise_term(log_id)
+        install(self.store_of(log_id), log_id, begin, "fold")
         model.older.clear()
         model.durable = model.commit = index
 
@@ -374,7 +374,7 @@ class Machine:
         store = self.rng.choice(self.stores)
         current = store.begin_round()
         if current is not None:
-            self.rounds.append((current, self.staging, store.staged_groups))
+            self.rounds.append((current, self.staging, store.staged_logs))
 
     def step_sync(self) -> None:
         waiting = [one for one in self.rounds if not one[0].started]
@@ -405,20 +405,20 @@ class Machine:
         ended = [one for one in mine if one[0].number <= current.number]
         durable = store.end_round(current)
         self.rounds = [one for one in self.rounds if one not in ended]
-        for group, index in durable.items():
-            model = self.groups[group]
+        for log_id, index in durable.items():
+            model = self.logs[log_id]
             assert index <= model.now.last, "the durable index is beyond the end of the log"
             model.durable = max(model.durable, index)
         for one, staging, left in ended:
             self.note_ended(one, staging, left)
 
-    def note_ended(self, ended: Round, staging: int, left: frozenset[GroupId]) -> None:
+    def note_ended(self, ended: Round, staging: int, left: frozenset[LogId]) -> None:
         """Drop the versions and hard states from before this round; no crash can restore them."""
-        for group in set(ended.ends) - left:
-            model = self.groups[group]
+        for log_id in set(ended.ends) - left:
+            model = self.logs[log_id]
             model.older = [one for one in model.older if one[0] > staging]
-        for group in ended.hard_states:
-            known = self.groups[group].hard_states
+        for log_id in ended.hard_states:
+            known = self.logs[log_id].hard_states
             covered = [place for place, (at, _) in enumerate(known) if at <= staging]
             del known[: covered[-1]]
 
@@ -441,12 +441,12 @@ class Machine:
             self.disk.fail_next(self.rng.choice(("write", "sync", "sync", "sync_dir")))
 
     def step_reads(self) -> None:
-        """Compare reads and look-ups of every group with the model."""
-        for group, model in sorted(self.groups.items()):
-            self.check_reads(group, model.now)
+        """Compare reads and look-ups of every log with the model."""
+        for log_id, model in sorted(self.logs.items()):
+            self.check_reads(log_id, model.now)
 
-    def check_reads(self, group: GroupId, version: Version) -> None:
-        log = self.store_of(group).log(group)
+    def check_reads(self, log_id: LogId, version: Version) -> None:
+        log = self.store_of(log_id).log(log_id)
         assert log.last_index == version.last
         frames = version.frames[log.begin.index - version.begin.index :]
         if not frames:

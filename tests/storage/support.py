@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
-from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, RecordOffset, Term
+from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, RecordOffset, Term
 from aegis_cluster.storage.files.manifest import ManifestEntry
 from aegis_cluster.storage.files.snapshot import (
     decode_slice,
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.storage.files.disk import Disk
     from aegis_cluster.storage.log.partition_log import PartitionLog
-    from aegis_cluster.storage.recovery.shard import RecoveredGroup
+    from aegis_cluster.storage.recovery.shard import RecoveredLog
 
 NODE = "/node"
 VOTERS = (Member(NodeId(1), "one"), Member(NodeId(2), "two"))
@@ -39,8 +39,8 @@ SMALL = StoreLimits(
     index_interval_bytes=512,
     tail_cache_bytes=16 * 1024,
     reserve_bytes=1024,
-    direct_group_bytes=2 * 1024,
-    direct_groups=2,
+    direct_log_bytes=2 * 1024,
+    direct_logs=2,
     open_segments=2,
 )
 _BATCHES: dict[tuple[int, int, int], bytes] = {}
@@ -56,7 +56,7 @@ def batch(*, records: int = 1, size: int = 20, time: int = 1_000) -> bytes:
 
 
 def data_frame(
-    group: GroupId,
+    log_id: LogId,
     before: LogPoint,
     *,
     term: int = 1,
@@ -66,7 +66,7 @@ def data_frame(
 ) -> bytes:
     """Return the data frame that follows `before`."""
     return encode_data_frame(
-        group=group,
+        log_id=log_id,
         index=LogIndex(before.index + 1),
         term=Term(term),
         time_ms=time_ms,
@@ -77,11 +77,11 @@ def data_frame(
     )
 
 
-def plain_frame(group: GroupId, before: LogPoint, kind: FrameKind, *, term: int = 1) -> bytes:
+def plain_frame(log_id: LogId, before: LogPoint, kind: FrameKind, *, term: int = 1) -> bytes:
     """Return a frame without records; the payload of a LOG_START is the next offset."""
     payload = msgpack.packb(before.offset) if kind is FrameKind.LOG_START else b"noop"
     return encode_frame(
-        group=group,
+        log_id=log_id,
         index=LogIndex(before.index + 1),
         term=Term(term),
         kind=kind,
@@ -109,7 +109,7 @@ def frames_after(
     """Return `count` data frames that continue the log."""
     point, frames = log.end, []
     for _ in range(count):
-        frames.append(data_frame(log.group, point, term=term, payload=batch(size=size, time=time)))
+        frames.append(data_frame(log.log_id, point, term=term, payload=batch(size=size, time=time)))
         point = after(point, frames[-1])
     return frames
 
@@ -123,49 +123,49 @@ def new_disk(shards: int = 1) -> SimulatedDisk:
     return disk
 
 
-def write_snapshot(disk: Disk, directory: str, group: GroupId, snapshot: Snapshot) -> None:
+def write_snapshot(disk: Disk, directory: str, log_id: LogId, snapshot: Snapshot) -> None:
     """Write a snapshot and make it durable."""
-    write_aside(disk, directory, group, snapshot)
+    write_aside(disk, directory, log_id, snapshot)
     put_in_place(disk, directory)
     disk.sync_dir(directory)
 
 
-def slices_of(group: GroupId, parts: Sequence[bytes]) -> tuple[bytes, ...]:
+def slices_of(log_id: LogId, parts: Sequence[bytes]) -> tuple[bytes, ...]:
     """Encode the parts as numbered slices."""
-    return tuple(encode_slice(group, number, part) for number, part in enumerate(parts))
+    return tuple(encode_slice(log_id, number, part) for number, part in enumerate(parts))
 
 
-def decode_slices(group: GroupId, blocks: Sequence[bytes]) -> list[Any]:
+def decode_slices(log_id: LogId, blocks: Sequence[bytes]) -> list[Any]:
     """Decode the parts of a snapshot, in order."""
-    return [decode_slice(block, group, number) for number, block in enumerate(blocks)]
+    return [decode_slice(block, log_id, number) for number, block in enumerate(blocks)]
 
 
-def create_group(
-    store: ShardStore, group: GroupId, topic: str, partition: int, voters: tuple[Member, ...]
+def create_log(
+    store: ShardStore, log_id: LogId, topic: str, partition: int, voters: tuple[Member, ...]
 ) -> PartitionLog:
-    """Create and start a group."""
-    entry = ManifestEntry(group, topic, partition, voters)
+    """Create and start a log."""
+    entry = ManifestEntry(log_id, topic, partition, voters)
     store._check_new(entry)
-    store.prepare_groups((entry,))
-    return store.start_group(entry)
+    store.prepare_logs((entry,))
+    return store.start_log(entry)
 
 
-def save_snapshot(store: ShardStore, group: GroupId, index: LogIndex, body: Any) -> None:
+def save_snapshot(store: ShardStore, log_id: LogId, index: LogIndex, body: Any) -> None:
     """Write a snapshot at this index, put it in place and sync it."""
-    ticket = store.begin_snapshot(group, index, body)
+    ticket = store.begin_snapshot(log_id, index, body)
     if store.write_snapshot(ticket, ()) and store.put_snapshot(ticket):
         store.sync_snapshot(ticket)
 
 
 def open_store(
     disk: Disk, shard: int = 0, *, limits: StoreLimits = SMALL, node_dir: str = NODE
-) -> tuple[ShardStore, dict[GroupId, RecoveredGroup]]:
-    """Recover a store; return it and its groups."""
+) -> tuple[ShardStore, dict[LogId, RecoveredLog]]:
+    """Recover a store; return it and its logs."""
     store = ShardStore(disk, node_dir, shard, clock_ms=lambda: 0, limits=limits)
-    return store, {found.entry.group: found for found in store.recover()}
+    return store, {found.entry.log_id: found for found in store.recover()}
 
 
-def commit_round(store: ShardStore) -> dict[GroupId, LogIndex]:
+def commit_round(store: ShardStore) -> dict[LogId, LogIndex]:
     """Write, sync and end one round."""
     current = store.begin_round()
     assert current is not None
@@ -206,8 +206,8 @@ def joined(frames: Sequence[bytes]) -> bytes:
     return b"".join(frames)
 
 
-def install(store: ShardStore, group: GroupId, begin: LogPoint, body: Any) -> None:
+def install(store: ShardStore, log_id: LogId, begin: LogPoint, body: Any) -> None:
     """Replace a log with a snapshot of one slice."""
-    ticket = store.begin_install(group, begin, body)
-    assert store.write_snapshot(ticket, slices_of(group, [b"a slice"]))
+    ticket = store.begin_install(log_id, begin, body)
+    assert store.write_snapshot(ticket, slices_of(log_id, [b"a slice"]))
     store.install(ticket)

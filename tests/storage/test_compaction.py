@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pytest
 
 from aegis_cluster.errors import CorruptRecord
-from aegis_cluster.ids import GroupId, RecordOffset
+from aegis_cluster.ids import LogId, RecordOffset
 from aegis_cluster.storage.compaction import segments as compaction
 from aegis_cluster.storage.compaction.job import (
     CompactionJob,
@@ -45,7 +45,7 @@ from tests.storage.support import (
     VOTERS,
     after,
     commit_round,
-    create_group,
+    create_log,
     data_frame,
     new_disk,
     open_store,
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.wire.frame import FrameHeader
 
-GROUP = GroupId(0)
+LOG_ID = LogId(0)
 DIRECTORY = f"{NODE}/partitions/t-0-g0"
 LIMITS = replace(SMALL, tail_cache_bytes=1)
 """The tail cache is so small that all reads go to the files."""
@@ -83,7 +83,7 @@ class Writer:
     def __init__(self, store: ShardStore, rng: random.Random) -> None:
         self.store = store
         self.rng = rng
-        self.log = store.log(GROUP)
+        self.log = store.log(LOG_ID)
         self.open: set[int] = set()
         self.aborted: set[int] = set()
         """Offsets that readers never see."""
@@ -93,8 +93,8 @@ class Writer:
     def add(self, batch: bytes) -> RecordOffset:
         begin = self.log.end
         self._time += 1
-        frame = data_frame(GROUP, begin, payload=batch, time_ms=self._time)
-        self.store.append(GROUP, [frame])
+        frame = data_frame(LOG_ID, begin, payload=batch, time_ms=self._time)
+        self.store.append(LOG_ID, [frame])
         return begin.offset
 
     def records(self, producer: int = -1) -> None:
@@ -138,7 +138,7 @@ class Writer:
         elif chance < 0.35:
             self.records(rng.randrange(3))
         elif chance < 0.4:
-            self.store.append(GROUP, [plain_frame(GROUP, self.log.end, FrameKind.NOOP)])
+            self.store.append(LOG_ID, [plain_frame(LOG_ID, self.log.end, FrameKind.NOOP)])
         else:
             self.records()
         if rng.random() < 0.3:
@@ -149,13 +149,13 @@ def written(seed: int, steps: int = 120) -> tuple[SimulatedDisk, ShardStore, Wri
     """A log of many small segments, all of it covered by a checkpoint."""
     disk = new_disk()
     store, _ = open_store(disk, limits=LIMITS)
-    create_group(store, GROUP, "t", 0, VOTERS)
-    log = store.log(GROUP)
+    create_log(store, LOG_ID, "t", 0, VOTERS)
+    log = store.log(LOG_ID)
     log.roll_bytes = 1_500
     writer = Writer(store, random.Random(seed))
     for _ in range(steps):
         writer.step()
-    if store.staged_groups:
+    if store.staged_logs:
         commit_round(store)
     run_checkpoint(store)
     return disk, store, writer
@@ -185,7 +185,7 @@ def job_of(
 ) -> CompactionJob:
     below = stable_offset(log)
     return CompactionJob(
-        group=GROUP,
+        log_id=LOG_ID,
         directory=DIRECTORY,
         token="test",
         segments=segments_of(log, log.durable_index, below),
@@ -202,7 +202,7 @@ def job_of(
 
 def one_pass(store: ShardStore, job: CompactionJob) -> RecordOffset:
     """Compact as a shard does: write new files, then put them in place one by one."""
-    segments = {one.base_index: one for one in store.log(GROUP).segments}
+    segments = {one.base_index: one for one in store.log(LOG_ID).segments}
     assert decode_job(encode(job)) == job
     result = store.compact(job)
     assert decode_result(encode(result)) == result
@@ -217,7 +217,7 @@ def visible(log: PartitionLog, aborted: set[int]) -> dict[int, Seen]:
     found: dict[int, Seen] = {}
     point = log.begin
     for frame in read_all(log):
-        check_frame(GROUP, frame, previous_chain=point.chain)
+        check_frame(LOG_ID, frame, previous_chain=point.chain)
         assert first_index(frame, decode_header(frame)) == point.index + 1
         following = after(point, frame)
         header = decode_header(frame)
@@ -264,7 +264,7 @@ def check_kept(before: dict[int, Seen], now: dict[int, Seen], *, all_tombstones:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_compaction_keeps_the_records_that_a_reader_needs_at_their_offsets(seed: int) -> None:
     disk, store, writer = written(seed)
-    log = store.log(GROUP)
+    log = store.log(LOG_ID)
     before, old_markers, end = visible(log, writer.aborted), markers(log), log.end
     old_bytes = sum(one.end for one in log.segments)
     keys_max = writer.rng.choice([5, 1_000])
@@ -295,14 +295,14 @@ def test_compaction_keeps_the_records_that_a_reader_needs_at_their_offsets(seed:
             disk.remove(path)
     disk.restart()
     _, found = open_store(disk, limits=LIMITS)
-    assert found[GROUP].log.damage is None
-    assert visible(found[GROUP].log, writer.aborted) == stands
+    assert found[LOG_ID].log.damage is None
+    assert visible(found[LOG_ID].log, writer.aborted) == stands
 
 
 def test_compaction_waits_for_the_end_of_an_open_transaction() -> None:
     """The transaction may still abort, and then readers need the values that it would replace."""
     _, store, writer = written(5, steps=20)
-    log = store.log(GROUP)
+    log = store.log(LOG_ID)
     for producer in sorted(writer.open):
         writer.end(producer, commit=True)
     for _ in range(40):
@@ -323,7 +323,7 @@ def test_compaction_waits_for_the_end_of_an_open_transaction() -> None:
 
 def test_look_ups_by_offset_and_time_work_across_compacted_gaps() -> None:
     _, store, writer = written(3)
-    log = store.log(GROUP)
+    log = store.log(LOG_ID)
     one_pass(store, job_of(log))
     now = visible(log, writer.aborted)
     for offset in range(log.end_offset):
@@ -343,14 +343,14 @@ def test_look_ups_by_offset_and_time_work_across_compacted_gaps() -> None:
 def test_a_follower_can_copy_a_compacted_log_frame_by_frame() -> None:
     """A lagging follower receives the rewritten frames and ends with the same log."""
     _, store, writer = written(4)
-    log = store.log(GROUP)
+    log = store.log(LOG_ID)
     one_pass(store, job_of(log))
     behind, _ = open_store(new_disk(), limits=LIMITS)
-    create_group(behind, GROUP, "t", 0, VOTERS)
-    copy = behind.log(GROUP)
+    create_log(behind, LOG_ID, "t", 0, VOTERS)
+    copy = behind.log(LOG_ID)
     for frame in read_all(log):
-        check_frame(GROUP, frame, previous_chain=copy.last_chain)
-        behind.append(GROUP, [frame])
+        check_frame(LOG_ID, frame, previous_chain=copy.last_chain)
+        behind.append(LOG_ID, [frame])
     commit_round(behind)
     assert copy.end == log.end
     assert visible(copy, writer.aborted) == visible(log, writer.aborted)
@@ -358,7 +358,7 @@ def test_a_follower_can_copy_a_compacted_log_frame_by_frame() -> None:
 
 def test_inspection_reports_describe_compacted_segments(tmp_path: Path) -> None:
     disk, store, _ = written(3)
-    log = store.log(GROUP)
+    log = store.log(LOG_ID)
     one_pass(store, job_of(log))
     seen = 0
     for name in disk.list_dir(DIRECTORY):
@@ -398,7 +398,7 @@ def test_a_crash_at_any_step_leaves_each_segment_old_or_new(*, power_loss: bool)
     while not done:
         step += 1
         disk, store, writer = written(step % 5, steps=24)
-        log = store.log(GROUP)
+        log = store.log(LOG_ID)
         before = visible(log, writer.aborted)
         crash_at(disk, step)
         try:
@@ -412,16 +412,16 @@ def test_a_crash_at_any_step_leaves_each_segment_old_or_new(*, power_loss: bool)
         else:
             disk.restart()
         again, found = open_store(disk, limits=LIMITS)
-        assert found[GROUP].log.damage is None, f"step {step}"
-        check_kept(before, visible(found[GROUP].log, writer.aborted), all_tombstones=False)
+        assert found[LOG_ID].log.damage is None, f"step {step}"
+        check_kept(before, visible(found[LOG_ID].log, writer.aborted), all_tombstones=False)
         assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(".compact")]
-        one_pass(again, job_of(again.log(GROUP), tombstones_to=10_000))
-        check_kept(before, visible(again.log(GROUP), writer.aborted), all_tombstones=False)
+        one_pass(again, job_of(again.log(LOG_ID), tombstones_to=10_000))
+        check_kept(before, visible(again.log(LOG_ID), writer.aborted), all_tombstones=False)
 
 
 def test_compaction_on_a_full_disk_leaves_the_log_unchanged() -> None:
     disk, store, writer = written(1)
-    log = store.log(GROUP)
+    log = store.log(LOG_ID)
     before = visible(log, writer.aborted)
     disk.fail_next("write", ".compact", errno.ENOSPC)
     result = store.compact(job_of(log))
@@ -436,7 +436,7 @@ def test_compaction_with_little_space_takes_several_passes() -> None:
     """After the last pass the log equals one that was compacted in a single pass."""
     _, store, writer = written(1)
     _, other, _ = written(1)
-    log, whole = store.log(GROUP), other.log(GROUP)
+    log, whole = store.log(LOG_ID), other.log(LOG_ID)
     assert not store.compact(job_of(log, room_bytes=100)).has_room
     before = visible(log, writer.aborted)
     clean_to, passes = RecordOffset(0), 0
@@ -452,12 +452,12 @@ def test_compaction_with_little_space_takes_several_passes() -> None:
 
 def test_a_dropped_or_already_replaced_segment_is_not_replaced() -> None:
     disk, store, _ = written(2)
-    log = store.log(GROUP)
+    log = store.log(LOG_ID)
     job = job_of(log)
     segments = {one.base_index: one for one in log.segments}
     result = store.compact(job)
     first, second = result.rewritten[:2]
-    store.drop_before(GROUP, second.header.base_index)
+    store.drop_before(LOG_ID, second.header.base_index)
     assert not store.put_compacted(job, [segments[first.header.base_index]], first)
     assert store.put_compacted(job, [segments[second.header.base_index]], second)
     assert not store.put_compacted(job, [segments[second.header.base_index]], second)
@@ -480,7 +480,7 @@ def drops_markers(patch: pytest.MonkeyPatch) -> None:
         if header.kind is FrameKind.DATA and batch_header(payload).is_control:
             batch = with_records(bytes(payload), [])
             assert batch is not None
-            return rewrite_frame(GROUP, bytes(frame), batch), 1
+            return rewrite_frame(LOG_ID, bytes(frame), batch), 1
         return right(self, header, frame, **more)
 
     patch.setattr(compaction._Rewriting, "_left_of", left_of)

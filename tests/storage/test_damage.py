@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.errors import CorruptLog, InvariantBroken, StorageFailed
-from aegis_cluster.ids import GroupId, LogIndex, RecordOffset, Term
+from aegis_cluster.ids import LogId, LogIndex, RecordOffset, Term
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.files.marker import marker_path
 from aegis_cluster.storage.journal.checkpoint import decode_checkpoint
@@ -22,7 +22,7 @@ from tests.storage.support import (
     SMALL,
     VOTERS,
     commit_round,
-    create_group,
+    create_log,
     frames_after,
     install,
     new_disk,
@@ -38,26 +38,26 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.testing.simulator.disk import SimulatedDisk
 
-GROUP = GroupId(0)
+LOG_ID = LogId(0)
 LOG_DIR = f"{NODE}/partitions/t-0-g0"
 FIRST = f"{LOG_DIR}/{1:020}.log"
 
 
 def a_store(disk: SimulatedDisk) -> ShardStore:
     store, _ = open_store(disk)
-    create_group(store, GROUP, "t", 0, VOTERS)
+    create_log(store, LOG_ID, "t", 0, VOTERS)
     return store
 
 
 def append(store: ShardStore, count: int, *, size: int = 20) -> None:
-    log = store.log(GROUP)
-    store.append(GROUP, frames_after(log, count, size=size, term=max(1, log.last_term)))
+    log = store.log(LOG_ID)
+    store.append(LOG_ID, frames_after(log, count, size=size, term=max(1, log.last_term)))
 
 
 def damage_of(disk: SimulatedDisk) -> Damage:
     """Return the damage that a restart reports."""
     _, found = open_store(disk)
-    damage = found[GROUP].log.damage
+    damage = found[LOG_ID].log.damage
     assert damage is not None
     return damage
 
@@ -79,11 +79,11 @@ def test_a_corrupt_frame_below_the_watermark_is_reported_after_every_restart() -
     rotten = disk.files()[FIRST]
     for _ in range(2):  # it is reported again after every restart
         _, found = open_store(disk)
-        damage = found[GROUP].log.damage
+        damage = found[LOG_ID].log.damage
         assert damage is not None
-        assert (damage.group, damage.file) == (GROUP, FIRST)
+        assert (damage.log_id, damage.file) == (LOG_ID, FIRST)
         assert 1 <= damage.index <= 10
-        assert found[GROUP].log.last_index == damage.index - 1
+        assert found[LOG_ID].log.last_index == damage.index - 1
         assert disk.files()[FIRST] == rotten
         disk.restart()
 
@@ -92,17 +92,17 @@ def test_a_damaged_log_can_be_read_up_to_the_damage_but_not_written() -> None:
     disk = synced_by_checkpoint(4)
     disk.flip_bit(FIRST, len(disk.files()[FIRST]) - 1)
     store, found = open_store(disk)
-    log = found[GROUP].log
+    log = found[LOG_ID].log
     assert len(read_all(log)) == 3
     with pytest.raises(InvariantBroken):
-        store.append(GROUP, frames_after(log, 1))
-    store.set_hard_state(GROUP, HardState(Term(9), None))
+        store.append(LOG_ID, frames_after(log, 1))
+    store.set_hard_state(LOG_ID, HardState(Term(9), None))
     commit_round(store)
     run_checkpoint(store)
     disk.restart()
     _, found = open_store(disk)
-    assert found[GROUP].log.damage is not None
-    assert found[GROUP].hard_state.term == 9
+    assert found[LOG_ID].log.damage is not None
+    assert found[LOG_ID].hard_state.term == 9
 
 
 def test_a_corrupt_frame_above_the_watermark_is_cut_with_its_successors() -> None:
@@ -111,13 +111,13 @@ def test_a_corrupt_frame_above_the_watermark_is_cut_with_its_successors() -> Non
     append(store, 5, size=3_000)  # bypasses the journal and is never reported as durable
     current = store.begin_round()
     assert current is not None
-    assert current.direct == {GROUP}
+    assert current.direct == {LOG_ID}
     disk.restart()
     disk.flip_bit(FIRST, len(disk.files()[FIRST]) - 5_000)
     _, found = open_store(disk)
-    assert found[GROUP].log.damage is None
-    assert 10 <= found[GROUP].log.last_index < 15
-    assert found[GROUP].log.durable_index == found[GROUP].log.last_index
+    assert found[LOG_ID].log.damage is None
+    assert 10 <= found[LOG_ID].log.last_index < 15
+    assert found[LOG_ID].log.durable_index == found[LOG_ID].log.last_index
 
 
 def test_a_corrupt_frame_that_a_later_round_declares_durable_is_damage() -> None:
@@ -130,7 +130,7 @@ def test_a_corrupt_frame_that_a_later_round_declares_durable_is_damage() -> None
     disk.restart()
     disk.flip_bit(FIRST, len(disk.files()[FIRST]) - 1_000)
     _, found = open_store(disk)
-    damage = found[GROUP].log.damage
+    damage = found[LOG_ID].log.damage
     assert damage is not None
     assert damage.index in (11, 12)
     salvaged = [path for path in disk.files() if "salvage" in path]
@@ -147,8 +147,8 @@ def test_a_corrupt_frame_is_restored_from_the_journal() -> None:
     disk.restart()
     disk.flip_bit(FIRST, 64 + 60)
     _, found = open_store(disk)
-    assert found[GROUP].log.damage is None
-    assert len(read_all(found[GROUP].log)) == 6
+    assert found[LOG_ID].log.damage is None
+    assert len(read_all(found[LOG_ID].log)) == 6
 
 
 @pytest.mark.parametrize("part", ["header", "missing", "short"])
@@ -165,10 +165,10 @@ def test_a_missing_short_or_corrupt_segment_is_damage(part: str) -> None:
         file = disk.open(path)
         file.truncate(file.size() - 10)
     _, found = open_store(disk)
-    damage = found[GROUP].log.damage
+    damage = found[LOG_ID].log.damage
     assert damage is not None
     assert 1 < damage.index <= 30
-    assert found[GROUP].log.last_index == damage.index - 1
+    assert found[LOG_ID].log.last_index == damage.index - 1
     assert set(names) - set(disk.list_dir(LOG_DIR)) <= {names[1]}
 
 
@@ -202,8 +202,8 @@ def test_a_corrupt_segment_header_above_the_checkpoint_is_restored(
     before = set(disk.list_dir(LOG_DIR))
     append(store, 40, size=900)
     commit_round(store)
-    last = store.log(GROUP).last_index
-    frames = read_all(store.log(GROUP))
+    last = store.log(LOG_ID).last_index
+    frames = read_all(store.log(LOG_ID))
     disk.restart()
     new = sorted(name for name in set(disk.list_dir(LOG_DIR)) - before if name.endswith(".log"))
     for name in new or [FIRST.rpartition("/")[2]]:
@@ -215,9 +215,9 @@ def test_a_corrupt_segment_header_above_the_checkpoint_is_restored(
             disk.flip_bit(path, bad)
     for _ in range(2):  # the second recovery finds an intact log
         _, found = open_store(disk)
-        assert found[GROUP].log.damage is None
-        assert found[GROUP].log.last_index == last
-        assert read_all(found[GROUP].log) == frames
+        assert found[LOG_ID].log.damage is None
+        assert found[LOG_ID].log.last_index == last
+        assert read_all(found[LOG_ID].log) == frames
         disk.restart()
 
 
@@ -225,8 +225,8 @@ def test_a_missing_partition_directory_is_damage() -> None:
     disk = synced_by_checkpoint()
     disk.rename(LOG_DIR, f"{NODE}/elsewhere")
     _, found = open_store(disk)
-    assert found[GROUP].log.damage is not None
-    assert found[GROUP].log.last_index == 0
+    assert found[LOG_ID].log.damage is not None
+    assert found[LOG_ID].log.last_index == 0
 
 
 def test_a_segment_with_older_content_is_damage() -> None:
@@ -237,8 +237,8 @@ def test_a_segment_with_older_content_is_damage() -> None:
     commit_round(store)
     run_checkpoint(store)
     old = disk.files()[FIRST]
-    store.truncate(GROUP, LogIndex(4))
-    store.append(GROUP, frames_after(store.log(GROUP), 2, term=2))
+    store.truncate(LOG_ID, LogIndex(4))
+    store.append(LOG_ID, frames_after(store.log(LOG_ID), 2, term=2))
     commit_round(store)
     run_checkpoint(store)
     disk.restart()
@@ -252,21 +252,21 @@ def test_a_corrupt_index_loses_no_frame() -> None:
         if name.endswith(".index"):
             disk.flip_bit(f"{LOG_DIR}/{name}", 70)
     _, found = open_store(disk)
-    assert found[GROUP].log.damage is None
-    assert len(read_all(found[GROUP].log)) == 30
-    assert found[GROUP].log.term_runs() == [(1, 1)]
+    assert found[LOG_ID].log.damage is None
+    assert len(read_all(found[LOG_ID].log)) == 30
+    assert found[LOG_ID].log.term_runs() == [(1, 1)]
 
 
 def test_a_read_detects_a_corrupt_frame_in_a_sealed_segment() -> None:
     disk = synced_by_checkpoint(30, size=900)
     disk.flip_bit(FIRST, 2_000)
     _, found = open_store(disk)
-    log = found[GROUP].log
-    assert found[GROUP].log.damage is None
+    log = found[LOG_ID].log
+    assert found[LOG_ID].log.damage is None
     with pytest.raises(CorruptLog) as caught:
         read_all(log)
     assert caught.value.details["file"] == FIRST
-    assert caught.value.details["group"] == GROUP
+    assert caught.value.details["group"] == LOG_ID
 
 
 @pytest.mark.parametrize("index", [1, 2, 4])
@@ -274,7 +274,7 @@ def test_a_read_of_one_frame_detects_its_corrupt_chain_value(index: int) -> None
     """The checksum of a frame does not cover its chain value."""
     disk = synced_by_checkpoint(30, size=900)
     _, found = open_store(disk)
-    log = found[GROUP].log
+    log = found[LOG_ID].log
     place = HEADER_BYTES
     for before in range(1, index):
         place += len(log.read(LogIndex(before), LogIndex(before), 1).data)
@@ -282,7 +282,7 @@ def test_a_read_of_one_frame_detects_its_corrupt_chain_value(index: int) -> None
     disk.flip_bit(FIRST, place + 42)
     _, found = open_store(disk)
     with pytest.raises(CorruptLog):
-        found[GROUP].log.read(LogIndex(index), LogIndex(index), 1)
+        found[LOG_ID].log.read(LogIndex(index), LogIndex(index), 1)
 
 
 def test_a_corrupt_durable_journal_round_is_damage() -> None:
@@ -314,8 +314,8 @@ def test_a_torn_last_journal_round_is_not_damage() -> None:
     disk.flip_bit(journal, end - 3)
     disk.flip_bit(FIRST, len(disk.files()[FIRST]) - 3)
     _, found = open_store(disk)
-    assert found[GROUP].log.damage is None
-    assert found[GROUP].log.last_index == 5
+    assert found[LOG_ID].log.damage is None
+    assert found[LOG_ID].log.last_index == 5
 
 
 @pytest.mark.parametrize("slot", ["checkpoint-a", "checkpoint-b"])
@@ -326,12 +326,12 @@ def test_one_corrupt_checkpoint_slot_loses_nothing(slot: str) -> None:
     store, _ = open_store(disk)
     for _ in range(2):  # one checkpoint for each slot
         append(store, 3)
-        store.set_hard_state(GROUP, HardState(Term(store.log(GROUP).last_index), None))
+        store.set_hard_state(LOG_ID, HardState(Term(store.log(LOG_ID).last_index), None))
         commit_round(store)
         run_checkpoint(store)
     append(store, 2)
     commit_round(store)
-    frames = read_all(store.log(GROUP))
+    frames = read_all(store.log(LOG_ID))
     disk.crash(random.Random(0))
     path = f"{NODE}/shards/0/{slot}"
     decode_checkpoint(disk.files()[path])  # the slot was valid
@@ -339,9 +339,9 @@ def test_one_corrupt_checkpoint_slot_loses_nothing(slot: str) -> None:
     with pytest.raises(CorruptLog):
         decode_checkpoint(disk.files()[path])
     _, found = open_store(disk)
-    assert found[GROUP].log.damage is None
-    assert found[GROUP].hard_state.term == 16
-    assert read_all(found[GROUP].log) == frames
+    assert found[LOG_ID].log.damage is None
+    assert found[LOG_ID].hard_state.term == 16
+    assert read_all(found[LOG_ID].log) == frames
     assert len(frames) == 18
 
 
@@ -357,18 +357,18 @@ def test_two_corrupt_checkpoint_slots_are_damage() -> None:
     assert "t-0-g0" in disk.list_dir(f"{NODE}/partitions")
 
 
-def test_a_corrupt_manifest_is_damage_of_its_group() -> None:
+def test_a_corrupt_manifest_is_damage_of_its_log() -> None:
     disk = synced_by_checkpoint()
     disk.flip_bit(f"{NODE}/manifest/{0:020}", 45)
     _, found = open_store(disk)
-    assert found[GROUP].log.damage is not None
-    assert found[GROUP].entry.topic == "t"
+    assert found[LOG_ID].log.damage is not None
+    assert found[LOG_ID].entry.topic == "t"
 
 
-def test_a_missing_manifest_is_damage_if_a_checkpoint_contains_the_group() -> None:
-    """Otherwise the group would start again as a replica that has never acknowledged an entry."""
+def test_a_missing_manifest_is_damage_if_a_checkpoint_contains_the_log() -> None:
+    """Otherwise the log would start again as a replica that has never acknowledged an entry."""
     disk = synced_by_checkpoint()
-    disk.remove(f"{NODE}/manifest/{GROUP:020}")
+    disk.remove(f"{NODE}/manifest/{LOG_ID:020}")
     damage = damage_of(disk)
     assert "manifest" in damage.file
     assert damage.reason == "it is missing"
@@ -380,7 +380,7 @@ def test_an_unknown_partition_directory_is_quarantined() -> None:
     disk.make_dir(f"{NODE}/partitions/ghost-0-g7")
     disk.make_dir(f"{NODE}/partitions/lost+found")
     _, found = open_store(disk)
-    assert list(found) == [GROUP]
+    assert list(found) == [LOG_ID]
     assert disk.list_dir(f"{NODE}/quarantine") == ["000000-ghost-0-g7"]
 
 
@@ -388,16 +388,16 @@ def test_an_installed_snapshot_repairs_a_damaged_log() -> None:
     disk = synced_by_checkpoint()
     disk.flip_bit(FIRST, len(disk.files()[FIRST]) - 10)
     store, found = open_store(disk)
-    assert found[GROUP].log.damage is not None
-    install(store, GROUP, LogPoint(LogIndex(20), Term(3), b"12345678", RecordOffset(40)), {"a": 1})
+    assert found[LOG_ID].log.damage is not None
+    install(store, LOG_ID, LogPoint(LogIndex(20), Term(3), b"12345678", RecordOffset(40)), {"a": 1})
     append(store, 2)
     commit_round(store)
     run_checkpoint(store)
     disk.crash(random.Random(0))
     _, found = open_store(disk)
-    assert found[GROUP].log.damage is None
-    assert (found[GROUP].snapshot.at, found[GROUP].snapshot.body) == (20, {"a": 1})
-    log = found[GROUP].log
+    assert found[LOG_ID].log.damage is None
+    assert (found[LOG_ID].snapshot.at, found[LOG_ID].snapshot.body) == (20, {"a": 1})
+    log = found[LOG_ID].log
     assert (log.first_index, log.last_index, log.end_offset) == (21, 22, 42)
 
 
@@ -406,12 +406,12 @@ def test_a_corrupt_snapshot_is_ignored_if_the_log_is_complete() -> None:
     store = a_store(disk)
     append(store, 3)
     commit_round(store)
-    save_snapshot(store, GROUP, LogIndex(2), "fold")
+    save_snapshot(store, LOG_ID, LogIndex(2), "fold")
     disk.restart()
     disk.flip_bit(f"{LOG_DIR}/snapshot", 60)
     _, found = open_store(disk)
-    assert found[GROUP].log.damage is None
-    assert found[GROUP].snapshot is None
+    assert found[LOG_ID].log.damage is None
+    assert found[LOG_ID].snapshot is None
 
 
 def test_a_corrupt_disk_failure_marker_is_damage() -> None:
@@ -435,12 +435,12 @@ def test_an_unreadable_page_damages_only_the_log_that_contains_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A read error from the disk must not stop the whole shard."""
-    disk, node, other = RealDisk(), str(tmp_path), GroupId(1)
+    disk, node, other = RealDisk(), str(tmp_path), LogId(1)
     prepare_node_dir(disk, node, 1, limits=SMALL)
     store, _ = open_store(disk, node_dir=node)
-    for group in (GROUP, other):
-        log = create_group(store, group, "t", group, VOTERS)
-        store.append(group, frames_after(log, 6, size=1_000))
+    for log_id in (LOG_ID, other):
+        log = create_log(store, log_id, "t", log_id, VOTERS)
+        store.append(log_id, frames_after(log, 6, size=1_000))
     commit_round(store)
     run_checkpoint(store)
     bad = os.stat(f"{node}/partitions/t-0-g0/{1:020}.log").st_ino
@@ -456,9 +456,9 @@ def test_an_unreadable_page_damages_only_the_log_that_contains_it(
 
     monkeypatch.setattr(os, "pread", pread)
     with pytest.raises(CorruptLog, match="damaged"):
-        store.log(GROUP).plan_read(LogIndex(1), LogIndex(6), 10_000).read()
+        store.log(LOG_ID).plan_read(LogIndex(1), LogIndex(6), 10_000).read()
     store.close()
     _, found = open_store(disk, node_dir=node)
-    assert found[GROUP].log.damage is not None
+    assert found[LOG_ID].log.damage is not None
     assert found[other].log.damage is None
     assert len(read_all(found[other].log)) == 6

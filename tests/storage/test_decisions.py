@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.ids import GroupId, LogIndex, RecordOffset, Term
-from aegis_cluster.storage.journal.checkpoint import CheckpointState, GroupState
+from aegis_cluster.ids import LogId, LogIndex, RecordOffset, Term
+from aegis_cluster.storage.journal.checkpoint import CheckpointState, LogState
 from aegis_cluster.storage.journal.journal import Claim, FoundRound, RoundBuilder, scan_journal
 from aegis_cluster.storage.journal.replay import JournalFindings, choose_rounds, replay
-from aegis_cluster.storage.journal.sync_plan import GroupWork, sync_plan
+from aegis_cluster.storage.journal.sync_plan import LogWork, sync_plan
 from aegis_cluster.storage.types import LOG_BEGIN, HardState, LogPoint, StoreLimits
 from tests.storage.support import VOTERS, after, data_frame
 
-GROUP = GroupId(3)
-LIMITS = StoreLimits(direct_group_bytes=100, direct_groups=2)
+LOG_ID = LogId(3)
+LIMITS = StoreLimits(direct_log_bytes=100, direct_logs=2)
 
 
 @pytest.mark.parametrize(
@@ -28,15 +28,15 @@ LIMITS = StoreLimits(direct_group_bytes=100, direct_groups=2)
         ([(2, 100, False), (1, 100, False), (3, 100, False)], {1, 2}),
     ],
 )
-def test_the_sync_plan_writes_large_groups_past_the_journal(
+def test_the_sync_plan_writes_large_logs_past_the_journal(
     work: list[tuple[int, int, bool]], direct: set[int]
 ) -> None:
-    plan = sync_plan([GroupWork(GroupId(one), size, forced) for one, size, forced in work], LIMITS)
+    plan = sync_plan([LogWork(LogId(one), size, forced) for one, size, forced in work], LIMITS)
     assert plan == direct
 
 
 def checkpoint(last_round: int = 10, *, durable: LogPoint = LOG_BEGIN) -> CheckpointState:
-    state = GroupState(GROUP, HardState(Term(1), None), durable, LogIndex(1), LogIndex(0))
+    state = LogState(LOG_ID, HardState(Term(1), None), durable, LogIndex(1), LogIndex(0))
     return CheckpointState(1, 0, 1, 5, last_round, (state,))
 
 
@@ -98,7 +98,7 @@ def fold(*builders: RoundBuilder, synced: int = 0) -> JournalFindings:
 def frames(count: int, *, term: int = 1, start: LogPoint = LOG_BEGIN) -> list[bytes]:
     point, made = start, []
     for _ in range(count):
-        made.append(data_frame(GROUP, point, term=term))
+        made.append(data_frame(LOG_ID, point, term=term))
         point = after(point, made[-1])
     return made
 
@@ -106,39 +106,39 @@ def frames(count: int, *, term: int = 1, start: LogPoint = LOG_BEGIN) -> list[by
 def test_a_replayed_truncation_removes_frames_and_lowers_the_watermark() -> None:
     first, second, third = RoundBuilder(), RoundBuilder(), RoundBuilder()
     made = frames(4)
-    first.add_frames(GROUP, LogIndex(1), made)
-    second.add_truncate(GROUP, LogIndex(3))
-    group = replay(fold(first, second, synced=12), checkpoint())[GROUP]
-    assert sorted(group.frames) == [1, 2]
-    assert (group.durable, group.lowest_cut, group.open_cut) == (2, 3, 3)
+    first.add_frames(LOG_ID, LogIndex(1), made)
+    second.add_truncate(LOG_ID, LogIndex(3))
+    log_id = replay(fold(first, second, synced=12), checkpoint())[LOG_ID]
+    assert sorted(log_id.frames) == [1, 2]
+    assert (log_id.durable, log_id.lowest_cut, log_id.open_cut) == (2, 3, 3)
     replaced = frames(1, term=2, start=after(after(LOG_BEGIN, made[0]), made[1]))
-    third.add_frames(GROUP, LogIndex(3), replaced)
-    group = replay(fold(first, second, third, synced=12), checkpoint())[GROUP]
-    assert bytes(group.frames[3]) == replaced[0]
-    assert (group.durable, group.lowest_cut, group.open_cut) == (2, 3, None)
+    third.add_frames(LOG_ID, LogIndex(3), replaced)
+    log_id = replay(fold(first, second, third, synced=12), checkpoint())[LOG_ID]
+    assert bytes(log_id.frames[3]) == replaced[0]
+    assert (log_id.durable, log_id.lowest_cut, log_id.open_cut) == (2, 3, None)
 
 
 def test_only_synced_rounds_raise_the_watermark() -> None:
-    first, second = RoundBuilder(), RoundBuilder([Claim(GROUP, LogIndex(9))])
-    first.add_frames(GROUP, LogIndex(1), frames(4))
-    assert replay(fold(first, synced=10), checkpoint())[GROUP].durable == 0
-    assert replay(fold(first, synced=11), checkpoint())[GROUP].durable == 4
-    assert replay(fold(first, second, synced=11), checkpoint())[GROUP].durable == 9
+    first, second = RoundBuilder(), RoundBuilder([Claim(LOG_ID, LogIndex(9))])
+    first.add_frames(LOG_ID, LogIndex(1), frames(4))
+    assert replay(fold(first, synced=10), checkpoint())[LOG_ID].durable == 0
+    assert replay(fold(first, synced=11), checkpoint())[LOG_ID].durable == 4
+    assert replay(fold(first, second, synced=11), checkpoint())[LOG_ID].durable == 9
 
 
 def test_replay_keeps_the_hard_state_with_the_highest_term() -> None:
     first, second = RoundBuilder(), RoundBuilder()
-    first.add_hard_state(GROUP, HardState(Term(4), VOTERS[0]))
-    second.add_hard_state(GROUP, HardState(Term(3), VOTERS[1]))
-    assert replay(fold(first, second), checkpoint())[GROUP].hard_state == (4, VOTERS[0])
+    first.add_hard_state(LOG_ID, HardState(Term(4), VOTERS[0]))
+    second.add_hard_state(LOG_ID, HardState(Term(3), VOTERS[1]))
+    assert replay(fold(first, second), checkpoint())[LOG_ID].hard_state == (4, VOTERS[0])
 
 
 def test_a_replayed_reset_discards_earlier_frames_and_truncations() -> None:
     first, second = RoundBuilder(), RoundBuilder()
     begin = LogPoint(LogIndex(50), Term(3), b"chain.50", RecordOffset(80))
-    first.add_frames(GROUP, LogIndex(1), frames(4))
-    first.add_truncate(GROUP, LogIndex(2))
-    second.add_reset(GROUP, begin)
-    group = replay(fold(first, second, synced=12), checkpoint())[GROUP]
-    assert (group.reset, group.durable) == (begin, 50)
-    assert (group.frames, group.lowest_cut, group.open_cut) == ({}, None, None)
+    first.add_frames(LOG_ID, LogIndex(1), frames(4))
+    first.add_truncate(LOG_ID, LogIndex(2))
+    second.add_reset(LOG_ID, begin)
+    log_id = replay(fold(first, second, synced=12), checkpoint())[LOG_ID]
+    assert (log_id.reset, log_id.durable) == (begin, 50)
+    assert (log_id.frames, log_id.lowest_cut, log_id.open_cut) == ({}, None, None)

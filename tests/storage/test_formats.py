@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.errors import CorruptLog
-from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, RecordOffset, Term
+from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, RecordOffset, Term
 from aegis_cluster.storage.files.checked_file import decode_checked, encode_checked, read_checked
 from aegis_cluster.storage.files.checked_file import write_checked as write_file
 from aegis_cluster.storage.files.manifest import ManifestEntry, read_manifest, write_manifest
@@ -21,8 +21,8 @@ from aegis_cluster.storage.files.marker import Marker, marker_path, read_marker,
 from aegis_cluster.storage.files.snapshot import SNAPSHOT_NAME, read_snapshot
 from aegis_cluster.storage.journal.checkpoint import (
     CheckpointState,
-    GroupState,
     LastSegment,
+    LogState,
     decode_checkpoint,
     encode_checkpoint,
 )
@@ -60,9 +60,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 GOLDEN = Path(__file__).parent.parent / "data" / "golden" / "storage"
-GROUP = GroupId(7)
+LOG_ID = LogId(7)
 POINT = LogPoint(LogIndex(41), Term(3), b"chain..3", RecordOffset(120))
-ENTRY = ManifestEntry(GROUP, "orders", 2, (Member(NodeId(1), "one"), Member(NodeId(2), "two")))
+ENTRY = ManifestEntry(LOG_ID, "orders", 2, (Member(NodeId(1), "one"), Member(NodeId(2), "two")))
 ENTRIES = [
     IndexEntry(LogIndex(42), RecordOffset(120), NO_TIME, 64, Term(3), b"chain..3"),
     IndexEntry(LogIndex(50), RecordOffset(140), 1_700_000_000_000, 70_000, Term(4), b"chain.50"),
@@ -75,8 +75,8 @@ CHECKPOINT = CheckpointState(
     5,
     77,
     (
-        GroupState(
-            GROUP,
+        LogState(
+            LOG_ID,
             HardState(Term(4), Member(NodeId(2), "two")),
             POINT,
             LogIndex(12),
@@ -84,27 +84,27 @@ CHECKPOINT = CheckpointState(
             ((LogIndex(20), RecordOffset(30)),),
             LastSegment(LogIndex(41), LogIndex(12), 4_096),
         ),
-        GroupState(
-            GroupId(9),
+        LogState(
+            LogId(9),
             HardState(Term(0), None),
             LOG_BEGIN,
             LogIndex(1),
             LogIndex(0),
             last=LastSegment(LogIndex(5)),
-            damage=Damage(GroupId(9), LogIndex(3), "a.log", 99, "frame checksum"),
+            damage=Damage(LogId(9), LogIndex(3), "a.log", 99, "frame checksum"),
         ),
     ),
 )
-MARKER = Marker(12, {GROUP: LogIndex(41)}, "fsync failed")
+MARKER = Marker(12, {LOG_ID: LogIndex(41)}, "fsync failed")
 
 
 def segment() -> bytes:
-    return encode_segment_header(SegmentHeader(GROUP, POINT)) + data_frame(GROUP, POINT, term=3)
+    return encode_segment_header(SegmentHeader(LOG_ID, POINT)) + data_frame(LOG_ID, POINT, term=3)
 
 
 def index() -> bytes:
     disk = SimulatedDisk()
-    built = SparseIndex(GROUP, LogIndex(42))
+    built = SparseIndex(LOG_ID, LogIndex(42))
     for entry in ENTRIES:
         built.add(entry)
     built.save(lambda: disk.open("/index", create=True))
@@ -113,13 +113,13 @@ def index() -> bytes:
 
 def journal() -> bytes:
     """Return two journal rounds of one generation."""
-    first = RoundBuilder([Claim(GROUP, LogIndex(41))])
-    first.add_frames(GROUP, LogIndex(42), [data_frame(GROUP, POINT, term=3)])
-    first.add_truncate(GROUP, LogIndex(40))
+    first = RoundBuilder([Claim(LOG_ID, LogIndex(41))])
+    first.add_frames(LOG_ID, LogIndex(42), [data_frame(LOG_ID, POINT, term=3)])
+    first.add_truncate(LOG_ID, LogIndex(40))
     second = RoundBuilder()
-    second.add_hard_state(GROUP, HardState(Term(4), Member(NodeId(2), "two")))
-    second.add_hard_state(GroupId(8), HardState(Term(1), None))
-    second.add_reset(GroupId(8), POINT)
+    second.add_hard_state(LOG_ID, HardState(Term(4), Member(NodeId(2), "two")))
+    second.add_hard_state(LogId(8), HardState(Term(1), None))
+    second.add_reset(LogId(8), POINT)
     parts = first.encode(generation=5, number=78, synced_up_to=77)
     parts += second.encode(generation=5, number=79, synced_up_to=78)
     return b"".join(parts)
@@ -138,14 +138,14 @@ def manifest() -> bytes:
 
 
 SLICED = Snapshot(
-    POINT, {"open": [1, 2]}, installed=True, slices=slices_of(GROUP, [b"one", b"another"])
+    POINT, {"open": [1, 2]}, installed=True, slices=slices_of(LOG_ID, [b"one", b"another"])
 )
 
 
 def snapshot() -> bytes:
     return from_disk(
         f"{NODE}/log/{SNAPSHOT_NAME}",
-        lambda disk: write_snapshot(disk, f"{NODE}/log", GROUP, SLICED),
+        lambda disk: write_snapshot(disk, f"{NODE}/log", LOG_ID, SLICED),
     )
 
 
@@ -183,12 +183,12 @@ def test_written_files_equal_the_golden_files(name: str) -> None:
 
 def test_golden_segment() -> None:
     data = golden("segment-v1.log")
-    assert decode_segment_header(data) == SegmentHeader(GROUP, POINT)
-    assert data[64:] == data_frame(GROUP, POINT, term=3)
+    assert decode_segment_header(data) == SegmentHeader(LOG_ID, POINT)
+    assert data[64:] == data_frame(LOG_ID, POINT, term=3)
 
 
 def test_golden_index() -> None:
-    found = load_index(GROUP, LogIndex(42), golden("sparse-index-v1.index"))
+    found = load_index(LOG_ID, LogIndex(42), golden("sparse-index-v1.index"))
     assert [found[place] for place in range(len(found))] == ENTRIES
     assert found.sealed
 
@@ -199,8 +199,8 @@ def test_golden_journal() -> None:
     assert second.position % SECTOR_BYTES == 0
     assert round_claims(first) == [(7, 41)]
     frames, cut = round_items(first)
-    assert (frames.type, frames.group, frames.number) == (ItemType.FRAMES, 7, 42)
-    assert bytes(frames.data) == data_frame(GROUP, POINT, term=3)
+    assert (frames.type, frames.log_id, frames.number) == (ItemType.FRAMES, 7, 42)
+    assert bytes(frames.data) == data_frame(LOG_ID, POINT, term=3)
     assert (cut.type, cut.number) == (ItemType.TRUNCATE, 40)
     vote, none, reset = round_items(second)
     assert item_hard_state(vote) == HardState(Term(4), Member(NodeId(2), "two"))
@@ -221,9 +221,9 @@ def test_golden_checked_files() -> None:
     assert read_manifest(on_disk(f"{NODE}/m", "manifest-v1"), f"{NODE}/m") == ENTRY
     disk = on_disk(f"{NODE}/{SNAPSHOT_NAME}", "snapshot-v1")
     with pytest.raises(CorruptLog, match="unknown version 1"):  # no release wrote this version
-        read_snapshot(disk, NODE, GROUP)
+        read_snapshot(disk, NODE, LOG_ID)
     disk = on_disk(f"{NODE}/{SNAPSHOT_NAME}", "snapshot-v2")
-    assert read_snapshot(disk, NODE, GROUP) == SLICED
+    assert read_snapshot(disk, NODE, LOG_ID) == SLICED
     assert read_marker(on_disk(marker_path(NODE), "damage-marker-v1"), NODE) == MARKER
 
 
@@ -233,7 +233,7 @@ def test_a_journal_that_ends_in_zeros_is_read_whole(zeros: int) -> None:
     file = disk.open("/journal", create=True)
     file.allocate(16 << 20)
     builder = RoundBuilder()
-    builder.add_frames(GROUP, LogIndex(1), [b"frame" + bytes(zeros)])
+    builder.add_frames(LOG_ID, LogIndex(1), [b"frame" + bytes(zeros)])
     places = [0, 5 << 20]
     for number, place in enumerate(places, start=1):
         parts = builder.encode(generation=5, number=number, synced_up_to=0)
@@ -276,7 +276,7 @@ def test_a_flipped_bit_never_yields_a_wrong_journal_round_or_index_entry() -> No
             assert one.body is None or bytes(one.body) == whole[one.header.number]
     data = golden("sparse-index-v1.index")
     for wrong in flipped(data):
-        found = load_index(GROUP, LogIndex(42), wrong)
+        found = load_index(LOG_ID, LogIndex(42), wrong)
         assert [found[place] for place in range(len(found))] == ENTRIES[: len(found)]
         assert len(found) < len(ENTRIES)
 

@@ -21,7 +21,7 @@ from tests.storage.support import (
     SMALL,
     VOTERS,
     commit_round,
-    create_group,
+    create_log,
     data_frame,
     new_disk,
     open_store,
@@ -31,8 +31,8 @@ from tests.storage.support import (
 )
 from tests.storage.test_compaction import (
     DIRECTORY,
-    GROUP,
     LIMITS,
+    LOG_ID,
     check_kept,
     crash_at,
     job_of,
@@ -45,7 +45,7 @@ SHRINKING = Shrinking(LogIndex(0), 6_000)
 
 
 def shrink(store, shrinking=SHRINKING, **options):
-    return one_pass(store, job_of(store.log(GROUP), shrinking=shrinking, **options))
+    return one_pass(store, job_of(store.log(LOG_ID), shrinking=shrinking, **options))
 
 
 def kinds(log):
@@ -56,14 +56,16 @@ def one_key(terms, times=None):
     """A log with a frame of one key for each term, in segments of three frames."""
     disk = new_disk()
     store, _ = open_store(disk, limits=LIMITS)
-    create_group(store, GROUP, "t", 0, VOTERS)
-    log = store.log(GROUP)
+    create_log(store, LOG_ID, "t", 0, VOTERS)
+    log = store.log(LOG_ID)
     log.roll_bytes = 450
     for term, time_ms in zip(terms, times or [1] * len(terms), strict=True):
         batch = encode_batch([(1, b"key", b"value", [])])
-        store.append(GROUP, [data_frame(GROUP, log.end, term=term, payload=batch, time_ms=time_ms)])
+        store.append(
+            LOG_ID, [data_frame(LOG_ID, log.end, term=term, payload=batch, time_ms=time_ms)]
+        )
         commit_round(store)
-    store.roll(GROUP)
+    store.roll(LOG_ID)
     run_checkpoint(store)
     return disk, store, log
 
@@ -71,7 +73,7 @@ def one_key(terms, times=None):
 @pytest.mark.parametrize("seed", range(5))
 def test_only_records_and_their_markers_are_left_in_few_files(seed):
     disk, store, writer = written(seed)
-    log = store.log(GROUP)
+    log = store.log(LOG_ID)
     before, count, end = visible(log, writer.aborted), len(log.segments), log.end
     clean_to, keys_max = 0, writer.rng.choice([5, 1_000])
     while (reached := shrink(store, clean_to=clean_to, keys_max=keys_max)) > clean_to:
@@ -101,13 +103,13 @@ def test_only_records_and_their_markers_are_left_in_few_files(seed):
             disk.remove(f"{DIRECTORY}/{name}")
     disk.restart()
     _, found = open_store(disk, limits=LIMITS)
-    assert found[GROUP].log.damage is None
-    assert visible(found[GROUP].log, writer.aborted) == now
+    assert found[LOG_ID].log.damage is None
+    assert visible(found[LOG_ID].log, writer.aborted) == now
 
 
 def test_every_index_offset_and_time_is_found():
     _, store, writer = written(3)
-    log = store.log(GROUP)
+    log = store.log(LOG_ID)
     shrink(store)
     now, frames = visible(log, writer.aborted), read_all(log)
     for index in range(1, log.last_index + 1):
@@ -115,8 +117,8 @@ def test_every_index_offset_and_time_is_found():
         assert log.read(LogIndex(index), LogIndex(index), 1).data == holder
     for offset in range(log.end_offset):
         read = log.read(log.index_of_offset(RecordOffset(offset)), log.last_index, 1)
-        frame = without_gaps(GROUP, read.data) if read.may_have_gaps else read.data
-        payload = frame_payload(frame, check_frame(GROUP, frame, previous_chain=None))
+        frame = without_gaps(LOG_ID, read.data) if read.may_have_gaps else read.data
+        payload = frame_payload(frame, check_frame(LOG_ID, frame, previous_chain=None))
         batch = batch_header(payload)
         assert batch.base_offset <= offset <= batch.base_offset + batch.last_offset_delta
         assert offset not in now or offset in [one.offset for one in decode_batch(payload)]
@@ -130,7 +132,7 @@ def test_a_crash_at_any_step_of_joining_leaves_a_whole_log(power_loss):
     while not is_done:
         step += 1
         disk, store, writer = written(2, steps=30)
-        before = visible(store.log(GROUP), writer.aborted)
+        before = visible(store.log(LOG_ID), writer.aborted)
         crash_at(disk, step)
         try:
             shrink(store, replace(SHRINKING, segment_bytes=2_000), tombstones_to=10_000)
@@ -141,40 +143,40 @@ def test_a_crash_at_any_step_of_joining_leaves_a_whole_log(power_loss):
         disk.before = lambda operation, path: None
         disk.crash(random.Random(step)) if power_loss else disk.restart()
         again, found = open_store(disk, limits=LIMITS)
-        log = found[GROUP].log
+        log = found[LOG_ID].log
         assert log.damage is None, f"step {step}"
         check_kept(before, visible(log, writer.aborted), all_tombstones=False)
         assert sum(name.endswith(".log") for name in disk.list_dir(DIRECTORY)) == len(log.segments)
         shrink(again, tombstones_to=10_000)
         check_kept(before, visible(log, writer.aborted), all_tombstones=False)
-    assert len(log.segments) < len(written(2, steps=30)[1].log(GROUP).segments)
+    assert len(log.segments) < len(written(2, steps=30)[1].log(LOG_ID).segments)
 
 
 @pytest.mark.parametrize("has", range(0, 60, 7))
 def test_a_log_that_ends_inside_a_gap_gets_the_rest_of_it(has):
     """From memory, from the journal after a loss of power, and from its segments."""
     _, store, writer = written(4, steps=80)
-    log = store.log(GROUP)
+    log = store.log(LOG_ID)
     old = read_all(log)[:has]
     shrink(store)
     disk = new_disk()
     behind, _ = open_store(disk, limits=SMALL)
-    create_group(behind, GROUP, "t", 0, VOTERS)
-    copy = behind.log(GROUP)
-    behind.append(GROUP, old)
+    create_log(behind, LOG_ID, "t", 0, VOTERS)
+    copy = behind.log(LOG_ID)
+    behind.append(LOG_ID, old)
     while copy.last_index < log.last_index:
         index = LogIndex(copy.last_index + 1)
         frame = log.read(index, log.last_index, 1).data
-        check_received(GROUP, frame, 0, index, copy.last_chain)
-        behind.append(GROUP, [frame])
+        check_received(LOG_ID, frame, 0, index, copy.last_chain)
+        behind.append(LOG_ID, [frame])
     wanted = visible(copy, writer.aborted)
     check_kept(wanted, visible(log, writer.aborted), all_tombstones=True)
     commit_round(behind)
     for seed in range(2):
         disk.crash(random.Random(seed))
         _, found = open_store(disk, limits=SMALL)
-        assert found[GROUP].log.end == log.end
-        assert visible(found[GROUP].log, writer.aborted) == wanted
+        assert found[LOG_ID].log.end == log.end
+        assert visible(found[LOG_ID].log, writer.aborted) == wanted
 
 
 def test_a_gap_has_one_term_unless_every_member_has_its_frames():
@@ -184,7 +186,7 @@ def test_a_gap_has_one_term_unless_every_member_has_its_frames():
     shrink(store, replace(SHRINKING, held=LogIndex(5)))
     assert [decode_header(one).index for one in read_all(log)] == [4, 6, 8, 9]
     disk.restart()
-    assert open_store(disk, limits=LIMITS)[1][GROUP].log.term_runs() == [(1, 2), (5, 3), (7, 4)]
+    assert open_store(disk, limits=LIMITS)[1][LOG_ID].log.term_runs() == [(1, 2), (5, 3), (7, 4)]
 
 
 def test_segments_that_retention_will_delete_keep_their_ages():
@@ -197,7 +199,7 @@ def test_segments_that_retention_will_delete_keep_their_ages():
 def test_a_pass_whose_segment_was_deleted_is_void():
     disk, store, log = one_key([1] * 9)
     job = job_of(log, shrinking=SHRINKING)
-    store.drop_before(GROUP, log.segments[1].base_index)
+    store.drop_before(LOG_ID, log.segments[1].base_index)
     run_checkpoint(store)
     assert store.compact(job).is_void
     assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(".compact")]
@@ -220,17 +222,17 @@ def test_a_gap_that_leaves_frames_out_is_refused():
     _, _, log = one_key([1] * 3)
     first, _, last = read_all(log)
     gap = Gap(LogIndex(2), decode_header(first).chain, RecordOffset(1), RecordOffset(3))
-    frame = encode_gap(GROUP, gap, decode_header(last))
+    frame = encode_gap(LOG_ID, gap, decode_header(last))
     for index, chain in ((1, None), (4, None), (2, bytes(8))):
         with pytest.raises(CorruptRecord):
-            check_received(GROUP, frame, 0, index, chain)
+            check_received(LOG_ID, frame, 0, index, chain)
 
 
 def test_a_client_gets_to_the_end_of_a_gap_of_any_length():
     _, _, log = one_key([1])
     last = decode_header(read_all(log)[0])
-    frames = [encode_gap(GROUP, Gap(LogIndex(1), bytes(8), 5, end), last) for end in (5, 2**40)]
-    (frame,) = split(without_gaps(GROUP, b"".join(frames)))
+    frames = [encode_gap(LOG_ID, Gap(LogIndex(1), bytes(8), 5, end), last) for end in (5, 2**40)]
+    (frame,) = split(without_gaps(LOG_ID, b"".join(frames)))
     payload = frame_payload(frame, decode_header(frame))
     assert batch_header(payload).base_offset + batch_header(payload).last_offset_delta == 2**40 - 1
     assert decode_batch(payload) == []
@@ -242,7 +244,7 @@ def test_reports_show_neither_a_loss_nor_the_rests_of_joined_segments(tmp_path):
     for name in disk.list_dir(DIRECTORY):
         (tmp_path / name).write_bytes(disk.files()[f"{DIRECTORY}/{name}"])
     assert len(list(tmp_path.glob("*.log"))) == 4
-    replica = lone_replica(store.recovered(GROUP).entry, str(tmp_path))
+    replica = lone_replica(store.recovered(LOG_ID).entry, str(tmp_path))
     report = inspect_replica(replica, frames=True)
     assert (report.state, report.records, len(report.segments)) == ("ok", 1, 2)
     assert (report.first_index, report.last_index, report.end_offset) == (1, 9, 9)

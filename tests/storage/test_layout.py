@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.errors import CorruptLog, StorageFailed
-from aegis_cluster.ids import GroupId, Term
+from aegis_cluster.ids import LogId, Term
 from aegis_cluster.storage.files.disk import remove_tree
 from aegis_cluster.storage.layout import read_layout
 from aegis_cluster.storage.node_dir import prepare_node_dir
@@ -22,7 +22,7 @@ from tests.storage.support import (
     SMALL,
     VOTERS,
     commit_round,
-    create_group,
+    create_log,
     frames_after,
     new_disk,
     open_store,
@@ -35,16 +35,16 @@ if TYPE_CHECKING:
 LAYOUT = f"{NODE}/shards/layout"
 
 
-def stored_in_shards(shards: int) -> tuple[SimulatedDisk, dict[GroupId, list[bytes]]]:
-    """Store one group in every shard, with its frames only in the journal."""
+def stored_in_shards(shards: int) -> tuple[SimulatedDisk, dict[LogId, list[bytes]]]:
+    """Store one log in every shard, with its frames only in the journal."""
     disk = new_disk(shards=shards)
-    frames: dict[GroupId, list[bytes]] = {}
+    frames: dict[LogId, list[bytes]] = {}
     for shard in range(shards):
         store, _ = open_store(disk, shard)
-        group = GroupId(shard)
-        frames[group] = frames_after(create_group(store, group, "t", shard, VOTERS), 3)
-        store.append(group, frames[group])
-        store.set_hard_state(group, HardState(Term(7), VOTERS[0]))
+        log_id = LogId(shard)
+        frames[log_id] = frames_after(create_log(store, log_id, "t", shard, VOTERS), 3)
+        store.append(log_id, frames[log_id])
+        store.set_hard_state(log_id, HardState(Term(7), VOTERS[0]))
         commit_round(store)
     disk.crash(random.Random(shards))
     return disk, frames
@@ -67,23 +67,23 @@ def test_a_lost_layout_file_is_restored_from_the_shard_directories(how: str, now
     lose(disk, LAYOUT, how)
     prepare_node_dir(disk, NODE, now, limits=SMALL)
     assert read_layout(disk, NODE) == now
-    seen: dict[GroupId, list[bytes]] = {}
+    seen: dict[LogId, list[bytes]] = {}
     for shard in range(now):
         _, found = open_store(disk, shard)
         assert all(one.hard_state == (7, VOTERS[0]) for one in found.values())
-        seen |= {group: read_all(one.log) for group, one in found.items()}
+        seen |= {log_id: read_all(one.log) for log_id, one in found.items()}
     assert seen == frames
 
 
-def test_a_lost_shard_directory_damages_only_its_own_groups() -> None:
+def test_a_lost_shard_directory_damages_only_its_own_logs() -> None:
     """The node still starts, and the other shard is intact."""
     disk, frames = stored_in_shards(2)
     remove_tree(disk, f"{NODE}/shards/1")
     prepare_node_dir(disk, NODE, 2, limits=SMALL)
     _, found = open_store(disk, 0)
-    assert read_all(found[GroupId(0)].log) == frames[GroupId(0)]
+    assert read_all(found[LogId(0)].log) == frames[LogId(0)]
     _, found = open_store(disk, 1)
-    assert found[GroupId(1)].log.damage is not None
+    assert found[LogId(1)].log.damage is not None
 
 
 @pytest.mark.parametrize("lost", ["shards/1", "shards"])

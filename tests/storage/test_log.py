@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
-from aegis_cluster.ids import GroupId, LogIndex, RecordOffset, Term
+from aegis_cluster.ids import LogId, LogIndex, RecordOffset, Term
 from aegis_cluster.limits import MIB
 from aegis_cluster.storage.files.shard_disk import ShardFile
 from aegis_cluster.storage.log.sparse_index import IndexEntry, SparseIndex
@@ -21,7 +21,7 @@ from tests.storage.support import (
     after,
     batch,
     commit_round,
-    create_group,
+    create_log,
     data_frame,
     frames_after,
     joined,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.testing.simulator.disk import SimulatedDisk
 
-GROUP = GroupId(0)
+LOG_ID = LogId(0)
 NO_CACHE = StoreLimits(
     segment_bytes=SMALL.segment_bytes,
     journal_bytes=SMALL.journal_bytes,
@@ -51,7 +51,7 @@ NO_CACHE = StoreLimits(
 def a_log(limits: StoreLimits = SMALL) -> tuple[SimulatedDisk, ShardStore, PartitionLog]:
     disk = new_disk()
     store, _ = open_store(disk, limits=limits)
-    return disk, store, create_group(store, GROUP, "t", 0, VOTERS)
+    return disk, store, create_log(store, LOG_ID, "t", 0, VOTERS)
 
 
 def mixed_frames(count: int) -> list[bytes]:
@@ -59,10 +59,10 @@ def mixed_frames(count: int) -> list[bytes]:
     point, frames = LOG_BEGIN, []
     for number in range(count):
         if number % 3 == 2:
-            frame = plain_frame(GROUP, point, FrameKind.NOOP, term=1 + number // 10)
+            frame = plain_frame(LOG_ID, point, FrameKind.NOOP, term=1 + number // 10)
         else:
             payload = batch(records=3, size=200, time=1_000 + 10 * number)
-            frame = data_frame(GROUP, point, term=1 + number // 10, payload=payload)
+            frame = data_frame(LOG_ID, point, term=1 + number // 10, payload=payload)
         frames.append(frame)
         point = after(point, frame)
     return frames
@@ -80,13 +80,13 @@ def points(frames: list[bytes]) -> list[LogPoint]:
 def test_every_look_up_agrees_with_a_list_of_frames(limits: StoreLimits, restarted: bool) -> None:
     disk, store, log = a_log(limits)
     frames = mixed_frames(60)
-    store.append(GROUP, frames)
+    store.append(LOG_ID, frames)
     commit_round(store)
     if restarted:
         run_checkpoint(store)
         disk.restart()
         _, found = open_store(disk, limits=limits)
-        log = found[GROUP].log
+        log = found[LOG_ID].log
     known = points(frames)
     assert len(log.segments) > 2
     for index in range(61):
@@ -105,7 +105,7 @@ def test_every_look_up_agrees_with_a_list_of_frames(limits: StoreLimits, restart
 def test_offset_of_time_finds_the_first_frame_that_is_late_enough(limits: StoreLimits) -> None:
     _, store, log = a_log(limits)
     frames = mixed_frames(60)
-    store.append(GROUP, frames)
+    store.append(LOG_ID, frames)
     commit_round(store)
     known = points(frames)
     data = [number for number in range(60) if number % 3 != 2]
@@ -118,7 +118,7 @@ def test_offset_of_time_finds_the_first_frame_that_is_late_enough(limits: StoreL
 def test_offset_of_time_works_when_timestamps_go_back() -> None:
     _, store, log = a_log()
     for time in (1_000, 5_000, 2_000, 3_000):
-        store.append(GROUP, frames_after(log, 1, time=time))
+        store.append(LOG_ID, frames_after(log, 1, time=time))
     commit_round(store)
     assert log.offset_of_time(2_500) == 1
     assert log.offset_of_time(6_000) is None
@@ -127,36 +127,36 @@ def test_offset_of_time_works_when_timestamps_go_back() -> None:
 
 def test_a_log_start_takes_effect_once_it_is_committed() -> None:
     disk, store, log = a_log()
-    store.append(GROUP, frames_after(log, 5))
-    store.append(GROUP, [plain_frame(GROUP, log.end, FrameKind.LOG_START)])
-    store.append(GROUP, frames_after(log, 2))
+    store.append(LOG_ID, frames_after(log, 5))
+    store.append(LOG_ID, [plain_frame(LOG_ID, log.end, FrameKind.LOG_START)])
+    store.append(LOG_ID, frames_after(log, 2))
     commit_round(store)
     assert log.log_start_offset == 0
-    store.note_commit(GROUP, LogIndex(5))
+    store.note_commit(LOG_ID, LogIndex(5))
     assert log.log_start_offset == 0
-    store.note_commit(GROUP, LogIndex(6))
+    store.note_commit(LOG_ID, LogIndex(6))
     assert log.log_start_offset == 5
     assert log.offset_of_time(0) == 5
     run_checkpoint(store)
     disk.restart()
     _, found = open_store(disk)
-    assert found[GROUP].log.log_start_offset == 5
+    assert found[LOG_ID].log.log_start_offset == 5
 
 
 def test_a_truncated_log_start_has_no_effect() -> None:
     _, store, log = a_log()
-    store.append(GROUP, frames_after(log, 2))
-    store.append(GROUP, [plain_frame(GROUP, log.end, FrameKind.LOG_START)])
-    store.truncate(GROUP, LogIndex(3))
-    store.append(GROUP, frames_after(log, 1, term=2))
-    store.note_commit(GROUP, LogIndex(3))
+    store.append(LOG_ID, frames_after(log, 2))
+    store.append(LOG_ID, [plain_frame(LOG_ID, log.end, FrameKind.LOG_START)])
+    store.truncate(LOG_ID, LogIndex(3))
+    store.append(LOG_ID, frames_after(log, 1, term=2))
+    store.note_commit(LOG_ID, LogIndex(3))
     assert log.log_start_offset == 0
 
 
 def test_a_read_returns_whole_frames_and_at_least_one() -> None:
     _, store, log = a_log(NO_CACHE)
     frames = frames_after(log, 4)
-    store.append(GROUP, frames)
+    store.append(LOG_ID, frames)
     commit_round(store)
     assert log.read_cached(LogIndex(1), LogIndex(4), 1 << 20) is None
     size = len(frames[0])
@@ -168,7 +168,7 @@ def test_a_read_returns_whole_frames_and_at_least_one() -> None:
 
 def test_a_read_outside_the_log_is_refused() -> None:
     _, store, log = a_log()
-    store.append(GROUP, frames_after(log, 2))
+    store.append(LOG_ID, frames_after(log, 2))
     for first, last in ((0, 1), (3, 3), (2, 1)):
         with pytest.raises(OffsetOutOfRange):
             log.read(LogIndex(first), LogIndex(last), 100)
@@ -179,11 +179,11 @@ def test_a_read_outside_the_log_is_refused() -> None:
 def test_a_planned_read_works_after_its_segment_is_deleted() -> None:
     disk, store, log = a_log(NO_CACHE)
     frames = frames_after(log, 40, size=900)
-    store.append(GROUP, frames)
+    store.append(LOG_ID, frames)
     commit_round(store)
     run_checkpoint(store)
     ticket = log.plan_read(LogIndex(2), LogIndex(3), 1 << 20)
-    store.drop_before(GROUP, LogIndex(30))
+    store.drop_before(LOG_ID, LogIndex(30))
     run_checkpoint(store)
     assert not disk.exists(ticket.segment.path)
     assert ticket.read().data == joined(frames[1:3])
@@ -192,11 +192,11 @@ def test_a_planned_read_works_after_its_segment_is_deleted() -> None:
 def test_a_read_planned_while_its_segment_is_dropped_is_out_of_range() -> None:
     """Other threads plan reads and may see the new list of segments before the new log start."""
     _, store, log = a_log(NO_CACHE)
-    store.append(GROUP, frames_after(log, 40, size=900))
+    store.append(LOG_ID, frames_after(log, 40, size=900))
     commit_round(store)
     run_checkpoint(store)
     begin = log.begin
-    store.drop_before(GROUP, LogIndex(30))
+    store.drop_before(LOG_ID, LogIndex(30))
     log.begin = begin
     with pytest.raises(OffsetOutOfRange):
         log.plan_read(LogIndex(1), LogIndex(3), 1 << 20)
@@ -207,15 +207,15 @@ def test_a_truncation_during_a_read_is_not_reported_as_damage(meanwhile: str) ->
     """New frames replace the old ones in the file, so later reads must not use old positions."""
     _, store, log = a_log(NO_CACHE)
     old = frames_after(log, 4, size=300)
-    store.append(GROUP, old)
+    store.append(LOG_ID, old)
     commit_round(store)
     log.read(LogIndex(1), LogIndex(2), 1 << 20)
     ticket = log.plan_read(LogIndex(3), LogIndex(4), 1 << 20)
     assert ticket.start == 3, "the read does not start where the last one ended"
 
     def cut() -> None:
-        store.truncate(GROUP, LogIndex(2))
-        store.append(GROUP, frames_after(log, 6, size=150, term=9))
+        store.truncate(LOG_ID, LogIndex(2))
+        store.append(LOG_ID, frames_after(log, 6, size=150, term=9))
         commit_round(store)
 
     class Cut:
@@ -245,7 +245,7 @@ def test_a_truncation_during_a_read_is_not_reported_as_damage(meanwhile: str) ->
 def cached(cache: TailCache, count: int) -> Tail:
     tail, point = Tail(), LOG_BEGIN
     for _ in range(count):
-        frame = data_frame(GROUP, point)
+        frame = data_frame(LOG_ID, point)
         meta = read_meta(frame, point.offset)
         cache.extend(tail, [frame], [meta])
         point = meta.after
@@ -254,7 +254,7 @@ def cached(cache: TailCache, count: int) -> Tail:
 
 
 def test_the_tail_cache_evicts_the_oldest_frame_of_all_logs_first() -> None:
-    cost = len(data_frame(GROUP, LOG_BEGIN)) + FRAME_OVERHEAD_BYTES
+    cost = len(data_frame(LOG_ID, LOG_BEGIN)) + FRAME_OVERHEAD_BYTES
     cache = TailCache(4 * cost)
     first, second = cached(cache, 3), cached(cache, 3)
     cache.trim()
@@ -279,7 +279,7 @@ def test_the_tail_cache_forgets_truncated_frames() -> None:
     cache = TailCache(1 << 30)
     tail = cached(cache, 1)
     for _ in range(3_000):
-        frame = data_frame(GROUP, after(LOG_BEGIN, data_frame(GROUP, LOG_BEGIN)))
+        frame = data_frame(LOG_ID, after(LOG_BEGIN, data_frame(LOG_ID, LOG_BEGIN)))
         cache.extend(tail, [frame], [read_meta(frame, RecordOffset(1))])
         cache.cut(tail, LogIndex(2))
     assert len(cache._by_age) < 2_100
@@ -290,7 +290,7 @@ def test_the_tail_cache_forgets_truncated_frames() -> None:
 
 
 def an_index(count: int) -> SparseIndex:
-    index = SparseIndex(GROUP, LogIndex(1))
+    index = SparseIndex(LOG_ID, LogIndex(1))
     for number in range(count):
         time = NO_TIME if number == 0 else 1_000 + number
         index.add(
@@ -337,7 +337,7 @@ def test_a_truncated_sparse_index_can_grow_and_be_saved_again() -> None:
 
 def test_only_a_few_sealed_segments_stay_open() -> None:
     _, store, log = a_log(NO_CACHE)
-    store.append(GROUP, frames_after(log, 60, size=900))
+    store.append(LOG_ID, frames_after(log, 60, size=900))
     commit_round(store)
     run_checkpoint(store)
     read_all(log)
@@ -345,24 +345,24 @@ def test_only_a_few_sealed_segments_stay_open() -> None:
     assert sum(1 for segment in log.segments if segment.handle is not None) <= 2
 
 
-def test_a_removed_group_keeps_no_file_open() -> None:
+def test_a_removed_log_keeps_no_file_open() -> None:
     """An open file keeps its disk space even after it was deleted."""
     _, store, log = a_log(NO_CACHE)
-    store.append(GROUP, mixed_frames(60))
+    store.append(LOG_ID, mixed_frames(60))
     commit_round(store)
     assert any(segment.handle is not None for segment in log.segments)
-    store.remove_group(GROUP)
+    store.remove_log(LOG_ID)
     assert all(segment.handle is None for segment in log.segments)
 
 
-def test_a_read_from_a_removed_group_is_refused_and_leaves_other_logs_readable() -> None:
+def test_a_read_from_a_removed_log_is_refused_and_leaves_other_logs_readable() -> None:
     _, store, log = a_log(NO_CACHE)
-    store.append(GROUP, frames_after(log, 10, size=900))
-    other = create_group(store, GroupId(1), "other", 0, VOTERS)
-    store.append(GroupId(1), frames_after(other, 60, size=900))
+    store.append(LOG_ID, frames_after(log, 10, size=900))
+    other = create_log(store, LogId(1), "other", 0, VOTERS)
+    store.append(LogId(1), frames_after(other, 60, size=900))
     commit_round(store)
     run_checkpoint(store)
-    store.remove_group(GROUP)
+    store.remove_log(LOG_ID)
     for index in (1, log.last_index):
         with pytest.raises(OffsetOutOfRange):
             log.plan_read(LogIndex(index), log.last_index, 1)
@@ -372,7 +372,7 @@ def test_a_read_from_a_removed_group_is_refused_and_leaves_other_logs_readable()
 def test_a_range_read_crosses_segment_boundaries_within_its_budget() -> None:
     _, store, log = a_log(NO_CACHE)
     frames = mixed_frames(60)
-    store.append(GROUP, frames)
+    store.append(LOG_ID, frames)
     commit_round(store)
     assert len(log.segments) >= 3
     first, last = LogIndex(2), LogIndex(59)
@@ -403,7 +403,7 @@ def test_only_the_end_of_a_log_is_kept_in_the_page_cache(
     limits = StoreLimits(segment_bytes=12 * MIB, page_cache_bytes=kept)
     _, store, log = a_log(limits)
     for _ in range(40):
-        store.append(GROUP, frames_after(log, 1, size=MIB))
+        store.append(LOG_ID, frames_after(log, 1, size=MIB))
         commit_round(store)
         growing = log.segments[-1]
         for start, end in told.get(id(growing.handle), []):
@@ -434,10 +434,10 @@ def test_the_disk_starts_early_with_several_large_writes_and_each_is_still_synce
     files: list[ShardFile] = []
     monkeypatch.setattr(ShardFile, "start_sync", lambda file: files.append(file))
     store, _ = open_store(new_disk())
-    logs = [create_group(store, GroupId(number), "t", number, VOTERS) for number in range(3)]
+    logs = [create_log(store, LogId(number), "t", number, VOTERS) for number in range(3)]
     store.syncs_at_once = syncs_at_once
     for log, size in zip(logs, sizes, strict=True):
-        store.append(log.group, frames_after(log, 1, size=size))
+        store.append(log.log_id, frames_after(log, 1, size=size))
     written = store.begin_round()
     assert files == [logs[number].segments[-1].file for number in started]
     assert all(file in written.files.values() for file in files)

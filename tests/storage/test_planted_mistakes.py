@@ -12,7 +12,7 @@ import pytest
 from aegis_cluster.errors import InvariantBroken, StorageFailed
 from aegis_cluster.storage.journal import checkpoint
 from aegis_cluster.storage.journal.rounds import Checkpoint, Round
-from aegis_cluster.storage.journal.sync_plan import GroupWork
+from aegis_cluster.storage.journal.sync_plan import LogWork
 from aegis_cluster.storage.log.partition_log import FramesOp, PartitionLog
 from aegis_cluster.storage.recovery import shard as recovery
 from aegis_cluster.storage.recovery.log import LogRecovery
@@ -23,7 +23,7 @@ from tests.storage.test_store_property import run
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.storage import store
     from aegis_cluster.storage.log.partition_log import LogOp
 
@@ -53,20 +53,20 @@ def covers_no_earlier_round(patch: pytest.MonkeyPatch) -> None:
 
 
 def cuts_segments_before_the_journal_is_durable(patch: pytest.MonkeyPatch) -> None:
-    def write(self: ShardStore, found: store._Group, ops: Sequence[LogOp], current: Round) -> None:
+    def write(self: ShardStore, found: store._Log, ops: Sequence[LogOp], current: Round) -> None:
         for op in ops:
             found.log.write(op)
-        if found.entry.group in current.direct:
+        if found.entry.log_id in current.direct:
             self._take_files(found.log, current)
 
     patch.setattr(ShardStore, "_write_segments", write)
 
 
 def skips_the_journal_after_a_truncation(patch: pytest.MonkeyPatch) -> None:
-    def work(self: ShardStore, found: store._Group) -> GroupWork:
+    def work(self: ShardStore, found: store._Log) -> LogWork:
         size = sum(op.size for op in found.staged if isinstance(op, FramesOp))
         cut = any(not isinstance(op, FramesOp) for op in found.staged)
-        return GroupWork(found.entry.group, size, cut or bool(found.held))
+        return LogWork(found.entry.log_id, size, cut or bool(found.held))
 
     patch.setattr(ShardStore, "_work", work)
 
@@ -88,13 +88,13 @@ def writes_checkpoints_into_one_slot(patch: pytest.MonkeyPatch) -> None:
 
 def lets_no_checkpoint_sync(patch: pytest.MonkeyPatch) -> None:
     def capture(self: ShardStore, log: PartitionLog, ticket: Checkpoint) -> None:
-        ticket.taken[log.group] = log.take_everything()
+        ticket.taken[log.log_id] = log.take_everything()
 
     patch.setattr(ShardStore, "_capture_log", capture)
 
 
 def recovers_without_syncing(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(recovery, "_sync", lambda disk, groups, index_files: None)
+    patch.setattr(recovery, "_sync", lambda disk, logs, index_files: None)
 
 
 def believes_the_cache_after_a_failed_sync(patch: pytest.MonkeyPatch) -> None:
@@ -112,16 +112,16 @@ def goes_on_after_a_failed_sync(patch: pytest.MonkeyPatch) -> None:
 
 
 def forgets_what_it_voted(patch: pytest.MonkeyPatch) -> None:
-    def take(self: ShardStore, found: store._Group, builder: object, current: Round) -> None:
+    def take(self: ShardStore, found: store._Log, builder: object, current: Round) -> None:
         state = found.staged_hard_state
         found.hard_state, found.staged_hard_state = state or found.hard_state, None
-        current.hard_states.add(found.entry.group)
+        current.hard_states.add(found.entry.log_id)
 
     patch.setattr(ShardStore, "_take_hard_state", take)
 
 
 def ignores_truncations_in_rounds_under_way(patch: pytest.MonkeyPatch) -> None:
-    def lower(self: ShardStore, group: GroupId, index: int) -> None:
+    def lower(self: ShardStore, log_id: LogId, index: int) -> None:
         return None
 
     patch.setattr(ShardStore, "_lower", lower)

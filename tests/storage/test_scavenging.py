@@ -25,14 +25,14 @@ from aegis_cluster.wire.markers import Marker, encode_marker
 from tests.storage.support import (
     VOTERS,
     commit_round,
-    create_group,
+    create_log,
     data_frame,
     new_disk,
     open_store,
     read_all,
     run_checkpoint,
 )
-from tests.storage.test_compaction import GROUP, LIMITS, job_of, one_pass
+from tests.storage.test_compaction import LIMITS, LOG_ID, job_of, one_pass
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -66,12 +66,12 @@ class Writer:
         self._time_ms = 1_000
 
     def add(self, batch: bytes, annotation: bytes = b"") -> int:
-        begin = self.store.log(GROUP).end
+        begin = self.store.log(LOG_ID).end
         self._time_ms += 1
         frame = data_frame(
-            GROUP, begin, payload=batch, time_ms=self._time_ms, annotation=annotation
+            LOG_ID, begin, payload=batch, time_ms=self._time_ms, annotation=annotation
         )
-        self.store.append(GROUP, [frame])
+        self.store.append(LOG_ID, [frame])
         return begin.offset
 
     def step(self) -> None:
@@ -104,8 +104,8 @@ class Writer:
 def written(seed: int, steps: int = 150) -> tuple[ShardStore, Writer]:
     """A log of many small segments, all of it covered by a checkpoint."""
     store, _ = open_store(new_disk(), limits=LIMITS)
-    create_group(store, GROUP, "t", 0, VOTERS)
-    store.log(GROUP).roll_bytes = 1_500
+    create_log(store, LOG_ID, "t", 0, VOTERS)
+    store.log(LOG_ID).roll_bytes = 1_500
     writer = Writer(store, random.Random(seed))
     for number in range(steps):
         writer.step()
@@ -122,7 +122,7 @@ def stands(log: PartitionLog) -> tuple[set[int], list[bytes]]:
     annotations = []
     chain = log.begin.chain
     for frame in read_all(log):
-        header = check_frame(GROUP, frame, previous_chain=chain)
+        header = check_frame(LOG_ID, frame, previous_chain=chain)
         chain = header.chain
         payload = frame_payload(frame, header)
         if not batch_header(payload).is_control:
@@ -134,7 +134,7 @@ def stands(log: PartitionLog) -> tuple[set[int], list[bytes]]:
 @pytest.mark.parametrize("seed", range(6))
 def test_scavenging_removes_hidden_events_and_nothing_else(seed: int) -> None:
     store, writer = written(seed)
-    log = store.log(GROUP)
+    log = store.log(LOG_ID)
     before, annotations = stands(log)
     assert before == writer.events.keys()
     closed = log.segments[-1].header.before.offset
@@ -165,8 +165,8 @@ def test_scavenging_removes_hidden_events_and_nothing_else(seed: int) -> None:
 def test_scavenging_keeps_records_with_an_unusable_annotation() -> None:
     """The annotation is corrupt, or it does not describe the records of its frame."""
     store, _ = open_store(new_disk(), limits=LIMITS)
-    create_group(store, GROUP, "t", 0, VOTERS)
-    log = store.log(GROUP)
+    create_log(store, LOG_ID, "t", 0, VOTERS)
+    log = store.log(LOG_ID)
     log.roll_bytes = 1_500
     writer = Writer(store, random.Random(0))
     batch = encode_batch([(1_000, b"k", bytes(40), [])] * 2)
@@ -181,7 +181,7 @@ def test_scavenging_keeps_records_with_an_unusable_annotation() -> None:
 
 def test_scavenging_with_little_space_continues_in_the_next_pass() -> None:
     store, _ = written(1)
-    log = store.log(GROUP)
+    log = store.log(LOG_ID)
     hidden = Hidden({"a": 10_000, "b": 10_000}, {})
     whole = replace(job_of(log), hidden=hidden)
     left = len(store.compact(whole).rewritten)

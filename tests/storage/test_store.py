@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster.errors import CorruptLog, CorruptRecord, InvariantBroken, Misuse, StorageFailed
-from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, RecordOffset, Term
+from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, RecordOffset, Term
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.storage.files.manifest import ManifestEntry
 from aegis_cluster.storage.files.snapshot import read_snapshot
@@ -24,7 +24,7 @@ from tests.storage.support import (
     SMALL,
     VOTERS,
     commit_round,
-    create_group,
+    create_log,
     decode_slices,
     frames_after,
     install,
@@ -46,20 +46,20 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.store import ShardStore
 
-GROUP = GroupId(0)
-OTHER = GroupId(1)
+LOG_ID = LogId(0)
+OTHER = LogId(1)
 LOG_DIR = f"{NODE}/partitions/t-0-g0"
 
 
 def a_store(disk: SimulatedDisk | None = None) -> tuple[SimulatedDisk, ShardStore, PartitionLog]:
     disk = disk or new_disk()
     store, _ = open_store(disk)
-    return disk, store, create_group(store, GROUP, "t", 0, VOTERS)
+    return disk, store, create_log(store, LOG_ID, "t", 0, VOTERS)
 
 
 def add(store: ShardStore, count: int, *, size: int = 20, term: int = 1) -> list[bytes]:
-    frames = frames_after(store.log(GROUP), count, size=size, term=term)
-    store.append(GROUP, frames)
+    frames = frames_after(store.log(LOG_ID), count, size=size, term=term)
+    store.append(LOG_ID, frames)
     return frames
 
 
@@ -75,7 +75,7 @@ def test_staged_frames_are_read_at_once_and_durable_after_the_round() -> None:
     assert current is not None
     store.sync(current)
     assert log.durable_index == 0
-    assert store.end_round(current) == {GROUP: 3}
+    assert store.end_round(current) == {LOG_ID: 3}
     assert log.durable_index == 3
     assert store.begin_round() is None
 
@@ -97,7 +97,7 @@ def test_one_sync_covers_the_rounds_before_it() -> None:
     assert current is not None
     assert current.covers == 2
     store.sync(current)
-    assert store.end_round(current) == {GROUP: 6}
+    assert store.end_round(current) == {LOG_ID: 6}
     assert log.durable_index == 6
 
 
@@ -117,7 +117,7 @@ def test_a_round_does_not_take_over_what_a_running_sync_covers() -> None:
     later = a_round()
     assert 0 not in later.files
     store.sync(later)
-    assert store.end_round(later) == {GROUP: 3}
+    assert store.end_round(later) == {LOG_ID: 3}
 
 
 def test_a_round_written_during_a_sync_needs_its_own_sync() -> None:
@@ -130,25 +130,25 @@ def test_a_round_written_during_a_sync_needs_its_own_sync() -> None:
     second = store.begin_round()
     assert second is not None
     assert second.covers == 0
-    assert store.end_round(first) == {GROUP: 2}
+    assert store.end_round(first) == {LOG_ID: 2}
     assert log.durable_index == 2
     store.sync(second)
-    assert store.end_round(second) == {GROUP: 4}
+    assert store.end_round(second) == {LOG_ID: 4}
 
 
-def test_large_writes_to_few_groups_bypass_the_journal() -> None:
+def test_large_writes_to_few_logs_bypass_the_journal() -> None:
     disk, store, _ = a_store()
     journals = {path: data for path, data in disk.files().items() if "journal" in path}
     add(store, 1, size=3_000)
     current = store.begin_round()
     assert current is not None
-    assert (current.direct, current.journal_round) == ({GROUP}, 0)
+    assert (current.direct, current.journal_round) == ({LOG_ID}, 0)
     assert {path: disk.files()[path] for path in journals} == journals
     store.sync(current)
     store.end_round(current)
     disk.crash(random.Random(1))
     _, found = open_store(disk)
-    assert found[GROUP].log.last_index == 1
+    assert found[LOG_ID].log.last_index == 1
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -160,44 +160,44 @@ def test_a_round_past_the_journal_syncs_new_files_that_an_open_checkpoint_captur
     checkpoint = store.begin_checkpoint()  # captures the new file and its directory, syncs nothing
     current = store.begin_round()
     assert current is not None
-    assert current.direct == {GROUP}
+    assert current.direct == {LOG_ID}
     store.sync(current)
     store.end_round(current)
     assert not checkpoint.synced
     disk.crash(random.Random(seed))
     _, found = open_store(disk)
-    assert found[GROUP].log.last_index == 3
+    assert found[LOG_ID].log.last_index == 3
 
 
 def test_hard_state_shares_the_round_and_its_sync() -> None:
     disk, store, _ = a_store()
     state = HardState(Term(3), Member(NodeId(2), "two"))
     add(store, 1)
-    store.set_hard_state(GROUP, state)
+    store.set_hard_state(LOG_ID, state)
     before = disk.operations
-    assert commit_round(store) == {GROUP: 1}
+    assert commit_round(store) == {LOG_ID: 1}
     assert disk.operations - before <= 4
     disk.crash(random.Random(0))
     _, found = open_store(disk)
-    assert found[GROUP].hard_state == state
+    assert found[LOG_ID].hard_state == state
 
 
 def test_a_hard_state_alone_makes_a_round() -> None:
     _, store, _ = a_store()
-    store.set_hard_state(GROUP, HardState(Term(1), None))
-    assert store.hard_state(GROUP) == (1, None)
-    assert commit_round(store) == {GROUP: 0}
+    store.set_hard_state(LOG_ID, HardState(Term(1), None))
+    assert store.hard_state(LOG_ID) == (1, None)
+    assert commit_round(store) == {LOG_ID: 0}
 
 
 def test_a_term_never_falls_and_a_vote_never_changes() -> None:
     _, store, _ = a_store()
     one, two = VOTERS
-    store.set_hard_state(GROUP, HardState(Term(5), None))
-    store.set_hard_state(GROUP, HardState(Term(5), one))
+    store.set_hard_state(LOG_ID, HardState(Term(5), None))
+    store.set_hard_state(LOG_ID, HardState(Term(5), one))
     with pytest.raises(InvariantBroken):
-        store.set_hard_state(GROUP, HardState(Term(5), two))
+        store.set_hard_state(LOG_ID, HardState(Term(5), two))
     with pytest.raises(InvariantBroken):
-        store.set_hard_state(GROUP, HardState(Term(4), one))
+        store.set_hard_state(LOG_ID, HardState(Term(4), one))
 
 
 def test_recovery_raises_the_term_to_that_of_the_last_frame() -> None:
@@ -207,7 +207,7 @@ def test_recovery_raises_the_term_to_that_of_the_last_frame() -> None:
     commit_round(store)
     disk.restart()
     _, found = open_store(disk)
-    assert found[GROUP].hard_state == (7, None)
+    assert found[LOG_ID].hard_state == (7, None)
 
 
 def test_frames_that_do_not_continue_the_log_are_refused_and_change_nothing() -> None:
@@ -215,11 +215,11 @@ def test_frames_that_do_not_continue_the_log_are_refused_and_change_nothing() ->
     frames = frames_after(log, 3)
     later = log.end._replace(index=LogIndex(1))
     with pytest.raises(InvariantBroken):
-        store.append(GROUP, [plain_frame(GROUP, later, FrameKind.NOOP)])
+        store.append(LOG_ID, [plain_frame(LOG_ID, later, FrameKind.NOOP)])
     with pytest.raises(CorruptRecord):
-        store.append(GROUP, [frames[0], frames[0]])
+        store.append(LOG_ID, [frames[0], frames[0]])
     assert log.last_index == 0
-    store.append(GROUP, frames)
+    store.append(LOG_ID, frames)
     assert log.last_index == 3
 
 
@@ -232,7 +232,7 @@ def test_a_truncation_changes_the_segment_only_after_the_journal_is_synced() -> 
     commit_round(store)
     path = f"{LOG_DIR}/{1:020}.log"
     before = disk.files()[path]
-    store.truncate(GROUP, LogIndex(3))
+    store.truncate(LOG_ID, LogIndex(3))
     added = add(store, 1, term=2)
     current = store.begin_round()
     assert current is not None
@@ -240,7 +240,7 @@ def test_a_truncation_changes_the_segment_only_after_the_journal_is_synced() -> 
     assert log.read(LogIndex(3), LogIndex(3), 1 << 20).data == added[0]
     assert not store.checkpoint_due(1 << 40)
     store.sync(current)
-    assert store.end_round(current) == {GROUP: 3}
+    assert store.end_round(current) == {LOG_ID: 3}
     assert disk.files()[path] != before
     assert log.term_runs() == [(1, 1), (3, 2)]
 
@@ -250,18 +250,18 @@ def test_a_truncation_lowers_the_durable_index_of_rounds_in_progress() -> None:
     add(store, 5)
     current = store.begin_round()
     assert current is not None
-    store.truncate(GROUP, LogIndex(2))
+    store.truncate(LOG_ID, LogIndex(2))
     store.sync(current)
-    assert store.end_round(current) == {GROUP: 1}
+    assert store.end_round(current) == {LOG_ID: 1}
     assert (log.last_index, log.durable_index) == (1, 1)
 
 
-def test_a_truncated_group_uses_the_journal_until_the_next_checkpoint() -> None:
+def test_a_truncated_log_uses_the_journal_until_the_next_checkpoint() -> None:
     _, store, _ = a_store()
     add(store, 2)
-    store.truncate(GROUP, LogIndex(2))
+    store.truncate(LOG_ID, LogIndex(2))
     commit_round(store)
-    for direct in (set(), {GROUP}):
+    for direct in (set(), {LOG_ID}):
         add(store, 1, size=3_000)
         current = store.begin_round()
         assert current is not None
@@ -277,12 +277,12 @@ def test_a_truncated_group_uses_the_journal_until_the_next_checkpoint() -> None:
 def test_a_full_journal_waits_for_a_checkpoint() -> None:
     _, store, log = a_store()
     add(store, 1)
-    store.truncate(GROUP, LogIndex(1))  # from here on the group must use the journal
+    store.truncate(LOG_ID, LogIndex(1))  # from here on the log must use the journal
     commit_round(store)
     while (current := _grow(store)) is not None:
         store.sync(current)
         store.end_round(current)
-    assert store.staged_groups == {GROUP}
+    assert store.staged_logs == {LOG_ID}
     assert store.checkpoint_due(0)
     checkpoint = store.begin_checkpoint()
     current = store.begin_round()
@@ -302,9 +302,9 @@ def _grow(store: ShardStore) -> Round | None:
 def test_frames_that_exceed_the_journal_take_several_rounds() -> None:
     disk, store, log = a_store()
     add(store, 1)
-    store.truncate(GROUP, LogIndex(1))
+    store.truncate(LOG_ID, LogIndex(1))
     frames = add(store, 60, size=900)
-    while store.staged_groups:
+    while store.staged_logs:
         if (current := store.begin_round()) is not None:
             store.sync(current)
             store.end_round(current)
@@ -313,7 +313,7 @@ def test_frames_that_exceed_the_journal_take_several_rounds() -> None:
     assert log.durable_index == 60
     disk.crash(random.Random(3))
     _, found = open_store(disk)
-    assert read_all(found[GROUP].log) == frames
+    assert read_all(found[LOG_ID].log) == frames
 
 
 def journal_sizes(disk: SimulatedDisk) -> list[int]:
@@ -323,11 +323,11 @@ def journal_sizes(disk: SimulatedDisk) -> list[int]:
 def write_a_lot(store: ShardStore) -> list[bytes]:
     """Append more than a new journal can hold, but less than its maximum size."""
     add(store, 1)
-    store.truncate(GROUP, LogIndex(1))  # from here on the group must use the journal
+    store.truncate(LOG_ID, LogIndex(1))  # from here on the log must use the journal
     frames = []
     for _ in range(14):
         frames += add(store, 2, size=900)
-        while store.staged_groups:
+        while store.staged_logs:
             if (current := store.begin_round()) is not None:
                 store.sync(current)
                 store.end_round(current)
@@ -343,7 +343,7 @@ def test_a_journal_grows_when_it_is_used() -> None:
     assert journal_sizes(disk) == [SMALL.new_journal_bytes, SMALL.journal_bytes]
     disk.crash(random.Random(1))
     _, found = open_store(disk)
-    assert read_all(found[GROUP].log) == frames
+    assert read_all(found[LOG_ID].log) == frames
 
 
 def _refuse(file: SimulatedFile, size: int, *, written: int = 0) -> None:
@@ -364,7 +364,7 @@ def test_a_journal_that_cannot_grow_is_used_as_it_is(
     monkeypatch.undo()
     disk.crash(random.Random(1))
     _, found = open_store(disk)
-    assert read_all(found[GROUP].log) == frames
+    assert read_all(found[LOG_ID].log) == frames
 
 
 @pytest.mark.parametrize("step", range(1, 9))
@@ -377,8 +377,8 @@ def test_a_power_cut_while_a_journal_grows_loses_nothing_durable(step: int) -> N
         durable = log.durable_index
         disk.crash(random.Random(seed))
         _, found = open_store(disk)
-        assert found[GROUP].log.damage is None
-        assert found[GROUP].log.last_index >= durable > 0
+        assert found[LOG_ID].log.damage is None
+        assert found[LOG_ID].log.last_index >= durable > 0
 
 
 def cut_power_at(disk: SimulatedDisk, step: int) -> None:
@@ -427,7 +427,7 @@ def test_a_checkpoint_is_due_by_time_and_only_if_something_changed() -> None:
     assert store.checkpoint_due(SMALL.checkpoint_interval_ms)
     run_checkpoint(store)
     assert not store.checkpoint_due(1 << 40)
-    store.note_commit(GROUP, LogIndex(0))
+    store.note_commit(LOG_ID, LogIndex(0))
     assert store.checkpoint_due(1 << 40)
     checkpoint = store.begin_checkpoint()
     assert not store.checkpoint_due(1 << 40)
@@ -441,11 +441,11 @@ def test_the_commit_hint_survives_in_a_checkpoint() -> None:
     disk, store, _ = a_store()
     add(store, 4)
     commit_round(store)
-    store.note_commit(GROUP, LogIndex(3))
+    store.note_commit(LOG_ID, LogIndex(3))
     run_checkpoint(store)
     disk.crash(random.Random(0))
     _, found = open_store(disk)
-    assert found[GROUP].log.commit_index == 3
+    assert found[LOG_ID].log.commit_index == 3
 
 
 # Failure
@@ -462,12 +462,12 @@ def test_a_store_refuses_all_work_after_a_disk_failure(operation: str) -> None:
         commit_round(store)
     assert store.failed
     calls = (
-        lambda: store.append(GROUP, []),
+        lambda: store.append(LOG_ID, []),
         store.begin_round,
         store.begin_checkpoint,
-        lambda: store.set_hard_state(GROUP, HardState(Term(9), None)),
-        lambda: create_group(store, OTHER, "t", 1, ()),
-        lambda: store.note_commit(GROUP, LogIndex(1)),
+        lambda: store.set_hard_state(LOG_ID, HardState(Term(9), None)),
+        lambda: create_log(store, OTHER, "t", 1, ()),
+        lambda: store.note_commit(LOG_ID, LogIndex(1)),
     )
     for call in calls:
         with pytest.raises(StorageFailed):
@@ -486,14 +486,14 @@ def test_recovery_after_a_failed_sync_keeps_only_durable_frames() -> None:
         commit_round(store)
     disk.restart()  # the page cache still has all five frames
     store, found = open_store(disk)
-    assert found[GROUP].log.last_index == 2
-    assert found[GROUP].log.damage is None
+    assert found[LOG_ID].log.last_index == 2
+    assert found[LOG_ID].log.damage is None
     assert f"{NODE}/shards/0/failed" not in disk.files()
-    store.append(GROUP, frames_after(found[GROUP].log, 1, term=2))
+    store.append(LOG_ID, frames_after(found[LOG_ID].log, 1, term=2))
     commit_round(store)
     disk.crash(random.Random(0))
     _, found = open_store(disk)
-    assert found[GROUP].log.term_runs() == [(1, 1), (3, 2)]
+    assert found[LOG_ID].log.term_runs() == [(1, 1), (3, 2)]
 
 
 def test_a_checkpoint_cannot_end_after_a_failed_sync() -> None:
@@ -521,11 +521,11 @@ def test_durable_frames_survive_a_disk_that_cannot_store_the_failure_marker() ->
         store.sync(current)
     disk.restart()
     _, found = open_store(disk)
-    last = found[GROUP].log.last_index
+    last = found[LOG_ID].log.last_index
     disk.crash(random.Random(0))
     _, found = open_store(disk)
-    assert found[GROUP].log.last_index == last >= 2
-    assert found[GROUP].log.damage is None
+    assert found[LOG_ID].log.last_index == last >= 2
+    assert found[LOG_ID].log.damage is None
 
 
 def test_a_full_disk_is_reported_until_space_returns() -> None:
@@ -551,7 +551,7 @@ def test_a_quota_that_free_space_does_not_show_counts_as_a_full_disk() -> None:
         commit_round(store)
     disk.restart()
     store, found = open_store(disk)
-    assert found[GROUP].log.last_index == 2
+    assert found[LOG_ID].log.last_index == 2
     assert store.disk_full
     add(store, 1, term=2)
     commit_round(store)
@@ -564,38 +564,38 @@ def test_a_quota_that_free_space_does_not_show_counts_as_a_full_disk() -> None:
     assert not store.disk_full
 
 
-# Groups
+# Logs
 
 
-def test_groups_keep_their_manifest_entries_after_a_crash() -> None:
+def test_logs_keep_their_manifest_entries_after_a_crash() -> None:
     disk, store, _ = a_store()
-    create_group(store, OTHER, "a-topic-with-dashes", 12, ())
+    create_log(store, OTHER, "a-topic-with-dashes", 12, ())
     disk.crash(random.Random(0))
     _, found = open_store(disk)
     assert [one.entry for one in found.values()] == [
-        ManifestEntry(GROUP, "t", 0, VOTERS),
+        ManifestEntry(LOG_ID, "t", 0, VOTERS),
         ManifestEntry(OTHER, "a-topic-with-dashes", 12, ()),
     ]
 
 
-def test_a_group_can_be_created_only_once_and_only_in_its_shard() -> None:
+def test_a_log_can_be_created_only_once_and_only_in_its_shard() -> None:
     disk = new_disk(shards=2)
     store, _ = open_store(disk, shard=1)
     with pytest.raises(Misuse):
-        create_group(store, GroupId(2), "t", 0, ())
-    create_group(store, GroupId(3), "t", 0, ())
+        create_log(store, LogId(2), "t", 0, ())
+    create_log(store, LogId(3), "t", 0, ())
     with pytest.raises(Misuse):
-        create_group(store, GroupId(3), "t", 0, ())
+        create_log(store, LogId(3), "t", 0, ())
     with pytest.raises(Misuse):
-        store.append(GroupId(5), [])
+        store.append(LogId(5), [])
 
 
-def test_a_removed_group_does_not_return_after_a_crash() -> None:
+def test_a_removed_log_does_not_return_after_a_crash() -> None:
     disk, store, _ = a_store()
     add(store, 3)
     current = store.begin_round()
     assert current is not None
-    store.remove_group(GROUP)
+    store.remove_log(LOG_ID)
     store.sync(current)
     assert store.end_round(current) == {}
     disk.crash(random.Random(5))
@@ -604,9 +604,9 @@ def test_a_removed_group_does_not_return_after_a_crash() -> None:
     assert [path for path in disk.files() if "g0" in path or "manifest" in path] == []
 
 
-def test_the_next_checkpoint_deletes_the_files_of_a_removed_group() -> None:
+def test_the_next_checkpoint_deletes_the_files_of_a_removed_log() -> None:
     disk, store, _ = a_store()
-    store.remove_group(GROUP)
+    store.remove_log(LOG_ID)
     assert disk.list_dir(f"{NODE}/removed") == ["t-0-g0"]
     assert store.checkpoint_due(1 << 40)
     run_checkpoint(store)
@@ -619,7 +619,7 @@ def test_directories_left_by_an_interrupted_creation_are_quarantined() -> None:
     disk.make_dir(LOG_DIR)
     store, _ = open_store(disk)
     disk.make_dir(LOG_DIR)
-    create_group(store, GROUP, "t", 0, ())
+    create_log(store, LOG_ID, "t", 0, ())
     assert len(disk.list_dir(f"{NODE}/quarantine")) == 2
 
 
@@ -630,16 +630,16 @@ def test_a_new_snapshot_replaces_the_old_one_and_survives_a_crash() -> None:
     disk, store, _ = a_store()
     add(store, 5)
     commit_round(store)
-    assert store.load_snapshot(GROUP) is None
-    save_snapshot(store, GROUP, LogIndex(2), {"folded": [1, b"2"]})
-    save_snapshot(store, GROUP, LogIndex(4), {"folded": [3]})
-    loaded = store.load_snapshot(GROUP)
+    assert store.load_snapshot(LOG_ID) is None
+    save_snapshot(store, LOG_ID, LogIndex(2), {"folded": [1, b"2"]})
+    save_snapshot(store, LOG_ID, LogIndex(4), {"folded": [3]})
+    loaded = store.load_snapshot(LOG_ID)
     assert loaded is not None
     assert (loaded.at, loaded.body, loaded.slices) == (4, {"folded": [3]}, ())
     disk.crash(random.Random(0))
     _, found = open_store(disk)
-    assert (found[GROUP].snapshot.at, found[GROUP].snapshot.body) == (4, {"folded": [3]})
-    assert found[GROUP].log.commit_index == 4
+    assert (found[LOG_ID].snapshot.at, found[LOG_ID].snapshot.body) == (4, {"folded": [3]})
+    assert found[LOG_ID].log.commit_index == 4
 
 
 def test_a_snapshot_ahead_of_the_durable_log_is_refused() -> None:
@@ -648,7 +648,7 @@ def test_a_snapshot_ahead_of_the_durable_log_is_refused() -> None:
     commit_round(store)
     add(store, 2)
     with pytest.raises(InvariantBroken, match="ahead of its log"):
-        save_snapshot(store, GROUP, LogIndex(5), "fold")
+        save_snapshot(store, LOG_ID, LogIndex(5), "fold")
 
 
 def test_a_log_that_lost_frames_covered_by_its_snapshot_is_damaged() -> None:
@@ -656,7 +656,7 @@ def test_a_log_that_lost_frames_covered_by_its_snapshot_is_damaged() -> None:
     disk, store, _ = a_store()
     add(store, 5)
     commit_round(store)
-    save_snapshot(store, GROUP, LogIndex(5), "fold")
+    save_snapshot(store, LOG_ID, LogIndex(5), "fold")
     disk.crash(random.Random(0))
     for path, size in [(path, len(data)) for path, data in disk.files().items()]:
         if path.endswith(".log"):
@@ -664,7 +664,7 @@ def test_a_log_that_lost_frames_covered_by_its_snapshot_is_damaged() -> None:
         elif "journal" in path:
             disk.roll_back(path, 0, bytes(size))
     _, found = open_store(disk)
-    log = found[GROUP].log
+    log = found[LOG_ID].log
     assert log.damage is not None
     assert log.first_index == 1
 
@@ -675,7 +675,7 @@ def test_an_installed_snapshot_replaces_the_log_even_after_a_crash(seed: int) ->
     add(store, 5)
     commit_round(store)
     add(store, 4)
-    install(store, GROUP, LogPoint(LogIndex(7), Term(2), b"abcdefgh", RecordOffset(70)), "fold")
+    install(store, LOG_ID, LogPoint(LogIndex(7), Term(2), b"abcdefgh", RecordOffset(70)), "fold")
     assert (log.first_index, log.last_index, log.durable_index) == (8, 7, 7)
     assert (log.last_term, log.end_offset, log.term_at(LogIndex(7))) == (2, 70, 2)
     frames = add(store, 2, term=2)
@@ -684,8 +684,8 @@ def test_an_installed_snapshot_replaces_the_log_even_after_a_crash(seed: int) ->
         commit_round(store)
     disk.crash(random.Random(seed))
     _, found = open_store(disk)
-    log = found[GROUP].log
-    assert found[GROUP].log.damage is None
+    log = found[LOG_ID].log
+    assert found[LOG_ID].log.damage is None
     assert (log.first_index, log.begin.offset) == (8, 70)
     assert read_all(log) == frames[: log.last_index - 7]
     assert log.last_index == 9 or not seed % 2
@@ -697,7 +697,7 @@ def test_retention_deletes_whole_segments_at_the_next_checkpoint() -> None:
     commit_round(store)
     run_checkpoint(store)
     files = disk.list_dir(LOG_DIR)
-    first = store.drop_before(GROUP, LogIndex(25))
+    first = store.drop_before(LOG_ID, LogIndex(25))
     assert 1 < first <= 25
     assert log.begin.offset == first - 1
     assert disk.list_dir(LOG_DIR) == files
@@ -705,9 +705,9 @@ def test_retention_deletes_whole_segments_at_the_next_checkpoint() -> None:
     assert len(disk.list_dir(LOG_DIR)) < len(files)
     disk.crash(random.Random(0))
     _, found = open_store(disk)
-    log = found[GROUP].log
+    log = found[LOG_ID].log
     assert log.first_index == first
-    assert found[GROUP].log.damage is None
+    assert found[LOG_ID].log.damage is None
     assert read_all(log) == frames[first - 1 :]
     assert log.term_at(LogIndex(first - 1)) == 1
 
@@ -722,10 +722,10 @@ def test_a_checkpoint_keeps_a_new_segment_that_reuses_the_name_of_a_dropped_one(
     commit_round(store)
     run_checkpoint(store)
     second = log.segments[1].header.before
-    assert store.drop_before(GROUP, LogIndex(25)) > second.index + 1
+    assert store.drop_before(LOG_ID, LogIndex(25)) > second.index + 1
     checkpoint = store.begin_checkpoint() if captured else None
-    ticket = store.begin_install(GROUP, second, "fold")
-    assert store.write_snapshot(ticket, slices_of(GROUP, [b"a slice"]))
+    ticket = store.begin_install(LOG_ID, second, "fold")
+    assert store.write_snapshot(ticket, slices_of(LOG_ID, [b"a slice"]))
     store.install(ticket, rebuild=True)
     frames = add(store, 20, size=900)
     commit_round(store)
@@ -736,8 +736,8 @@ def test_a_checkpoint_keeps_a_new_segment_that_reuses_the_name_of_a_dropped_one(
     assert read_all(log) == frames
     disk.crash(random.Random(0))
     _, found = open_store(disk)
-    assert found[GROUP].log.damage is None
-    assert read_all(found[GROUP].log) == frames
+    assert found[LOG_ID].log.damage is None
+    assert read_all(found[LOG_ID].log) == frames
 
 
 # Threads
@@ -748,7 +748,7 @@ def test_a_store_takes_appends_and_reads_while_a_thread_syncs(tmp_path: Path) ->
     prepare_node_dir(disk, root, 1)
     limits = StoreLimits(segment_bytes=1 << 16, journal_bytes=1 << 20, open_segments=2)
     store, _ = open_store(disk, limits=limits, node_dir=root)
-    log = create_group(store, GROUP, "t", 0, VOTERS)
+    log = create_log(store, LOG_ID, "t", 0, VOTERS)
     written: list[bytes] = []
     for _ in range(60):
         written += add(store, 5, size=300)
@@ -771,7 +771,7 @@ def test_a_store_takes_appends_and_reads_while_a_thread_syncs(tmp_path: Path) ->
     assert read_all(log) == written
     store.close()
     _, found = open_store(disk, limits=limits, node_dir=root)
-    assert read_all(found[GROUP].log) == written
+    assert read_all(found[LOG_ID].log) == written
 
 
 # Layout
@@ -795,27 +795,27 @@ def test_preparing_an_unchanged_directory_takes_few_disk_operations() -> None:
 
 
 @pytest.mark.parametrize("shards", [1, 2, 3])
-def test_groups_move_to_their_new_shard_when_the_number_of_shards_changes(shards: int) -> None:
+def test_logs_move_to_their_new_shard_when_the_number_of_shards_changes(shards: int) -> None:
     disk = new_disk(shards=2)
-    frames: dict[GroupId, list[bytes]] = {}
+    frames: dict[LogId, list[bytes]] = {}
     for shard in range(2):
         store, _ = open_store(disk, shard)
         for number in range(shard, 6, 2):
-            group = GroupId(number)
-            log = create_group(store, group, "t", number, VOTERS)
-            frames[group] = frames_after(log, number + 1)
-            store.append(group, frames[group])
-            store.set_hard_state(group, HardState(Term(number + 1), VOTERS[0]))
+            log_id = LogId(number)
+            log = create_log(store, log_id, "t", number, VOTERS)
+            frames[log_id] = frames_after(log, number + 1)
+            store.append(log_id, frames[log_id])
+            store.set_hard_state(log_id, HardState(Term(number + 1), VOTERS[0]))
         commit_round(store)
     disk.crash(random.Random(shards))
     prepare_node_dir(disk, NODE, shards, limits=SMALL)
-    seen: dict[GroupId, list[bytes]] = {}
+    seen: dict[LogId, list[bytes]] = {}
     for shard in range(shards):
         _, found = open_store(disk, shard)
-        for group, one in found.items():
-            assert group % shards == shard
-            assert one.hard_state == (group + 1, VOTERS[0])
-            seen[group] = read_all(one.log)
+        for log_id, one in found.items():
+            assert log_id % shards == shard
+            assert one.hard_state == (log_id + 1, VOTERS[0])
+            seen[log_id] = read_all(one.log)
     assert seen == frames
 
 
@@ -832,7 +832,7 @@ def test_a_round_that_ends_during_a_disk_failure_is_not_reported_as_durable() ->
     assert ticket is not None
     store.sync(ticket)
 
-    class Ends(dict[GroupId, LogIndex]):
+    class Ends(dict[LogId, LogIndex]):
         def items(self) -> Any:
             with pytest.raises(StorageFailed):
                 store.sync_checkpoint(checkpoint)
@@ -843,7 +843,7 @@ def test_a_round_that_ends_during_a_disk_failure_is_not_reported_as_durable() ->
         store.end_round(ticket)
     disk.restart()
     _, found = open_store(disk)
-    assert found[GROUP].log.last_index == 3 < log.last_index
+    assert found[LOG_ID].log.last_index == 3 < log.last_index
 
 
 # Snapshots in slices
@@ -853,27 +853,27 @@ def test_a_sliced_snapshot_is_visible_only_when_complete_and_survives_a_crash() 
     disk, store, _ = a_store()
     add(store, 5)
     commit_round(store)
-    slices = slices_of(GROUP, [b"first", b"", b"third" * 100])
-    ticket = store.begin_snapshot(GROUP, LogIndex(4), ["head"])
+    slices = slices_of(LOG_ID, [b"first", b"", b"third" * 100])
+    ticket = store.begin_snapshot(LOG_ID, LogIndex(4), ["head"])
     assert store.write_snapshot(ticket, slices)
-    assert store.load_snapshot(GROUP) is None, "the snapshot is visible before it is put in place"
+    assert store.load_snapshot(LOG_ID) is None, "the snapshot is visible before it is put in place"
     assert store.put_snapshot(ticket)
     store.sync_snapshot(ticket)
     disk.crash(random.Random(0))
     _, found = open_store(disk)
-    assert (found[GROUP].snapshot.at, found[GROUP].snapshot.body) == (4, ["head"])
-    assert decode_slices(GROUP, found[GROUP].snapshot.slices) == [b"first", b"", b"third" * 100]
+    assert (found[LOG_ID].snapshot.at, found[LOG_ID].snapshot.body) == (4, ["head"])
+    assert decode_slices(LOG_ID, found[LOG_ID].snapshot.slices) == [b"first", b"", b"third" * 100]
 
 
 def test_a_snapshot_is_discarded_if_its_log_was_replaced_meanwhile() -> None:
     _, store, _ = a_store()
     add(store, 5)
     commit_round(store)
-    ticket = store.begin_snapshot(GROUP, LogIndex(4), "ours")
+    ticket = store.begin_snapshot(LOG_ID, LogIndex(4), "ours")
     assert store.write_snapshot(ticket, [])
-    install(store, GROUP, LogPoint(LogIndex(9), Term(1), b"abcdefgh", RecordOffset(9)), "theirs")
+    install(store, LOG_ID, LogPoint(LogIndex(9), Term(1), b"abcdefgh", RecordOffset(9)), "theirs")
     assert not store.put_snapshot(ticket)
-    loaded = store.load_snapshot(GROUP)
+    loaded = store.load_snapshot(LOG_ID)
     assert loaded is not None
     assert loaded.body == "theirs"
 
@@ -882,13 +882,13 @@ def test_a_snapshot_that_does_not_fit_on_the_disk_leaves_the_old_one() -> None:
     disk, store, _ = a_store()
     add(store, 5)
     commit_round(store)
-    save_snapshot(store, GROUP, LogIndex(2), "kept")
-    ticket = store.begin_snapshot(GROUP, LogIndex(4), "large")
+    save_snapshot(store, LOG_ID, LogIndex(2), "kept")
+    ticket = store.begin_snapshot(LOG_ID, LogIndex(4), "large")
     disk.capacity = disk.used() + 4_000
-    assert not store.write_snapshot(ticket, slices_of(GROUP, [bytes(3_000), bytes(3_000)]))
+    assert not store.write_snapshot(ticket, slices_of(LOG_ID, [bytes(3_000), bytes(3_000)]))
     add(store, 10)  # the failed snapshot has left its space free
     commit_round(store)
-    loaded = store.load_snapshot(GROUP)
+    loaded = store.load_snapshot(LOG_ID)
     assert loaded is not None
     assert loaded.body == "kept"
 
@@ -899,17 +899,17 @@ def test_a_snapshot_leaves_free_space_for_the_logs() -> None:
     commit_round(store)
     disk.capacity = disk.used() + 20_000
     store.checkpoint_due(SMALL.checkpoint_interval_ms)  # measures the free space
-    ticket = store.begin_snapshot(GROUP, LogIndex(4), "large")
-    assert not store.write_snapshot(ticket, slices_of(GROUP, [bytes(12_000)]))
-    assert store.write_snapshot(ticket, slices_of(GROUP, [bytes(8_000)]))
+    ticket = store.begin_snapshot(LOG_ID, LogIndex(4), "large")
+    assert not store.write_snapshot(ticket, slices_of(LOG_ID, [bytes(12_000)]))
+    assert store.write_snapshot(ticket, slices_of(LOG_ID, [bytes(8_000)]))
 
 
-def test_no_snapshot_of_a_removed_group_is_written() -> None:
+def test_no_snapshot_of_a_removed_log_is_written() -> None:
     _, store, _ = a_store()
     add(store, 5)
     commit_round(store)
-    ticket = store.begin_snapshot(GROUP, LogIndex(4), "ours")
-    store.remove_group(GROUP)
+    ticket = store.begin_snapshot(LOG_ID, LogIndex(4), "ours")
+    store.remove_log(LOG_ID)
     assert not store.write_snapshot(ticket, [])
     assert not store.put_snapshot(ticket)
     store.sync_snapshot(ticket)
@@ -918,7 +918,7 @@ def test_no_snapshot_of_a_removed_group_is_written() -> None:
 @pytest.mark.parametrize("change", ["flip", "cut", "repeat", "swap"])
 def test_a_changed_snapshot_slice_is_reported_as_damage(change: str) -> None:
     disk = new_disk()
-    group, blocks = GROUP, list(slices_of(GROUP, [b"one" * 20, b"two" * 20]))
+    log_id, blocks = LOG_ID, list(slices_of(LOG_ID, [b"one" * 20, b"two" * 20]))
     point = LogPoint(LogIndex(1), Term(1), b"abcdefgh", RecordOffset(1))
     if change == "flip":
         blocks[1] = blocks[1][:-1] + bytes([blocks[1][-1] ^ 1])
@@ -929,7 +929,7 @@ def test_a_changed_snapshot_slice_is_reported_as_damage(change: str) -> None:
     else:
         blocks.reverse()
     write_snapshot(
-        disk, NODE, group, Snapshot(point, "head", installed=False, slices=tuple(blocks))
+        disk, NODE, log_id, Snapshot(point, "head", installed=False, slices=tuple(blocks))
     )
     with pytest.raises(CorruptLog):
-        read_snapshot(disk, NODE, group)
+        read_snapshot(disk, NODE, log_id)

@@ -14,7 +14,7 @@ from aegis_cluster.storage.log.partition_log import PartitionLog
 from aegis_cluster.testing.simulator.scheduler import SECOND, Scheduler
 from aegis_cluster.testing.simulator.threads import Interruptions
 from tests.storage.support import commit_round, frames_after, run_checkpoint
-from tests.storage.test_log import GROUP, NO_CACHE, a_log
+from tests.storage.test_log import LOG_ID, NO_CACHE, a_log
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,7 +26,7 @@ def read_while_segments_go(line: int, patch: pytest.MonkeyPatch) -> int:
     """Read the log's first frame, and delete it when the job has reached this line. Return the
     number of interruptions."""
     disk, store, log = a_log(NO_CACHE)
-    store.append(GROUP, frames_after(log, 40, size=900))
+    store.append(LOG_ID, frames_after(log, 40, size=900))
     commit_round(store)
     run_checkpoint(store)
     scheduler = Scheduler()
@@ -42,7 +42,7 @@ def read_while_segments_go(line: int, patch: pytest.MonkeyPatch) -> int:
             assert log.first_index > 1
 
     interruptions.run(process, job)
-    store.drop_before(GROUP, LogIndex(30))
+    store.drop_before(LOG_ID, LogIndex(30))
     scheduler.run(10 * SECOND)
     return interruptions.count
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from hypothesis import settings
 
-from aegis_cluster.ids import GroupId, LogIndex, Term
+from aegis_cluster.ids import LogId, LogIndex, Term
 from aegis_cluster.wire import batch as batches
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.frame import CHAIN_START, FrameKind, encode_frame
@@ -77,7 +77,7 @@ def with_body(body: bytes, *, count: int = 1, attributes: int = 0) -> bytes:
     return mended(batch)
 
 
-def log_of(group: int, kinds: Sequence[FrameKind]) -> list[bytes]:
+def log_of(log_id: int, kinds: Sequence[FrameKind]) -> list[bytes]:
     """Return the frames of a small log: one frame of each given kind, with rising terms."""
     frames: list[bytes] = []
     chain = CHAIN_START
@@ -89,7 +89,7 @@ def log_of(group: int, kinds: Sequence[FrameKind]) -> list[bytes]:
             payload = stamp(batches.encode_batch(ROWS[:2]), offset, term)
             offset += 2
         frame = encode_frame(
-            group=GroupId(group),
+            log_id=LogId(log_id),
             index=LogIndex(position),
             term=term,
             kind=kind,

@@ -1,4 +1,4 @@
-"""Frames detect every change of their content, position or group."""
+"""Frames detect every change of their content, position or log."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from aegis_cluster import limits
 from aegis_cluster.errors import CorruptRecord, InvariantBroken
-from aegis_cluster.ids import GroupId, LogIndex, RecordOffset, Term
+from aegis_cluster.ids import LogId, LogIndex, RecordOffset, Term
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.frame import (
     CHAIN_START,
@@ -24,15 +24,15 @@ from aegis_cluster.wire.frame import (
 )
 from tests.wire.samples import FIXED, ROWS, START_MS, log_of, stamp
 
-GROUP = GroupId(7)
+LOG_ID = LogId(7)
 KINDS = [FrameKind.NOOP, FrameKind.DATA, FrameKind.MEMBERSHIP, FrameKind.DATA, FrameKind.LOG_START]
-LOG = log_of(GROUP, KINDS)
+LOG = log_of(LOG_ID, KINDS)
 
 
 def test_each_frame_of_a_log_passes_its_check() -> None:
     chain = CHAIN_START
     for position, (frame, kind) in enumerate(zip(LOG, KINDS, strict=True), start=1):
-        header = check_frame(GROUP, frame, previous_chain=chain)
+        header = check_frame(LOG_ID, frame, previous_chain=chain)
         assert (header.kind, header.index, header.size) == (kind, position, len(frame))
         assert header.time_ms == START_MS + position
         chain = header.chain
@@ -51,7 +51,7 @@ def test_frames_can_be_read_at_any_position_of_any_buffer() -> None:
         found = list(iter_frames(buffer))
         assert [header.kind for _, header in found] == KINDS
         for (position, header), frame in zip(found, LOG, strict=True):
-            assert check_frame(GROUP, buffer, position, previous_chain=None) == header
+            assert check_frame(LOG_ID, buffer, position, previous_chain=None) == header
             payload = frame_payload(buffer, header, position)
             assert bytes(payload) == bytes(frame_payload(frame, header))
 
@@ -63,27 +63,27 @@ def test_every_flipped_bit_of_a_frame_is_detected(number: int) -> None:
         damaged = bytearray(LOG[number])
         damaged[bit // 8] ^= 1 << bit % 8
         with pytest.raises(CorruptRecord):
-            check_frame(GROUP, damaged, previous_chain=previous)
+            check_frame(LOG_ID, damaged, previous_chain=previous)
 
 
-def test_a_frame_of_another_group_is_refused() -> None:
-    """The frame does not contain the group, but its checksum covers it."""
+def test_a_frame_of_another_log_is_refused() -> None:
+    """The frame does not contain the log, but its checksum covers it."""
     with pytest.raises(CorruptRecord, match="frame checksum"):
-        check_frame(GroupId(8), LOG[0], previous_chain=CHAIN_START)
+        check_frame(LogId(8), LOG[0], previous_chain=CHAIN_START)
 
 
 def test_a_frame_with_another_predecessor_is_refused() -> None:
     """An older copy of a frame has valid checksums, and only the chain value reveals it."""
     with pytest.raises(CorruptRecord, match="does not continue"):
-        check_frame(GROUP, LOG[1], previous_chain=CHAIN_START)
-    check_frame(GROUP, LOG[1], previous_chain=None)
+        check_frame(LOG_ID, LOG[1], previous_chain=CHAIN_START)
+    check_frame(LOG_ID, LOG[1], previous_chain=None)
 
 
 @pytest.mark.parametrize("frame", LOG)
 def test_every_truncated_frame_is_refused(frame: bytes) -> None:
     for size in range(len(frame)):
         with pytest.raises(CorruptRecord):
-            check_frame(GROUP, frame[:size], previous_chain=None)
+            check_frame(LOG_ID, frame[:size], previous_chain=None)
 
 
 def test_whole_frames_before_a_truncated_one_are_read() -> None:
@@ -104,7 +104,7 @@ def test_arbitrary_bytes_never_pass_the_check_of_a_frame(data: bytes) -> None:
         except CorruptRecord:
             continue
     try:
-        check_frame(GROUP, data, previous_chain=None)
+        check_frame(LOG_ID, data, previous_chain=None)
     except CorruptRecord:
         return
     pytest.fail("random bytes passed a checksum")
@@ -144,7 +144,7 @@ def test_stamping_and_framing_in_one_step_gives_the_same_bytes() -> None:
     batch = encode_batch(ROWS)
     for source in (batch, bytearray(batch), memoryview(batch)):
         one_step = encode_data_frame(
-            group=GROUP,
+            log_id=LOG_ID,
             index=LogIndex(4),
             term=Term(3),
             time_ms=START_MS,
@@ -154,7 +154,7 @@ def test_stamping_and_framing_in_one_step_gives_the_same_bytes() -> None:
             annotation=b"note",
         )
         two_steps = encode_frame(
-            group=GROUP,
+            log_id=LOG_ID,
             index=LogIndex(4),
             term=Term(3),
             kind=FrameKind.DATA,
@@ -172,13 +172,13 @@ def test_a_base_offset_changed_after_framing_is_detected() -> None:
     start = FRAME_HEADER_BYTES + decode_header(frame).annotation_size
     frame[start + 7] ^= 1
     with pytest.raises(CorruptRecord, match="frame checksum"):
-        check_frame(GROUP, frame, previous_chain=None)
+        check_frame(LOG_ID, frame, previous_chain=None)
 
 
 def test_a_batch_that_does_not_fill_its_frame_is_refused() -> None:
     batch = stamp(encode_batch(ROWS[:1]), 0, 1) + b"more"
     frame = encode_frame(
-        group=GROUP,
+        log_id=LOG_ID,
         index=LogIndex(1),
         term=Term(1),
         kind=FrameKind.DATA,
@@ -187,7 +187,7 @@ def test_a_batch_that_does_not_fill_its_frame_is_refused() -> None:
         payload=batch,
     )
     with pytest.raises(CorruptRecord, match="batch length"):
-        check_frame(GROUP, frame, previous_chain=CHAIN_START)
+        check_frame(LOG_ID, frame, previous_chain=CHAIN_START)
 
 
 @pytest.mark.parametrize(
@@ -203,7 +203,7 @@ def test_a_batch_that_does_not_fill_its_frame_is_refused() -> None:
 )
 def test_a_frame_beyond_its_limits_is_never_written(changed: dict[str, object]) -> None:
     arguments: dict[str, object] = {
-        "group": GROUP,
+        "log_id": LOG_ID,
         "index": LogIndex(1),
         "term": Term(1),
         "kind": FrameKind.NOOP,

@@ -10,7 +10,7 @@ import pytest
 from aegis_cluster.broker.replica.producers import ProducerTable
 from aegis_cluster.broker.replica.settled import SettledFold
 from aegis_cluster.errors import NotLeader
-from aegis_cluster.ids import GroupId
+from aegis_cluster.ids import LogId
 from aegis_cluster.wire.batch import batch_header, decode_batch
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.frame import CHAIN_START, check_frame, frame_annotation, iter_frames
@@ -54,7 +54,7 @@ def test_golden_frames_can_be_read() -> None:
     run = (GOLDEN / "frames-v1.bin").read_bytes()
     chain, kinds = CHAIN_START, []
     for position, found in iter_frames(run):
-        header = check_frame(GroupId(golden.GOLDEN_GROUP), run, position, previous_chain=chain)
+        header = check_frame(LogId(golden.GOLDEN_GROUP), run, position, previous_chain=chain)
         assert header == found
         assert bytes(frame_annotation(run, header, position)) in {b"", b"\x81\xa1a\x01"}
         kinds.append(header.kind)
@@ -65,7 +65,7 @@ def test_golden_frames_can_be_read() -> None:
 def test_the_golden_frames_of_compaction_can_be_read() -> None:
     first, *_, last = (one for _, one in iter_frames((GOLDEN / "frames-v1.bin").read_bytes()))
     gap = (GOLDEN / "gap-v1.bin").read_bytes()
-    header = check_received(GroupId(golden.GOLDEN_GROUP), gap, 0, 2, first.chain)
+    header = check_received(LogId(golden.GOLDEN_GROUP), gap, 0, 2, first.chain)
     assert (header.index, header.chain, decode_gap(gap, header).end_offset) == (5, last.chain, 77)
     fold = SettledFold(ProducerTable())
     fold.apply(header, None, memoryview((GOLDEN / "settled-v1.bin").read_bytes()))

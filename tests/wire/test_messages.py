@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from aegis_cluster.errors import NotLeader, PeerViolation
-from aegis_cluster.ids import GroupId, RecordOffset, TopicPartition
+from aegis_cluster.ids import LogId, RecordOffset, TopicPartition
 from aegis_cluster.wire.codes import error_to_reply
 from aegis_cluster.wire.messages import events, groups, records, subscriptions, transactions
 from aegis_cluster.wire.messages.base import Message, Place, Request, read, read_result
 from aegis_cluster.wire.protocol import Acks, decode_fields, encode_fields
 
-LOG = GroupId(7)
+LOG = LogId(7)
 RULES = subscriptions.Rules(30_000, 5, "dead", "pinned", False)
 SENT: list[tuple[Message, list[Any]]] = [
     (

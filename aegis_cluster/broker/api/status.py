@@ -66,7 +66,7 @@ class Status:
 def _replica_status(partition: Partition) -> dict[str, Any]:
     replica = partition.replica
     return {
-        "group": partition.group,
+        "group": partition.log_id,
         "topic": partition.name.topic,
         "partition": partition.name.partition,
         "role": replica.role.value,

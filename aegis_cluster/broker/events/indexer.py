@@ -23,7 +23,7 @@ from aegis_cluster.broker.events.stream_index import (
 )
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.errors import AegisError, Corruption, NotReady, OffsetOutOfRange, Throttled
-from aegis_cluster.ids import GroupId, LogIndex
+from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import EVENT_READ_BYTES_MAX, EVENT_READS_WAITING_MAX, MIB
 from aegis_cluster.wire.event_frames import decode_annotation, decode_committed
 from aegis_cluster.wire.frame import (
@@ -89,24 +89,24 @@ class Indexer:
     """
 
     def __init__(
-        self, partitions: Mapping[GroupId, Partition], read_later: ReadLater, path: str | None
+        self, partitions: Mapping[LogId, Partition], read_later: ReadLater, path: str | None
     ) -> None:
         self._partitions = partitions
         self._read_later = read_later
         self._index = StreamIndex(path)
-        self._done: dict[GroupId, int] = {}
+        self._done: dict[LogId, int] = {}
         """The last indexed frame of each partition, as far as it is known here."""
         self._lost = 0
         """How many times the index was deleted. Progress from before the last time is not valid."""
-        self._behind: dict[GroupId, Partition] = {}
+        self._behind: dict[LogId, Partition] = {}
         """Partitions with new frames that the index may lack."""
-        self._catching_up: set[GroupId] = set()
+        self._catching_up: set[LogId] = set()
         """Partitions whose last piece ended before their last applied frame."""
-        self._starts: dict[GroupId, int] = {}
+        self._starts: dict[LogId, int] = {}
         """The first frame of each log when the entries before it were last deleted."""
         self._ticks = 0
-        self._running: set[GroupId] = set()
-        self._waiting: defaultdict[GroupId, list[tuple[int, Callable[[AegisError | None], None]]]]
+        self._running: set[LogId] = set()
+        self._waiting: defaultdict[LogId, list[tuple[int, Callable[[AegisError | None], None]]]]
         self._waiting = defaultdict(list)
 
     # ---- reads
@@ -132,7 +132,7 @@ class Indexer:
                 self._read_later(look, partial(done, self._lost))
 
         def look() -> Found | _Trouble:
-            return _guarded(lambda: _find(self._index, partition.log, partition.group, wanted))
+            return _guarded(lambda: _find(self._index, partition.log, partition.log_id, wanted))
 
         def done(lost: int, result: Found | _Trouble) -> None:
             if isinstance(result, Found):
@@ -147,70 +147,72 @@ class Indexer:
                 self._failed(partition, result.error)
                 answer(_cannot(partition, result.error))
 
-        if self._done.get(partition.group, 0) >= index:
+        if self._done.get(partition.log_id, 0) >= index:
             ready(None)
             return
         if sum(map(len, self._waiting.values())) >= EVENT_READS_WAITING_MAX:
             raise Throttled("Too many reads of streams wait here for the index; try again.")
-        self._waiting[partition.group].append((index, ready))
+        self._waiting[partition.log_id].append((index, ready))
         self._follow(partition)
 
     def advanced(self, partition: Partition) -> None:
         """Note that a partition has applied new frames, which `tick` indexes."""
-        self._behind[partition.group] = partition
+        self._behind[partition.log_id] = partition
 
-    def removed(self, group: GroupId, events: Mapping[str, tuple[int, int]]) -> None:
+    def removed(self, log_id: LogId, events: Mapping[str, tuple[int, int]]) -> None:
         """Delete the entries of frames that compaction has removed; see `CompactionResult`."""
-        self._remove(group, [(stream, first, frame) for stream, (first, frame) in events.items()])
+        self._remove(log_id, [(stream, first, frame) for stream, (first, frame) in events.items()])
 
-    def _remove(self, group: GroupId, rows: list[tuple[str, int, int]]) -> None:
+    def _remove(self, log_id: LogId, rows: list[tuple[str, int, int]]) -> None:
         some = rows[-REMOVED_STREAMS:]
         del rows[-REMOVED_STREAMS:]
         if some:
             self._read_later(
-                lambda: _guarded(lambda: self._index.remove(group, some)),
-                lambda _: self._remove(group, rows),
+                lambda: _guarded(lambda: self._index.remove(log_id, some)),
+                lambda _: self._remove(log_id, rows),
             )
 
-    def _follow_start(self, group: GroupId, log: PartitionLog) -> None:
+    def _follow_start(self, log_id: LogId, log: PartitionLog) -> None:
         """Delete the entries of frames that retention has deleted, once they are a fifth of all."""
         first = log.first_index
-        if 4 * (first - self._starts.get(group, 1)) > log.last_index - first + 1:
-            self._starts[group] = first
+        if 4 * (first - self._starts.get(log_id, 1)) > log.last_index - first + 1:
+            self._starts[log_id] = first
             self._read_later(
-                lambda: _guarded(lambda: self._index.remove_before(group, first)), _nothing
+                lambda: _guarded(lambda: self._index.remove_before(log_id, first)), _nothing
             )
 
     def tick(self) -> None:
         """Index the logs that have grown, and remove partitions that no longer exist."""
-        gone = [group for group in {*self._done, *self._waiting} if group not in self._partitions]
-        for group in sorted(gone):
-            self._done.pop(group, None)
-            self._starts.pop(group, None)
-            self._answer(group, _gone())
-            self._read_later(_forgetting(self._index, group), _nothing)
+        gone = [
+            log_id for log_id in {*self._done, *self._waiting} if log_id not in self._partitions
+        ]
+        for log_id in sorted(gone):
+            self._done.pop(log_id, None)
+            self._starts.pop(log_id, None)
+            self._answer(log_id, _gone())
+            self._read_later(_forgetting(self._index, log_id), _nothing)
         self._ticks += 1
-        for group, partition in list(self._behind.items()):
+        for log_id, partition in list(self._behind.items()):
             if not self._lacks(partition):
-                del self._behind[group]
-            elif self._is_due(group):
+                del self._behind[log_id]
+            elif self._is_due(log_id):
                 self._follow(partition)
 
-    def _is_due(self, group: GroupId) -> bool:
+    def _is_due(self, log_id: LogId) -> bool:
         return (
-            (self._ticks + group) % INDEX_EVERY_TICKS == 0
-            or group not in self._done
-            or group in self._waiting
-            or group in self._catching_up
+            (self._ticks + log_id) % INDEX_EVERY_TICKS == 0
+            or log_id not in self._done
+            or log_id in self._waiting
+            or log_id in self._catching_up
         )
 
     def _lacks(self, partition: Partition) -> bool:
         """Whether a partition has events, and frames that are not indexed."""
         if partition.is_internal or partition.damage is not None:
             return False
-        if self._partitions.get(partition.group) is not partition:
+        if self._partitions.get(partition.log_id) is not partition:
             return False
-        is_behind = self._done.get(partition.group, -1) < partition.applied
+        is_behind = self._done.get(partition.log_id, -1) < partition.applied
         return is_behind and not partition.state.of(EventFold).is_empty
 
     def close(self) -> None:
@@ -221,54 +223,54 @@ class Indexer:
 
     def _follow(self, partition: Partition) -> None:
         """Index the next piece of a log, and continue up to its last applied frame."""
-        group, log = partition.group, partition.log
-        if group in self._running:
+        log_id, log = partition.log_id, partition.log
+        if log_id in self._running:
             return
-        self._running.add(group)
-        self._follow_start(group, log)
+        self._running.add(log_id)
+        self._follow_start(log_id, log)
         lost, applied = self._lost, partition.applied
 
         def work() -> int | _Trouble:
-            return _guarded(lambda: _index_piece(self._index, log, group, applied))
+            return _guarded(lambda: _index_piece(self._index, log, log_id, applied))
 
         def done(result: int | _Trouble) -> None:
-            self._running.discard(group)
-            self._catching_up.discard(group)
-            if self._partitions.get(group) is not partition:
+            self._running.discard(log_id)
+            self._catching_up.discard(log_id)
+            if self._partitions.get(log_id) is not partition:
                 # The replica was removed or reopened; `tick` starts again.
-                self._answer(group, _gone())
+                self._answer(log_id, _gone())
                 return
             if lost != self._lost:
                 self._follow(partition)
             elif isinstance(result, int):
                 if result < applied:
-                    self._catching_up.add(group)
+                    self._catching_up.add(log_id)
                 self._reached(partition, result)
             elif isinstance(result.error, IndexDamaged):
                 self._start_over(result.error, lost)
                 self._follow(partition)
             else:
                 self._failed(partition, result.error)
-                self._answer(group, _cannot(partition, result.error))
+                self._answer(log_id, _cannot(partition, result.error))
 
         self._read_later(work, done)
 
     def _reached(self, partition: Partition, index: int) -> None:
-        group = partition.group
-        moved_on = index > self._done.get(group, -1)
-        self._done[group] = index
-        waiting = self._waiting.pop(group, [])
+        log_id = partition.log_id
+        moved_on = index > self._done.get(log_id, -1)
+        self._done[log_id] = index
+        waiting = self._waiting.pop(log_id, [])
         left = [(wanted, ready) for wanted, ready in waiting if wanted > index]
         if left:
-            self._waiting[group] = left
+            self._waiting[log_id] = left
         for wanted, ready in waiting:
             if wanted <= index:
                 ready(None)
         if left and moved_on:
             self._follow(partition)
 
-    def _answer(self, group: GroupId, error: AegisError) -> None:
-        for _, ready in self._waiting.pop(group, []):
+    def _answer(self, log_id: LogId, error: AegisError) -> None:
+        for _, ready in self._waiting.pop(log_id, []):
             ready(error)
 
     def _failed(self, partition: Partition, error: Exception) -> None:
@@ -299,8 +301,8 @@ def _guarded(work: Callable[[], T]) -> T | _Trouble:
         return _Trouble(error)
 
 
-def _forgetting(index: StreamIndex, group: GroupId) -> Callable[[], object]:
-    return lambda: _guarded(lambda: index.forget(group))
+def _forgetting(index: StreamIndex, log_id: LogId) -> Callable[[], object]:
+    return lambda: _guarded(lambda: index.forget(log_id))
 
 
 def _gone() -> NotReady:
@@ -320,11 +322,11 @@ def _cannot(partition: Partition, error: Exception) -> AegisError:
     return NotReady(f"The index of streams cannot be used now: {error}. Try again.")
 
 
-def _index_piece(index: StreamIndex, log: PartitionLog, group: GroupId, applied: LogIndex) -> int:
+def _index_piece(index: StreamIndex, log: PartitionLog, log_id: LogId, applied: LogIndex) -> int:
     """Index the next frames of a log, and return the last indexed one."""
-    done = index.progress(group)
+    done = index.progress(log_id)
     if done > log.last_index:  # the log was truncated or replaced
-        index.forget(group)
+        index.forget(log_id)
         done = 0
     if done >= applied:
         return done
@@ -337,7 +339,7 @@ def _index_piece(index: StreamIndex, log: PartitionLog, group: GroupId, applied:
     for position, header in iter_frames(piece.data):
         if header.kind is FrameKind.DATA and header.annotation_size:
             spans += _indexed(log, piece.data, position)
-    index.add(group, spans, upto=piece.last)
+    index.add(log_id, spans, upto=piece.last)
     return piece.last
 
 
@@ -371,16 +373,16 @@ def _spans_of(data: bytes, position: int = 0) -> list[Span]:
     return spans
 
 
-def _find(index: StreamIndex, log: PartitionLog, group: GroupId, wanted: Wanted) -> Found:
+def _find(index: StreamIndex, log: PartitionLog, log_id: LogId, wanted: Wanted) -> Found:
     """Read the frames that the index names. Raises `IndexDamaged` if they do not match it."""
     spans: list[Span] = []
     frames: list[bytes] = []
     left = min(wanted.bytes_max, EVENT_READ_BYTES_MAX)
     if wanted.not_before_ms and not wanted.backwards:
-        wanted = _without_old(index, log, group, wanted)
+        wanted = _without_old(index, log, log_id, wanted)
         if wanted.low > wanted.high:
             return Found([], b"", complete=True)
-    rows = index.spans(group, wanted.stream, wanted.low, wanted.high, backwards=wanted.backwards)
+    rows = index.spans(log_id, wanted.stream, wanted.low, wanted.high, backwards=wanted.backwards)
     complete = True
     for span in rows:
         if span.frame < log.first_index:
@@ -403,7 +405,7 @@ def _find(index: StreamIndex, log: PartitionLog, group: GroupId, wanted: Wanted)
     return Found(spans, b"".join(frames), complete)
 
 
-def _without_old(index: StreamIndex, log: PartitionLog, group: GroupId, wanted: Wanted) -> Wanted:
+def _without_old(index: StreamIndex, log: PartitionLog, log_id: LogId, wanted: Wanted) -> Wanted:
     """Start at the first version that is not too old.
 
     Times only rise within a log, so a binary search finds it.
@@ -411,7 +413,7 @@ def _without_old(index: StreamIndex, log: PartitionLog, group: GroupId, wanted: 
     low, high = wanted.low, wanted.high + 1
     middle = low  # usually nothing is too old
     while low < high:
-        found = list(index.spans(group, wanted.stream, middle, middle, backwards=False))
+        found = list(index.spans(log_id, wanted.stream, middle, middle, backwards=False))
         if not found and (log.first_index > 1 or wanted.gaps_to):
             low = middle + 1  # deleted with the start of the log, or by compaction
         elif found and found[0].last < middle and found[0].frame < wanted.gaps_to:

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.records.produce import Admit
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.ids import GroupId, LogIndex
+    from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.protocol import Part
 
@@ -82,16 +82,16 @@ class EventRequests:
         """Close the index, after all helper threads have ended."""
         self._indexer.close()
 
-    def _partition(self, group: GroupId) -> tuple[Partition, int]:
+    def _partition(self, log_id: LogId) -> tuple[Partition, int]:
         """Return an event store's partition, which this shard leads, and its message size limit."""
-        settings = self._env.settings_of(group)
+        settings = self._env.settings_of(log_id)
         if not settings.holds_events:
-            topic = self._env.replica(group).name.topic
+            topic = self._env.replica(log_id).name.topic
             raise InvalidTopic(
                 f"Topic {topic!r} is of kind {settings.kind!r}, not {EVENT_STORE!r}: it has"
                 " no streams of events. Use another topic."
             )
-        return self._env.leader(group), settings.max_message_bytes
+        return self._env.leader(log_id), settings.max_message_bytes
 
     # ---- appends
 

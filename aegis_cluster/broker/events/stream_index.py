@@ -19,7 +19,7 @@ from aegis_cluster import versions
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
 
 FORMAT: Final = versions.STREAM_INDEX.newest
 CACHE_KIB: Final = 8 * 1024
@@ -67,57 +67,57 @@ class StreamIndex:
         self._path = path
         self._connection: sqlite3.Connection | None = None
 
-    def progress(self, group: GroupId) -> int:
+    def progress(self, log_id: LogId) -> int:
         """Return the last indexed frame of a partition, or 0."""
         with self._guarded() as connection:
-            row = connection.execute("SELECT frame FROM progress WHERE grp = ?", (group,))
+            row = connection.execute("SELECT frame FROM progress WHERE grp = ?", (log_id,))
             found = row.fetchone()
             return 0 if found is None else int(found[0])
 
-    def add(self, group: GroupId, spans: Iterable[Span], *, upto: int) -> None:
+    def add(self, log_id: LogId, spans: Iterable[Span], *, upto: int) -> None:
         """Add the spans of the frames up to `upto`, in one transaction."""
-        rows = [(group, *span) for span in spans]
+        rows = [(log_id, *span) for span in spans]
         with self._guarded() as connection, connection:
             connection.execute("BEGIN")
             connection.executemany("INSERT OR REPLACE INTO spans VALUES (?, ?, ?, ?, ?, ?)", rows)
-            connection.execute("INSERT OR REPLACE INTO progress VALUES (?, ?)", (group, upto))
+            connection.execute("INSERT OR REPLACE INTO progress VALUES (?, ?)", (log_id, upto))
 
     def spans(
-        self, group: GroupId, stream: str, low: int, high: int, *, backwards: bool
+        self, log_id: LogId, stream: str, low: int, high: int, *, backwards: bool
     ) -> Iterator[Span]:
         """Yield the spans of versions low … high (inclusive), in this order or backwards."""
         order = "DESC" if backwards else "ASC"
         with self._guarded() as connection:
             rows = connection.execute(
-                "SELECT stream, first, count, frame, offset FROM spans WHERE grp = :group AND"
+                "SELECT stream, first, count, frame, offset FROM spans WHERE grp = :log AND"
                 " stream = :stream AND first <= :high AND first >= ifnull((SELECT max(first)"
-                " FROM spans WHERE grp = :group AND stream = :stream AND first <= :low), :low)"
+                " FROM spans WHERE grp = :log AND stream = :stream AND first <= :low), :low)"
                 f" ORDER BY first {order}",
-                {"group": group, "stream": stream, "low": low, "high": high},
+                {"log": log_id, "stream": stream, "low": low, "high": high},
             )
             for row in rows:
                 yield Span(*row)
 
-    def remove(self, group: GroupId, removed: Sequence[tuple[str, int, int]]) -> None:
+    def remove(self, log_id: LogId, removed: Sequence[tuple[str, int, int]]) -> None:
         """Delete the oldest spans of streams, each up to the one with this version and frame."""
         with self._guarded() as connection, connection:
             connection.execute("BEGIN")
             connection.executemany(
                 "DELETE FROM spans WHERE grp = ? AND stream = ? AND first <= ? AND frame <= ?",
-                [(group, *row) for row in removed],
+                [(log_id, *row) for row in removed],
             )
 
-    def remove_before(self, group: GroupId, frame: int) -> None:
+    def remove_before(self, log_id: LogId, frame: int) -> None:
         """Delete the spans in the frames below `frame`. This reads all spans of the partition."""
         with self._guarded() as connection:
-            connection.execute("DELETE FROM spans WHERE grp = ? AND frame < ?", (group, frame))
+            connection.execute("DELETE FROM spans WHERE grp = ? AND frame < ?", (log_id, frame))
 
-    def forget(self, group: GroupId) -> None:
+    def forget(self, log_id: LogId) -> None:
         """Delete the entries of a partition."""
         with self._guarded() as connection, connection:
             connection.execute("BEGIN")
-            connection.execute("DELETE FROM spans WHERE grp = ?", (group,))
-            connection.execute("DELETE FROM progress WHERE grp = ?", (group,))
+            connection.execute("DELETE FROM spans WHERE grp = ?", (log_id,))
+            connection.execute("DELETE FROM progress WHERE grp = ?", (log_id,))
 
     def start_over(self) -> None:
         """Delete the index file. Raises `IndexUnavailable` if that fails."""

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.clients import Clients
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicSettings
 
 NO_OFFSET: Final = -1
@@ -32,14 +32,14 @@ class FeedRequests:
             {FenceFeed: self._fence, AppendToFeed: self._append, ReadFeed: self._read}
         )
 
-    def _of(self, group: GroupId) -> tuple[Partition, TopicSettings]:
+    def _of(self, log_id: LogId) -> tuple[Partition, TopicSettings]:
         """Return the partition of a request, which this shard leads, and its topic's settings."""
-        settings = self._env.settings_of(group)
+        settings = self._env.settings_of(log_id)
         if settings.kind != FEED_KIND:
             raise InvalidTopic(
                 f"This topic is of kind {settings.kind!r}. Change feeds are of kind {FEED_KIND!r}."
             )
-        return self._env.leader(group), settings
+        return self._env.leader(log_id), settings
 
     def _read(self, exchange: Exchange, request: ReadFeed) -> None:
         partition, _ = self._of(request.log)

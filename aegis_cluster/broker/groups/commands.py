@@ -14,7 +14,7 @@ from msgspec.structs import astuple
 
 from aegis_cluster import versions
 from aegis_cluster.broker.command_log import Command, CommandCodec
-from aegis_cluster.ids import GroupId, ProducerId, RecordOffset, TopicPartition
+from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.wire.messages.groups import places_from, places_to
 from aegis_cluster.wire.messages.rosters import Change
 
@@ -59,11 +59,11 @@ class GroupMember(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Position(NamedTuple):
-    """An offset to commit in one partition, whose Raft group is `log`."""
+    """An offset to commit in one partition, whose Raft log is `log`."""
 
     topic: str
     partition: int
-    log: GroupId
+    log: LogId
     offset: RecordOffset
 
     @property
@@ -97,7 +97,7 @@ class SetTarget(Command, frozen=True, tag="set_target"):
     partitions: the number of partitions of each followed topic at the time of the decision.
     first_seen: for topics that are followed for the first time, how many of these partitions
     already existed.
-    logs: the first partition's Raft group of each followed topic, which differs if the topic is
+    logs: the first partition's Raft log of each followed topic, which differs if the topic is
     deleted and created again.
     """
 
@@ -106,7 +106,7 @@ class SetTarget(Command, frozen=True, tag="set_target"):
     target: dict[str, Places]
     partitions: dict[str, int]
     first_seen: dict[str, int]
-    logs: dict[str, GroupId] = msgspec.field(default_factory=dict)
+    logs: dict[str, LogId] = msgspec.field(default_factory=dict)
 
 
 class CommitOffsets(Command, frozen=True, tag="commit_offsets"):
@@ -152,7 +152,7 @@ class ForgetTopics(Command, frozen=True, tag="forget_topics"):
     """A group forgets its offsets in these deleted logs, and that it has followed these topics."""
 
     group: str
-    logs: tuple[GroupId, ...]
+    logs: tuple[LogId, ...]
     topics: tuple[str, ...]
 
 

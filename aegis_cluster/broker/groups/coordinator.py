@@ -25,7 +25,7 @@ from aegis_cluster.broker.groups.handover import Seen
 from aegis_cluster.broker.groups.sessions import Session, Sessions, deadline_of
 from aegis_cluster.broker.groups.table import GroupFold
 from aegis_cluster.errors import GroupNotEmpty, GroupNotFound, NotReady, PeerViolation, Refused
-from aegis_cluster.ids import GroupId, ProducerId, RecordOffset
+from aegis_cluster.ids import LogId, ProducerId, RecordOffset
 from aegis_cluster.limits import REBALANCE_TIMEOUT_MS
 from aegis_cluster.wire.messages.groups import places_from, places_to
 from aegis_cluster.wire.messages.rosters import PACKING
@@ -61,7 +61,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         self._expire_at_ms = now_ms
         self.sessions = Sessions()
         self.forgetting = Forgetting(self)
-        self._topics = Topics({}, GroupId(0))
+        self._topics = Topics({}, LogId(0))
         for name, group in sorted(self.fold.table.groups.items()):
             for _, member in sorted(group.members.items()):
                 self.sessions.begin(name, member, now_ms, is_dead=members_are_dead)

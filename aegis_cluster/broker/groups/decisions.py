@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.groups.commands import Places
     from aegis_cluster.broker.groups.handover import Seen
     from aegis_cluster.broker.groups.table import Group
-    from aegis_cluster.ids import GroupId, TopicPartition
+    from aegis_cluster.ids import LogId, TopicPartition
     from aegis_cluster.wire.messages.groups import Beat, CommitOffsets
 
     MembershipCommand = PutMember | DropMember | SetTarget
@@ -36,11 +36,11 @@ JOINING = 0
 class Topic(NamedTuple):
     """A topic with its number of partitions.
 
-    log: the Raft group of its first partition, which is higher if the topic is deleted and created
+    log: the Raft log of its first partition, which is higher if the topic is deleted and created
     again.
     """
 
-    log: GroupId | None
+    log: LogId | None
     partitions: int
 
 
@@ -52,7 +52,7 @@ class Topics(NamedTuple):
     """
 
     known: dict[str, Topic]
-    next_log: GroupId
+    next_log: LogId
 
 
 class Decision:

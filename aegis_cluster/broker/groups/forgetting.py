@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.command_log import CoordinatorAhead
     from aegis_cluster.broker.groups.table import Group, GroupFold
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
 
 EVERY_MS: Final = 3_600_000
 WORK_PER_TICK: Final = 2_000
@@ -41,7 +41,7 @@ class Forgetting:
         """Begin another round as soon as this one is over."""
         self._next_round_ms = 0
 
-    def tick(self, now_ms: int, is_gone: Callable[[GroupId], bool]) -> None:
+    def tick(self, now_ms: int, is_gone: Callable[[LogId], bool]) -> None:
         """Look at the next groups. is_gone: whether a log's topic was deleted."""
         fold = self._coordinator.fold
         if not self._left and now_ms >= self._next_round_ms:
@@ -63,7 +63,7 @@ class Forgetting:
 
 
 def to_forget(
-    group: Group, logs: Iterable[GroupId], is_gone: Callable[[GroupId], bool]
+    group: Group, logs: Iterable[LogId], is_gone: Callable[[LogId], bool]
 ) -> ForgetTopics | None:
     """Return what a group no longer needs. logs: those in which it has offsets."""
     topics = {name for name, log in group.logs.items() if is_gone(log)}

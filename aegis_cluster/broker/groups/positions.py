@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgpack
 
 from aegis_cluster.broker.groups.commands import NO_NOTE, Note, place_of
-from aegis_cluster.ids import GroupId, RecordOffset, TopicPartition
+from aegis_cluster.ids import LogId, RecordOffset, TopicPartition
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -26,20 +26,20 @@ _LOG_FIELD: Final = 3
 class Committed(NamedTuple):
     """A group's committed offset in one partition.
 
-    log: the partition's Raft group, which differs if the topic is deleted and created again.
+    log: the partition's Raft log, which differs if the topic is deleted and created again.
     session, number: identify the commit.
     """
 
     offset: RecordOffset
-    log: GroupId
+    log: LogId
     time_ms: int
     session: str
     number: int
     note: Note = NO_NOTE
 
 
-committed: Final[Callable[[tuple[RecordOffset, GroupId, int, str, int, Note]], Committed]] = (
-    partial(tuple.__new__, Committed)
+committed: Final[Callable[[tuple[RecordOffset, LogId, int, str, int, Note]], Committed]] = partial(
+    tuple.__new__, Committed
 )
 """This avoids calling Python code for each of up to a million objects."""
 
@@ -64,7 +64,7 @@ class Positions:
             self._rows = unpack(self._packed)
         return self._rows
 
-    def logs(self) -> set[GroupId]:
+    def logs(self) -> set[LogId]:
         """Return the logs that have an offset. Packed offsets stay packed."""
         if self._rows is not None:
             return {one.log for one in self._rows.values()}

@@ -15,7 +15,7 @@ from aegis_cluster.broker.groups.coordinator import GroupCoordinator
 from aegis_cluster.broker.groups.decisions import Topic, Topics
 from aegis_cluster.broker.network.exchange import handlers
 from aegis_cluster.errors import GroupNotFound, NotReady
-from aegis_cluster.ids import GROUPS_TOPIC, GroupId, TopicPartition, is_internal_topic
+from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition, is_internal_topic
 from aegis_cluster.wire.messages import groups as messages
 from aegis_cluster.wire.messages import rosters
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING, NO_POSITION
@@ -36,7 +36,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
     def __init__(self, env: Environment) -> None:
         super().__init__(env, GROUPS_TOPIC)
-        self._topics = Topics({}, GroupId(0))
+        self._topics = Topics({}, LogId(0))
         self.handlers = handlers(
             {
                 messages.Beat: self.passes(GroupCoordinator.beat),
@@ -56,11 +56,11 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         """Pass on changes of topics to the coordinators."""
         table = self._env.table
         known = {
-            name: Topic(info.partitions[0].group, len(info.partitions))
+            name: Topic(info.partitions[0].log_id, len(info.partitions))
             for name, info in table.topics.items()
             if not is_internal_topic(name)
         }
-        topics = Topics(known, table.next_group)
+        topics = Topics(known, table.next_log_id)
         if topics == self._topics:
             return
         self._topics = topics
@@ -151,13 +151,13 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             return known.offset, known.time_ms
         return (FROM_BEGINNING if group.is_later(place) else NO_POSITION), 0
 
-    def _is_gone(self, log: GroupId) -> bool:
+    def _is_gone(self, log: LogId) -> bool:
         """Whether the log's topic was deleted.
 
         A log that this node does not know yet may be new, because its metadata may lag.
         """
         table = self._env.table
-        return log < table.next_group and table.partition_of(log) is None
+        return log < table.next_log_id and table.partition_of(log) is None
 
     # ---- queries
 

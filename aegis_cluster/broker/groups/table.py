@@ -35,7 +35,7 @@ from aegis_cluster.broker.groups.commands import (
 from aegis_cluster.broker.groups.positions import Committed, Positions, committed
 from aegis_cluster.broker.groups.rosters import NO_ROSTER, Roster
 from aegis_cluster.errors import invariant
-from aegis_cluster.ids import GroupId, ProducerId, TopicPartition
+from aegis_cluster.ids import LogId, ProducerId, TopicPartition
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.messages.groups import places_from, places_to
 
@@ -71,7 +71,7 @@ class Group:
     first_seen: the number of partitions that a topic had when the group began to follow it. Later
     partitions are read from their beginning. Otherwise, messages from before their assignment would
     be lost.
-    logs: the first partition's Raft group of each topic that the group has followed, when it last
+    logs: the first partition's Raft log of each topic that the group has followed, when it last
     did.
     roster: the members that a gateway coordinates. While it has any, `members` is empty.
     """
@@ -82,7 +82,7 @@ class Group:
     target: dict[str, Places] = field(default_factory=dict)
     partitions: dict[str, int] = field(default_factory=dict)
     first_seen: dict[str, int] = field(default_factory=dict)
-    logs: dict[str, GroupId] = field(default_factory=dict)
+    logs: dict[str, LogId] = field(default_factory=dict)
     roster: Roster = NO_ROSTER
 
     def copy(self) -> Group:
@@ -149,7 +149,7 @@ class Group:
         """Whether the partition was created after the group began to follow its topic."""
         return place.partition >= self.first_seen.get(place.topic, place.partition + 1)
 
-    def has_left(self, place: TopicPartition, log: GroupId) -> bool:
+    def has_left(self, place: TopicPartition, log: LogId) -> bool:
         """Whether this log belonged to an older topic of the same name."""
         return log < self.logs.get(place.topic, log)
 
@@ -218,7 +218,7 @@ class GroupTable:
         found = self._positions.get(group)
         return {} if found is None else found.rows
 
-    def logs_of(self, group: str) -> set[GroupId]:
+    def logs_of(self, group: str) -> set[LogId]:
         """Return the logs in which a group has committed offsets."""
         found = self._positions.get(group)
         return set() if found is None else found.logs()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.broker.metadata.fold import MetadataFold
 from aegis_cluster.cluster.metadata import encode_command
 from aegis_cluster.errors import AegisError, NotLeader, Refused
-from aegis_cluster.ids import METADATA_GROUP, LogIndex
+from aegis_cluster.ids import METADATA_LOG, LogIndex
 from aegis_cluster.wire.batch import batch_header, encode_batch
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class Controller:
         `answer` is called once the decision is committed. It gets the command, None for no change,
         or the error, and the index that the decision depends on.
         """
-        partition = self._env.partitions.get(METADATA_GROUP)
+        partition = self._env.partitions.get(METADATA_LOG)
         if partition is None:
             answer(NotLeader("This shard is not the controller.", leader=None), LogIndex(0))
             return

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.broker.metadata.fold import MetadataFold
 from aegis_cluster.broker.metadata.reader import MetadataReader
 from aegis_cluster.errors import AegisError
-from aegis_cluster.ids import METADATA_GROUP, RecordOffset
+from aegis_cluster.ids import METADATA_LOG, RecordOffset
 from aegis_cluster.wire.messages.base import Results, read, read_result
 from aegis_cluster.wire.messages.records import Fetch, FetchItem, FetchResult
 
@@ -96,7 +96,7 @@ class Metadata:
 
     def _is_replica_good(self) -> bool:
         """Whether the local replica is intact and not behind the table that was read elsewhere."""
-        partition, fold = self._env.partitions.get(METADATA_GROUP), self._fold
+        partition, fold = self._env.partitions.get(METADATA_LOG), self._fold
         if partition is None or fold is None or partition.replica.damaged:
             return False
         return self.reader is None or fold.table.index >= self.reader.table.index
@@ -105,7 +105,7 @@ class Metadata:
 
     def catch_up(self) -> None:
         """Check whether the local replica has caught up with the controller."""
-        partition = self._env.partitions.get(METADATA_GROUP)
+        partition = self._env.partitions.get(METADATA_LOG)
         if self.is_fresh or self.reader is not None or partition is None:
             return  # the reader reports this itself
         if partition.serving or (
@@ -116,7 +116,7 @@ class Metadata:
         key = self._env.controller
         if self._needed is None and not self._asking and key and self._env.links.is_up(key):
             self._asking = True
-            request = Fetch(0, [FetchItem(METADATA_GROUP, partition.high_watermark, 0)])
+            request = Fetch(0, [FetchItem(METADATA_LOG, partition.high_watermark, 0)])
             self._env.call(key, request, self._answered, wait_ms=CALL_MS)
 
     def _caught_up(self) -> None:

@@ -15,7 +15,7 @@ from aegis_cluster.broker.metadata.fold import MetadataFold, apply_commands
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.cluster.metadata_table import MetadataTable
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
-from aegis_cluster.ids import METADATA_GROUP, RecordOffset
+from aegis_cluster.ids import METADATA_LOG, RecordOffset
 from aegis_cluster.limits import FETCH_BYTES_DEFAULT
 from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.frame import FrameKind, check_frame, frame_payload, iter_frames
@@ -58,7 +58,7 @@ class MetadataReader:
         key = None if self._asking else self._next_node()
         if key is not None:
             self._asking = True
-            item = FetchItem(METADATA_GROUP, self._offset, FETCH_BYTES_DEFAULT)
+            item = FetchItem(METADATA_LOG, self._offset, FETCH_BYTES_DEFAULT)
             request = Fetch(WAIT_MS, [item])
             self.env.call(key, request, self._answered, wait_ms=GIVE_UP_MS)
 
@@ -108,7 +108,7 @@ class MetadataReader:
             copied.loader.finish()
             self._take_over(fold.table, copied.package.high_watermark)
 
-        self.copies.start(key, METADATA_GROUP, state.loader(), done)
+        self.copies.start(key, METADATA_LOG, state.loader(), done)
 
     def _take_over(self, table: MetadataTable, offset: RecordOffset) -> None:
         if table.index > self.table.index:
@@ -122,7 +122,7 @@ class MetadataReader:
     def _fold(self, frames: bytes) -> bool:
         before = self.table.index
         for position, _ in iter_frames(frames):
-            header = check_frame(METADATA_GROUP, frames, position, previous_chain=None)
+            header = check_frame(METADATA_LOG, frames, position, previous_chain=None)
             if header.kind is not FrameKind.DATA:
                 continue
             payload = frame_payload(frames, header, position)

@@ -14,7 +14,7 @@ from aegis_cluster.broker.network.exchange import handlers
 from aegis_cluster.cluster import controller
 from aegis_cluster.cluster.metadata import GrantProducerIds
 from aegis_cluster.errors import AegisError, InvalidTopic, NotReady, Throttled
-from aegis_cluster.ids import INTERNAL_TOPICS, GroupId, LogIndex
+from aegis_cluster.ids import INTERNAL_TOPICS, LogId, LogIndex
 from aegis_cluster.limits import REQUESTS_WAITING_MAX, TOPIC_PARTITIONS_MAX
 from aegis_cluster.wire.descriptions import (
     TopicSettings,
@@ -136,13 +136,13 @@ class MetadataRequests:
         )
 
     def _led(self, info: TopicInfo) -> messages.LedTopic:
-        leads = [self._leader_of(one.group) for one in info.partitions]
+        leads = [self._leader_of(one.log_id) for one in info.partitions]
         leaders, terms = zip(*leads, strict=True)
         return messages.LedTopic(topic_to_fields(info), list(leaders), terms)
 
-    def _leader_of(self, group: GroupId) -> tuple[int, int]:
+    def _leader_of(self, log_id: LogId) -> tuple[int, int]:
         """Return the node that leads the log, and its term; zeros if this shard knows neither."""
-        partition = self._env.partitions.get(group)
+        partition = self._env.partitions.get(log_id)
         leader = partition.replica.linked_leader if partition else None
         return (leader.node, partition.replica.term) if partition and leader else (0, 0)
 

@@ -4,7 +4,7 @@ The idea: every link has one direction. We send requests on the links that we op
 them on those that others opened to us, so both ends always know who speaks first. A link is *up*
 once the other side has answered our hello with its identity. A message for a member is only sent on
 a link to that same incarnation of its node. All Raft messages of one turn of the loop go to a shard
-in one ZeroMQ message, for any number of groups.
+in one ZeroMQ message, for any number of logs.
 
 The rule it protects: nothing old is repeated on a new connection. When a link is lost, its queue is
 dropped and its calls fail. Callers that still need an answer ask again.
@@ -17,7 +17,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.errors import AegisError, PeerViolation, Unavailable, WrongCluster
-from aegis_cluster.ids import GroupId, Member, NodeId
+from aegis_cluster.ids import LogId, Member, NodeId
 from aegis_cluster.limits import LINK_QUEUE_BYTES_MAX, REQUEST_PARTS_MAX
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.hello import Hello, agree
@@ -206,7 +206,7 @@ class Links:
         key: PeerKey,
         recipient: Member,
         *,
-        group: GroupId,
+        log_id: LogId,
         fields: list[Any],
         frames: bytes | None,
     ) -> None:
@@ -215,12 +215,12 @@ class Links:
         if link is None or link.state is not LinkState.UP or link.member != recipient:
             return
         if frames is None:
-            link.raft.append([group, -1, fields])
+            link.raft.append([log_id, -1, fields])
         else:
             queued = link.parts_bytes + self._transport.unsent_to(key)
             if queued and queued + len(frames) > LINK_QUEUE_BYTES_MAX:
                 return
-            link.raft.append([group, len(link.parts), fields])
+            link.raft.append([log_id, len(link.parts), fields])
             link.parts.append(frames)
             link.parts_bytes += len(frames)
         if len(link.parts) >= REQUEST_PARTS_MAX or len(link.raft) >= RAFT_MESSAGES_MAX:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.errors import Refused
-from aegis_cluster.ids import METADATA_GROUP, METADATA_VOTERS, GroupId, LogIndex, Member
+from aegis_cluster.ids import METADATA_LOG, METADATA_VOTERS, LogId, LogIndex, Member
 from aegis_cluster.raft.quorum import quorum_size
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def next_step(
 
     They are removed before their successor becomes a voter. If the successor came first, there
     would be four voters, and all three live ones would be needed until the removal is committed.
-    But they are only removed once it has caught up, or the group could remain at two voters.
+    But they are only removed once it has caught up, or the log could remain at two voters.
     """
     for member in sorted(wanted):
         if member not in now.members:
@@ -77,9 +77,9 @@ def next_step(
 
 def wanted_members(partition: Partition, table: MetadataTable) -> list[Member]:
     """Return the members that the partition should have according to the metadata."""
-    if partition.group == METADATA_GROUP:
+    if partition.log_id == METADATA_LOG:
         return metadata_members(partition.replica.membership.members, table.nodes)
-    found = table.partition_of(partition.group)
+    found = table.partition_of(partition.log_id)
     return list(found[1].replicas) if found else list(partition.replica.membership.voters)
 
 
@@ -97,23 +97,23 @@ def metadata_members(now: Collection[Member], nodes: Mapping[NodeId, NodeInfo]) 
     return sorted([*kept, *(others[:missing] if 0 < missing <= len(others) else ())])
 
 
-def is_elsewhere(env: Environment, group: GroupId) -> bool:
+def is_elsewhere(env: Environment, log_id: LogId) -> bool:
     """Whether the metadata places the partition only on other nodes.
 
-    The group may still need the local replica until its members have changed.
+    The log may still need the local replica until its members have changed.
     """
-    found = env.table.partition_of(group)
+    found = env.table.partition_of(log_id)
     return found is not None and env.context.me not in found[1].replicas
 
 
 def has_left(env: Environment, partition: Partition, members: Membership) -> bool:
-    """Whether the group no longer needs the local replica. members: the last committed ones."""
-    return is_elsewhere(env, partition.group) and env.context.me not in members.members
+    """Whether the log no longer needs the local replica. members: the last committed ones."""
+    return is_elsewhere(env, partition.log_id) and env.context.me not in members.members
 
 
 def prefers_us(env: Environment, partition: Partition) -> bool:
     """Whether this node should lead the partition by placement."""
-    found = env.table.partition_of(partition.group)
+    found = env.table.partition_of(partition.log_id)
     return found is not None and found[1].replicas[0] == env.context.me
 
 
@@ -122,7 +122,7 @@ def succeeds(env: Environment, partition: Partition, lost: Member) -> bool:
 
     If all nodes did so at once, they would split the votes of hundreds of partitions.
     """
-    found = env.table.partition_of(partition.group)
+    found = env.table.partition_of(partition.log_id)
     others = [member for member in found[1].replicas if member != lost] if found else []
     return others[:1] == [env.context.me]
 
@@ -135,11 +135,11 @@ class MemberReconciler:
         self._patrol = Patrol(env.partitions)
         self._look_at_ms = env.now_ms
         self._seen_index = LogIndex(0)
-        self._moving: set[GroupId] = set()
+        self._moving: set[LogId] = set()
         """Partitions whose members are being changed."""
         self._unregistered_ms = 0
         """Counts only time in which the shard took turns, because a start may take long."""
-        self._said: dict[GroupId, str] = {}
+        self._said: dict[LogId, str] = {}
 
     def tick(self) -> None:
         """Propose the next change of each partition, and report problems that can't be repaired."""
@@ -147,13 +147,13 @@ class MemberReconciler:
         partitions = env.partitions
         self._unregistered_ms = 0 if self._is_registered else self._unregistered_ms + EVERY_MS
         if env.now_ms < self._look_at_ms and env.table.index == self._seen_index:
-            looked_at = [partitions[group] for group in sorted(self._moving & partitions.keys())]
+            looked_at = [partitions[log_id] for log_id in sorted(self._moving & partitions.keys())]
         else:
             has_changed = env.table.index != self._seen_index
             self._look_at_ms, self._seen_index = env.now_ms + LOOK_EVERY_MS, env.table.index
             looked_at = self._patrol.due(everyone=has_changed, also={*self._moving, *self._said})
             self._say(looked_at)
-        self._moving = {one.group for one in looked_at if one.serving and self._mend(one)}
+        self._moving = {one.log_id for one in looked_at if one.serving and self._mend(one)}
 
     def _mend(self, partition: Partition) -> bool:
         """Propose the next change if possible. Returns whether the members still differ."""
@@ -190,29 +190,29 @@ class MemberReconciler:
         """Return the partitions that have lost too many disks, for a status answer."""
         problems = self._problems(self._env.partitions.values())
         return [
-            {"group": group, "topic": topic, "about": "partition", "why": why}
-            for group, (topic, why) in sorted(problems.items())
+            {"group": log_id, "topic": topic, "about": "partition", "why": why}
+            for log_id, (topic, why) in sorted(problems.items())
         ]
 
     def _say(self, partitions: Iterable[Partition]) -> None:
-        problems = {group: why for group, (_, why) in self._problems(partitions).items()}
-        for group, why in problems.items():
-            if self._said.get(group) != why:
+        problems = {log_id: why for log_id, (_, why) in self._problems(partitions).items()}
+        for log_id, why in problems.items():
+            if self._said.get(log_id) != why:
                 log.error("%s", why)
         self._said = problems
 
-    def _problems(self, partitions: Iterable[Partition]) -> dict[GroupId, tuple[str, str]]:
+    def _problems(self, partitions: Iterable[Partition]) -> dict[LogId, tuple[str, str]]:
         links = self._env.links
         answering = {key.node: links.incarnations(key.node) for key in links.ups()}
         found = {
-            partition.group: (partition.name.topic, why)
+            partition.log_id: (partition.name.topic, why)
             for partition in partitions
             if (why := _why_stuck(partition, answering)) is not None
-            and not is_elsewhere(self._env, partition.group)
+            and not is_elsewhere(self._env, partition.log_id)
         }
         unregistered = self._why_unregistered()
         if unregistered is not None:
-            found.setdefault(METADATA_GROUP, ("__cluster", unregistered))
+            found.setdefault(METADATA_LOG, ("__cluster", unregistered))
         return found | self._lost_with_our_disk()
 
     @property
@@ -231,11 +231,11 @@ class MemberReconciler:
             " directories that they had."
         )
 
-    def _lost_with_our_disk(self) -> dict[GroupId, tuple[str, str]]:
+    def _lost_with_our_disk(self) -> dict[LogId, tuple[str, str]]:
         """Return the partitions whose only replica was in an older data directory of this node."""
         me, table = self._env.context.me, self._env.table
         return {
-            placed.group: (
+            placed.log_id: (
                 topic,
                 f"{topic}/{placed.partition} had its only replica in an earlier data directory of"
                 f" node {me.node}. Give the node that directory back, or delete the topic.",

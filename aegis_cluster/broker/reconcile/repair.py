@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker.reconcile.members import is_elsewhere
 from aegis_cluster.broker.replica.partition import JOINING
 from aegis_cluster.errors import AegisError, Corruption
-from aegis_cluster.ids import NO_INDEX, GroupId, LogIndex
+from aegis_cluster.ids import NO_INDEX, LogId, LogIndex
 from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX
 from aegis_cluster.storage.types import HardState
 from aegis_cluster.wire.frame import FrameKind, decode_header, iter_frames
@@ -117,11 +117,11 @@ class Repairs:
         self._env = env
         self._replicas = replicas
         self._copies = copies
-        self._repairs: dict[GroupId, Repair] = {}
+        self._repairs: dict[LogId, Repair] = {}
         self._due_ms = env.now_ms
         self._look_at_ms = env.now_ms
-        self._damaged: list[GroupId] = []
-        self._handing_over: dict[GroupId, tuple[LogIndex, float]] = {}
+        self._damaged: list[LogId] = []
+        self._handing_over: dict[LogId, tuple[LogIndex, float]] = {}
         """For each damaged leader: the last index of its best successor, and when it must rise."""
 
     def tick(self) -> None:
@@ -133,36 +133,36 @@ class Repairs:
         if now_ms >= self._look_at_ms:
             self._look_at_ms = now_ms + LOOK_EVERY_MS
             self._damaged = [
-                group
-                for group, one in partitions.items()
+                log_id
+                for log_id, one in partitions.items()
                 if one.damage is not None or one.replica.damaged
             ]
-        for group in self._damaged:
-            partition = partitions.get(group)
+        for log_id in self._damaged:
+            partition = partitions.get(log_id)
             if partition is None:
                 continue
             if partition.replica.damaged:
-                self._move_on(group, partition)
+                self._move_on(log_id, partition)
             elif partition.damage is not None:
                 self._stop_promising(partition)
 
     def report(self) -> list[dict[str, Any]]:
         """Return the damaged replicas, for a status answer."""
         found = []
-        for group, partition in sorted(self._env.partitions.items()):
+        for log_id, partition in sorted(self._env.partitions.items()):
             if partition.damage is None and not partition.replica.damaged:
                 continue
-            if is_elsewhere(self._env, group) or partition.damage == JOINING:
+            if is_elsewhere(self._env, log_id) or partition.damage == JOINING:
                 continue  # no longer needed here, or not yet
             if partition.is_alone:
                 why = str(partition.unable())
             else:
-                repair = self._repairs.get(group)
+                repair = self._repairs.get(log_id)
                 why = (
                     f"{partition.damage or 'it lost what it had acknowledged'};"
                     f" {_progress(partition, repair)}"
                 )
-            found.append({"group": group, "topic": partition.name.topic, "why": why})
+            found.append({"group": log_id, "topic": partition.name.topic, "why": why})
         return found
 
     def _stop_promising(self, partition: Partition) -> None:
@@ -170,7 +170,7 @@ class Repairs:
         if partition.leads and not partition.is_alone and self._may_hand_over(partition):
             partition.step_aside()
             return
-        self._handing_over.pop(partition.group, None)
+        self._handing_over.pop(partition.log_id, None)
         partition.step()  # writes the frames of this turn's proposals while it still leads
         partition.replica.mark_damaged()
         partition.due()
@@ -182,99 +182,99 @@ class Repairs:
         leader would not either.
         """
         held, now_ms = partition.replica.successor_index, self._env.now_ms
-        before, until_ms = self._handing_over.get(partition.group, (None, 0.0))
+        before, until_ms = self._handing_over.get(partition.log_id, (None, 0.0))
         if before is None or held > before:
-            self._handing_over[partition.group] = (held, now_ms + HAND_OVER_MS)
+            self._handing_over[partition.log_id] = (held, now_ms + HAND_OVER_MS)
             return True
         return now_ms < until_ms
 
-    def _move_on(self, group: GroupId, partition: Partition) -> None:
+    def _move_on(self, log_id: LogId, partition: Partition) -> None:
         if partition.damage is None:
             partition.damage = "frames that it had acknowledged are missing"
             log.error("The replica of %s on this node lost acknowledged frames.", partition.name)
-        repair = self._repairs.setdefault(group, Repair())
+        repair = self._repairs.setdefault(log_id, Repair())
         leader = partition.replica.leader
         if repair.busy or partition.is_alone or leader is None:
             return
-        if self._copies.lacks_room(group):
+        if self._copies.lacks_room(log_id):
             return
         if repair.stage in (Stage.ASK, Stage.ASK_AGAIN):
-            self._fetch(group, partition, repair, leader)
+            self._fetch(log_id, partition, repair, leader)
         elif partition.log.durable_index == partition.log.last_index:
-            self._go_on(group, partition, repair)
+            self._go_on(log_id, partition, repair)
 
-    def _go_on(self, group: GroupId, partition: Partition, repair: Repair) -> None:
+    def _go_on(self, log_id: LogId, partition: Partition, repair: Repair) -> None:
         """Copy more frames, or finish, once everything so far is durable."""
         if partition.log.last_index >= repair.target and not partition.log.resetting:
-            self._finish(group, partition, repair)
+            self._finish(log_id, partition, repair)
             return
         if self._env.store.disk_full and not partition.is_internal:
             return  # like a healthy follower, it continues when there is space
         first = LogIndex(partition.log.last_index + 1)
-        self._ask(group, first, lambda reply: self._copied(group, reply))
+        self._ask(log_id, first, lambda reply: self._copied(log_id, reply))
 
-    def _is_current(self, group: GroupId, repair: Repair) -> bool:
-        return self._repairs.get(group) is repair and group in self._env.partitions
+    def _is_current(self, log_id: LogId, repair: Repair) -> bool:
+        return self._repairs.get(log_id) is repair and log_id in self._env.partitions
 
-    def _ask(self, group: GroupId, first: int, done: Callable[[Reply | AegisError], None]) -> None:
-        env, repair = self._env, self._repairs[group]
-        leader = env.partitions[group].replica.leader
+    def _ask(self, log_id: LogId, first: int, done: Callable[[Reply | AegisError], None]) -> None:
+        env, repair = self._env, self._repairs[log_id]
+        leader = env.partitions[log_id].replica.leader
         if leader is None:
             return
         repair.busy = True
 
         def answered(reply: Reply | AegisError) -> None:
             repair.busy = False
-            if self._is_current(group, repair):
+            if self._is_current(log_id, repair):
                 done(reply)
 
-        key = env.shard_of(leader.node, group)
-        env.call(key, CopyLog(group, first), answered, wait_ms=CALL_MS)
+        key = env.shard_of(leader.node, log_id)
+        env.call(key, CopyLog(log_id, first), answered, wait_ms=CALL_MS)
 
-    def _fetch(self, group: GroupId, partition: Partition, repair: Repair, leader: Member) -> None:
+    def _fetch(self, log_id: LogId, partition: Partition, repair: Repair, leader: Member) -> None:
         """Fetch the start of the log and the state."""
         repair.busy = True
 
         def done(copied: Copied | AegisError) -> None:
             repair.busy = False
             if isinstance(copied, AegisError):
-                log.debug("Group %s waits for its leader: %s", group, copied)
+                log.debug("Log %s waits for its leader: %s", log_id, copied)
             elif repair.stage is Stage.ASK_AGAIN:
                 repair.copied, repair.stage = copied, Stage.COPY
                 repair.target = copied.last_index
-            elif self._is_current(group, repair):
-                self._write(group, repair, copied)
+            elif self._is_current(log_id, repair):
+                self._write(log_id, repair, copied)
 
-        key, loader = self._env.shard_of(leader.node, group), partition.state.loader()
-        self._copies.start(key, group, loader, done, confirm=True)
+        key, loader = self._env.shard_of(leader.node, log_id), partition.state.loader()
+        self._copies.start(key, log_id, loader, done, confirm=True)
 
-    def _write(self, group: GroupId, repair: Repair, copied: Copied) -> None:
+    def _write(self, log_id: LogId, repair: Repair, copied: Copied) -> None:
         """Write the start of the log, marked as *rebuilding*."""
         store, package = self._env.store, copied.package
         body = package.body(rebuilding=True).to_values()
-        ticket = store.begin_install(group, package.point, body)
+        ticket = store.begin_install(log_id, package.point, body)
 
         def written(has_room: bool) -> None:
             repair.busy = False
             if not has_room:
-                self._copies.found_no_room(group, copied)
-            elif self._is_current(group, repair):
+                self._copies.found_no_room(log_id, copied)
+            elif self._is_current(log_id, repair):
                 store.install(ticket, rebuild=True)
-                self._started(group, repair, copied)
+                self._started(log_id, repair, copied)
 
         repair.busy = True
         self._env.transport.read_later(lambda: store.write_snapshot(ticket, copied.blocks), written)
 
-    def _started(self, group: GroupId, repair: Repair, copied: Copied) -> None:
-        partition = self._env.partitions[group]
+    def _started(self, log_id: LogId, repair: Repair, copied: Copied) -> None:
+        partition = self._env.partitions[log_id]
         repair.copied, repair.target = copied, copied.last_index
         said = "Rebuilding %s up to index %s from its leader."
         log.log(_level(partition), said, partition.name, repair.target)
         repair.stage = Stage.COPY
         self._replicas.wait_for_round(partition)
 
-    def _copied(self, group: GroupId, reply: Reply | AegisError) -> None:
-        repair, partition = self._repairs[group], self._env.partitions[group]
+    def _copied(self, log_id: LogId, reply: Reply | AegisError) -> None:
+        repair, partition = self._repairs[log_id], self._env.partitions[log_id]
         try:
             if isinstance(reply, AegisError):
                 raise reply
@@ -288,26 +288,26 @@ class Repairs:
         if repair.copied is None or _last_gap(frames) > repair.copied.package.folded:
             repair.stage = Stage.ASK_AGAIN
             return
-        self._env.store.append(group, frames)
-        self._env.store.note_commit(group, partition.log.last_index)
+        self._env.store.append(log_id, frames)
+        self._env.store.note_commit(log_id, partition.log.last_index)
         self._replicas.wait_for_round(partition)
         self._due_ms = self._env.now_ms  # ask for the next piece at once
 
-    def _vote(self, group: GroupId, partition: Partition) -> None:
+    def _vote(self, log_id: LogId, partition: Partition) -> None:
         """Give our vote in the current term to the leader if no vote is known."""
         partition.step()
         replica, store = partition.replica, self._env.store
-        state = store.hard_state(group)
+        state = store.hard_state(log_id)
         if state.vote is None and replica.leader is not None and state.term == replica.term:
-            store.set_hard_state(group, HardState(state.term, replica.leader))
+            store.set_hard_state(log_id, HardState(state.term, replica.leader))
 
-    def _finish(self, group: GroupId, partition: Partition, repair: Repair) -> None:
+    def _finish(self, log_id: LogId, partition: Partition, repair: Repair) -> None:
         """Store that the replica is intact again, then reopen it."""
         copied = repair.copied
         if partition.has_unfinished or copied is None:
             return
         if repair.vote_round is None:
-            self._vote(group, partition)
+            self._vote(log_id, partition)
             repair.vote_round = self._replicas.wait_for_round(partition)
         if partition.rounds_done < repair.vote_round:
             return
@@ -318,7 +318,7 @@ class Repairs:
         reads_all = package.marks is None or partition.is_internal
         try:
             ticket = store.begin_snapshot(
-                group, package.index if reads_all else package.folded, body
+                log_id, package.index if reads_all else package.folded, body
             )
         except Corruption as error:
             log.info("Rebuilding %s starts over: %s", partition.name, error)
@@ -328,19 +328,19 @@ class Repairs:
         def written(has_room: bool) -> None:
             repair.busy = False
             if not has_room:
-                self._copies.found_no_room(group, copied)
-            elif self._is_current(group, repair) and store.put_snapshot(ticket):
+                self._copies.found_no_room(log_id, copied)
+            elif self._is_current(log_id, repair) and store.put_snapshot(ticket):
                 repair.busy = True
                 self._env.transport.read_later(lambda: store.sync_snapshot(ticket), synced)
 
         def synced(_: None) -> None:
-            if self._is_current(group, repair):
-                del self._repairs[group]
+            if self._is_current(log_id, repair):
+                del self._repairs[log_id]
                 last = partition.log.last_index
                 log.log(
                     _level(partition), "%s is whole again, up to index %s.", partition.name, last
                 )
-                self._replicas.reopen(group)
+                self._replicas.reopen(log_id)
 
         repair.busy = True
         self._env.transport.read_later(lambda: store.write_snapshot(ticket, copied.blocks), written)
@@ -351,7 +351,7 @@ def _checked(partition: Partition, data: Part) -> list[bytes]:
     chain, index = partition.log.last_chain, partition.log.last_index
     frames = []
     for position, header in iter_frames(data):
-        check_received(partition.group, data, position, index + 1, chain)
+        check_received(partition.log_id, data, position, index + 1, chain)
         index, chain = header.index, header.chain
         frames.append(bytes(data[position : position + header.size]))
     return frames

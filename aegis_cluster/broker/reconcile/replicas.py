@@ -2,7 +2,7 @@
 
 A partition that the metadata places here is opened, and one whose topic was deleted is removed. A
 replica on disk that the metadata does not know stays as it is, because the metadata may just be out
-of date. If a group no longer needs its replica here, the log of that replica is deleted.
+of date. If a partition no longer needs its replica here, the log of that replica is deleted.
 
 The rule it protects: a removed replica is never opened again, for it would vote with an empty log.
 The metadata on disk may be older than the removal, so nothing is opened until it has caught up.
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker.reconcile.members import has_left, prefers_us
 from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.errors import AegisError
-from aegis_cluster.ids import METADATA_GROUP, GroupId, LogIndex
+from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
 from aegis_cluster.storage.files.manifest import ManifestEntry
 from aegis_cluster.wire.descriptions import node_to_fields
 from aegis_cluster.wire.messages.peers import RegisterNode
@@ -49,10 +49,10 @@ class ReplicaReconciler:
         self._replicas = replicas
         self._copies = copies
         self._done_index = self._newest_index = LogIndex(0)
-        self._to_remove: deque[GroupId] = deque()
+        self._to_remove: deque[LogId] = deque()
         self._to_open: deque[ManifestEntry] = deque()
         self._preparing = False
-        self._refused: dict[GroupId, str] = {}
+        self._refused: dict[LogId, str] = {}
         """Replicas that belong here but can't be stored, with the file system's reason."""
         self._register_at_ms = env.now_ms
 
@@ -74,10 +74,10 @@ class ReplicaReconciler:
     def turn(self) -> None:
         """Remove a few replicas of deleted topics, so that heartbeats are not delayed."""
         for _ in range(min(REMOVED_PER_TURN, len(self._to_remove))):
-            group = self._to_remove.popleft()
-            if group in self._env.partitions:
-                log.info("Removing the replica of a deleted topic, group %s.", group)
-                self._replicas.remove(group)
+            log_id = self._to_remove.popleft()
+            if log_id in self._env.partitions:
+                log.info("Removing the replica of a deleted topic, log %s.", log_id)
+                self._replicas.remove(log_id)
 
     def waiting(self) -> int:
         """Return how many replicas belong here but are not open yet."""
@@ -86,11 +86,11 @@ class ReplicaReconciler:
     def report(self) -> list[dict[str, Any]]:
         """Return the replicas that can't be stored here, for a status answer."""
         found = []
-        for group, reason in self._refused.items():
-            placed = self._env.table.partition_of(group)
+        for log_id, reason in self._refused.items():
+            placed = self._env.table.partition_of(log_id)
             if placed is not None:
                 why = f"it cannot be stored on this node: {reason}"
-                found.append({"group": group, "topic": placed[0].name, "why": why})
+                found.append({"group": log_id, "topic": placed[0].name, "why": why})
         return found
 
     @property
@@ -98,19 +98,19 @@ class ReplicaReconciler:
         """Whether the next turn should start at once."""
         return bool(self._to_remove)
 
-    def _belongs_here(self, group: GroupId) -> bool:
+    def _belongs_here(self, log_id: LogId) -> bool:
         context = self._env.context
-        return group % context.shards == context.shard
+        return log_id % context.shards == context.shard
 
-    def _gone(self) -> list[GroupId]:
+    def _gone(self) -> list[LogId]:
         """Return the replicas whose topics were deleted."""
         table = self._env.table
         return [
-            group
-            for group in self._env.partitions
-            if group != METADATA_GROUP
-            and group < table.next_group
-            and table.partition_of(group) is None
+            log_id
+            for log_id in self._env.partitions
+            if log_id != METADATA_LOG
+            and log_id < table.next_log_id
+            and table.partition_of(log_id) is None
         ]
 
     def look_for_removed(self) -> None:
@@ -130,18 +130,18 @@ class ReplicaReconciler:
     def _missing(self) -> list[ManifestEntry]:
         """Return the replicas that belong here but are not open.
 
-        A new group needs a majority of its founders to start, so founders count even if they are no
+        A new log needs a majority of its founders to start, so founders count even if they are no
         longer in the placement.
         """
         table, me = self._env.table, self._env.context.me
         return [
-            ManifestEntry(group, topic, number, table.founders_of(group))
+            ManifestEntry(log_id, topic, number, table.founders_of(log_id))
             for topic in sorted(table.topics)
-            for number, group, replicas in table.topics[topic].partitions
-            if group not in self._env.partitions
-            and group not in self._refused
-            and self._belongs_here(group)
-            and (me in replicas or me in table.founders_of(group))
+            for number, log_id, replicas in table.topics[topic].partitions
+            if log_id not in self._env.partitions
+            and log_id not in self._refused
+            and self._belongs_here(log_id)
+            and (me in replicas or me in table.founders_of(log_id))
         ]
 
     def _prepare(self) -> None:
@@ -152,14 +152,14 @@ class ReplicaReconciler:
         store = self._env.store
         entries = [self._to_open.popleft() for _ in range(min(OPENED_AT_ONCE, len(self._to_open)))]
 
-        def done(refused: dict[GroupId, str]) -> None:
+        def done(refused: dict[LogId, str]) -> None:
             self._preparing = False
             self._refused |= refused
             for reason in refused.values():
                 log.error("A replica cannot be stored on this node: %s", reason)
-            self._open([entry for entry in entries if entry.group not in refused])
+            self._open([entry for entry in entries if entry.log_id not in refused])
 
-        self._env.transport.read_later(lambda: store.prepare_groups(entries), done)
+        self._env.transport.read_later(lambda: store.prepare_logs(entries), done)
 
     def _open(self, entries: list[ManifestEntry]) -> None:
         for entry in entries:

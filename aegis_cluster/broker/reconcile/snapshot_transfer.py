@@ -36,7 +36,7 @@ from aegis_cluster.errors import (
     Throttled,
     Unavailable,
 )
-from aegis_cluster.ids import GroupId, LogIndex
+from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import MIB, SNAPSHOT_CAPTURES_MAX
 from aegis_cluster.storage.files.snapshot import decode_slice, encode_slice
 from aegis_cluster.wire.messages.base import read
@@ -77,7 +77,7 @@ log = logging.getLogger(__name__)
 class _Capture:
     """A captured state. It only keeps the last piece that was sent."""
 
-    group: GroupId
+    log_id: LogId
     pieces: Iterator[bytes]
     last_index: LogIndex
     expires_ms: int
@@ -135,26 +135,26 @@ class SnapshotServer:
             package = package._replace(marks=None)
         self._count += 1
         self._captures[self._count] = _Capture(
-            partition.group,
-            _pieces(partition.group, package, slices),
+            partition.log_id,
+            _pieces(partition.log_id, package, slices),
             partition.replica.log.last_index,
             self._env.now_ms + CAPTURE_MS,
         )
-        self._answer(partition.group, self._count, 0, exchange)
+        self._answer(partition.log_id, self._count, 0, exchange)
 
-    def _answer(self, group: GroupId, number: int, piece: int, exchange: Exchange) -> None:
+    def _answer(self, log_id: LogId, number: int, piece: int, exchange: Exchange) -> None:
         capture = self._captures.get(number)
-        if capture is None or capture.group != group:
+        if capture is None or capture.log_id != log_id:
             raise NotReady("The snapshot is forgotten; start over.", have=number)
         data = capture.take(piece)
         capture.expires_ms = self._env.now_ms + CAPTURE_MS
         exchange.reply([number, capture.following is None, capture.last_index], [data])
 
 
-def _pieces(group: GroupId, package: Package, slices: Iterator[bytes]) -> Iterator[bytes]:
-    yield encode_slice(group, 0, encode_package(package))
+def _pieces(log_id: LogId, package: Package, slices: Iterator[bytes]) -> Iterator[bytes]:
+    yield encode_slice(log_id, 0, encode_package(package))
     for number, data in enumerate(slices):
-        yield encode_slice(group, number, data)
+        yield encode_slice(log_id, number, data)
 
 
 # The receiver's part
@@ -166,7 +166,7 @@ class SnapshotCopy:
 
     env: Environment
     key: PeerKey
-    group: GroupId
+    log_id: LogId
     confirm: bool
     loader: StateLoader
     done: Callable[[Copied | AegisError], None]
@@ -184,7 +184,7 @@ class SnapshotCopy:
             return
         self._asking = True
         self._tries += 1
-        request = CopySnapshot(self.group, self._capture, self._number, self.confirm)
+        request = CopySnapshot(self.log_id, self._capture, self._number, self.confirm)
         self.env.call(self.key, request, self._answered, wait_ms=CALL_MS)
 
     @property
@@ -219,12 +219,12 @@ class SnapshotCopy:
         said = read(SnapshotPiece, reply.fields)
         block = bytes(take_part(reply.parts, 0, "piece"))
         if self.package is None:
-            self.package = decode_package(decode_slice(block, self.group, 0))
+            self.package = decode_package(decode_slice(block, self.log_id, 0))
             self._capture = said.capture
         elif said.capture != self._capture:
             raise PeerViolation("A piece of another snapshot came.", have=said.capture)
         else:
-            self.loader.add(decode_slice(block, self.group, len(self.blocks)))
+            self.loader.add(decode_slice(block, self.log_id, len(self.blocks)))
             self.blocks.append(block)
         return LogIndex(said.last_index), said.is_last
 
@@ -240,13 +240,13 @@ class SnapshotCopies:
         self._env = env
         self._replicas = replicas
         self._copies: list[SnapshotCopy] = []
-        self._installing: set[GroupId] = set()
-        self._sizes: dict[GroupId, int] = {}
+        self._installing: set[LogId] = set()
+        self._sizes: dict[LogId, int] = {}
         """The sizes of snapshots that did not fit on the disk. They are fetched again later."""
 
     def tick(self) -> None:
-        for group in [group for group in self._sizes if not self._still_waits(group)]:
-            del self._sizes[group]
+        for log_id in [log_id for log_id in self._sizes if not self._still_waits(log_id)]:
+            del self._sizes[log_id]
         self._copies = [copy for copy in self._copies if not copy.ended]
         for copy in self._copies:
             copy.tick()
@@ -254,46 +254,46 @@ class SnapshotCopies:
     def start(
         self,
         key: PeerKey,
-        group: GroupId,
+        log_id: LogId,
         loader: StateLoader,
         done: Callable[[Copied | AegisError], None],
         *,
         confirm: bool = False,
     ) -> None:
         """Fetch a snapshot. confirm: the sender must confirm that it leads."""
-        copy = SnapshotCopy(self._env, key, group, confirm, loader, done)
+        copy = SnapshotCopy(self._env, key, log_id, confirm, loader, done)
         self._copies.append(copy)
         copy.tick()
 
     # ---- snapshots that do not fit on the disk
 
-    def found_no_room(self, group: GroupId, copied: Copied) -> None:
+    def found_no_room(self, log_id: LogId, copied: Copied) -> None:
         """Record that a snapshot could not be written for lack of space."""
-        self._sizes[group] = sum(map(len, copied.blocks))
+        self._sizes[log_id] = sum(map(len, copied.blocks))
 
-    def lacks_room(self, group: GroupId) -> bool:
-        """Whether there is still no space for this group's snapshot."""
-        return group in self._sizes
+    def lacks_room(self, log_id: LogId) -> bool:
+        """Whether there is still no space for this log's snapshot."""
+        return log_id in self._sizes
 
     def report(self) -> list[dict[str, Any]]:
         """Return the snapshots that do not fit on the disk, for a status answer."""
         node, partitions = self._env.context.me.node, self._env.partitions
         return [
             {
-                "group": group,
-                "topic": partitions[group].name.topic,
+                "group": log_id,
+                "topic": partitions[log_id].name.topic,
                 "why": f"The disk of node {node} has no room for the state of"
-                f" {partitions[group].name} ({size // MIB + 1} MiB, and as much to spare): this"
+                f" {partitions[log_id].name} ({size // MIB + 1} MiB, and as much to spare): this"
                 " replica is brought up once there is. Delete topics, shorten their retention, or"
                 " make the disk larger.",
             }
-            for group, size in sorted(self._sizes.items())
-            if group in partitions
+            for log_id, size in sorted(self._sizes.items())
+            if log_id in partitions
         ]
 
-    def _still_waits(self, group: GroupId) -> bool:
+    def _still_waits(self, log_id: LogId) -> bool:
         env = self._env
-        return group in env.partitions and not env.store.has_room_for(self._sizes[group])
+        return log_id in env.partitions and not env.store.has_room_for(self._sizes[log_id])
 
     # ---- removed replicas
 
@@ -303,15 +303,15 @@ class SnapshotCopies:
         The replica keeps its term and vote. But with an empty log it would vote for any candidate.
         So it takes no part in elections until a leader adds it again and it is rebuilt (`repair`).
         """
-        group, env, end = partition.group, self._env, partition.log.end
-        if group in self._installing:
+        log_id, env, end = partition.log_id, self._env, partition.log.end
+        if log_id in self._installing:
             return
-        self._installing.add(group)
+        self._installing.add(log_id)
         body = Body(end.index, 0, members, rebuilding=True).to_values()
-        ticket = env.store.begin_install(group, end, body)
+        ticket = env.store.begin_install(log_id, end, body)
 
         def written(has_room: bool) -> None:
-            self._installing.discard(group)
+            self._installing.discard(log_id)
             is_busy = partition.has_unfinished or partition.replica.has_effects
             if (
                 has_room
@@ -322,7 +322,7 @@ class SnapshotCopies:
             ):
                 log.info("%s has moved to other nodes; its log here goes.", partition.name)
                 env.store.install(ticket)
-                self._replicas.wait_for_round(self._replicas.reopen(group))
+                self._replicas.wait_for_round(self._replicas.reopen(log_id))
 
         env.transport.read_later(lambda: env.store.write_snapshot(ticket, ()), written)
 
@@ -330,58 +330,58 @@ class SnapshotCopies:
 
     def want_state(self, partition: Partition, leader: Member) -> None:
         """Fetch the leader's state, and pass it to the replica."""
-        group = partition.group
-        if group in self._installing:
+        log_id = partition.log_id
+        if log_id in self._installing:
             return
-        self._installing.add(group)
+        self._installing.add(log_id)
 
         def done(copied: Copied | AegisError) -> None:
-            self._installing.discard(group)
+            self._installing.discard(log_id)
             if isinstance(copied, AegisError):
                 log.info("No snapshot of %s came: %s", partition.name, copied)
             elif partition.stands:
                 partition.take_state(copied)
 
-        self.start(self._env.shard_of(leader.node, group), group, partition.state.loader(), done)
+        self.start(self._env.shard_of(leader.node, log_id), log_id, partition.state.loader(), done)
 
     # ---- snapshots that a leader offers to its follower
 
     def offered(self, partition: Partition, leader: Member, offer: InstallSnapshot) -> None:
         """Fetch an offered snapshot, write it to disk, and pass it to the replica."""
-        group = partition.group
-        if group in self._installing or self.lacks_room(group):
+        log_id = partition.log_id
+        if log_id in self._installing or self.lacks_room(log_id):
             return
-        self._installing.add(group)
+        self._installing.add(log_id)
         log.info("Fetching a snapshot of %s from node %s.", partition.name, leader.node)
 
         def done(copied: Copied | AegisError) -> None:
             if isinstance(copied, AegisError):
-                self._installing.discard(group)
+                self._installing.discard(log_id)
                 log.info("No snapshot of %s came: %s", partition.name, copied)
             elif not partition.stands:  # a repair may be writing the same file
-                self._installing.discard(group)
+                self._installing.discard(log_id)
             elif copied.package.index < offer.index:  # the frames between them are compacted
-                self._installing.discard(group)
+                self._installing.discard(log_id)
                 has_them = partition.replica.log.matches(offer.index, offer.index_term)
                 if partition.is_news(offer) and not has_them:
                     partition.start_over()
             else:
                 self._write(partition, leader, offer, copied)
 
-        key = self._env.shard_of(leader.node, group)
-        self.start(key, group, partition.state.loader(), done)
+        key = self._env.shard_of(leader.node, log_id)
+        self.start(key, log_id, partition.state.loader(), done)
 
     def _write(
         self, partition: Partition, leader: Member, offer: InstallSnapshot, copied: Copied
     ) -> None:
         store, package = self._env.store, copied.package
         body = package.body(rebuilding=False).to_values()
-        ticket = store.begin_install(partition.group, package.point, body)
+        ticket = store.begin_install(partition.log_id, package.point, body)
 
         def written(has_room: bool) -> None:
-            self._installing.discard(partition.group)
+            self._installing.discard(partition.log_id)
             if not has_room:
-                self.found_no_room(partition.group, copied)
+                self.found_no_room(partition.log_id, copied)
             elif self._env.has(partition):
                 partition.install_copied(leader, offer.term, copied, ticket)
                 partition.due()

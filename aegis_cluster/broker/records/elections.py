@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
 
 WAIT_MS: Final = 200
 EVERY_MS: Final = 1_000
@@ -28,41 +28,41 @@ class Elections:
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        self._waiting: dict[GroupId, list[Callable[[], None]]] = {}
-        self._until_ms: dict[GroupId, int] = {}
+        self._waiting: dict[LogId, list[Callable[[], None]]] = {}
+        self._until_ms: dict[LogId, int] = {}
         """The end of the wait, for each partition that had no leader when it was last written."""
 
     def must_wait(self, partition: Partition) -> bool:
         """Whether a write that arrives now has to be kept."""
-        group, now_ms = partition.group, self._env.now_ms
-        if group in self._waiting:
+        log_id, now_ms = partition.log_id, self._env.now_ms
+        if log_id in self._waiting:
             return True
         if partition.is_electing:
-            return now_ms < self._until_ms.setdefault(group, now_ms + WAIT_MS)
-        if group in self._until_ms:
-            del self._until_ms[group]
+            return now_ms < self._until_ms.setdefault(log_id, now_ms + WAIT_MS)
+        if log_id in self._until_ms:
+            del self._until_ms[log_id]
         return False
 
     def keep(self, partition: Partition, write: Callable[[], None]) -> None:
         """Call `write` when the wait has ended."""
-        self._waiting.setdefault(partition.group, []).append(write)
+        self._waiting.setdefault(partition.log_id, []).append(write)
 
     def turn(self) -> bool:
         """Continue the writes whose wait has ended. Returns whether there were any."""
-        ended = [group for group in self._waiting if self._has_ended(group)]
-        for group in ended:
-            for write in self._waiting.pop(group):
+        ended = [log_id for log_id in self._waiting if self._has_ended(log_id)]
+        for log_id in ended:
+            for write in self._waiting.pop(log_id):
                 write()
         return bool(ended)
 
     def tick(self) -> None:
         """Forget the elections of partitions that have left this shard."""
         partitions = self._env.partitions
-        for group in [one for one in self._until_ms if one not in partitions]:
-            if group not in self._waiting:
-                del self._until_ms[group]
+        for log_id in [one for one in self._until_ms if one not in partitions]:
+            if log_id not in self._waiting:
+                del self._until_ms[log_id]
 
-    def _has_ended(self, group: GroupId) -> bool:
-        partition = self._env.partitions.get(group)
-        is_late = self._env.now_ms >= self._until_ms[group]
+    def _has_ended(self, log_id: LogId) -> bool:
+        partition = self._env.partitions.get(log_id)
+        is_late = self._env.now_ms >= self._until_ms[log_id]
         return is_late or partition is None or not partition.is_electing

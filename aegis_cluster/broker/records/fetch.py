@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.network.exchange import refusal
 from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange
-from aegis_cluster.ids import GroupId, LogIndex
+from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import (
     FETCH_BYTES_MAX,
     FETCH_WAIT_MS_MAX,
@@ -57,9 +57,9 @@ class FetchCall:
     committed: bool
     done: bool = False
     number: int = 0
-    asked: set[GroupId] = field(default_factory=set)
+    asked: set[LogId] = field(default_factory=set)
     """Partitions that are confirming their leadership before they deny the offset."""
-    confirmed: set[GroupId] = field(default_factory=set)
+    confirmed: set[LogId] = field(default_factory=set)
     """Partitions that have confirmed their leadership."""
 
     @property
@@ -77,8 +77,8 @@ class _Found(NamedTuple):
     bytes_max: int = 0
 
 
-def _for_clients(group: GroupId, read: ReadResult) -> ReadResult:
-    return read._replace(data=without_gaps(group, read.data)) if read.may_have_gaps else read
+def _for_clients(log_id: LogId, read: ReadResult) -> ReadResult:
+    return read._replace(data=without_gaps(log_id, read.data)) if read.may_have_gaps else read
 
 
 class Fetches:
@@ -91,7 +91,7 @@ class Fetches:
         """Fetches, by number, that wait for earlier answers to be sent."""
         self._woken: dict[int, FetchCall] = {}
         """Fetches, by number, whose partitions have changed."""
-        self._by_group: defaultdict[GroupId, dict[int, FetchCall]] = defaultdict(dict)
+        self._by_log: defaultdict[LogId, dict[int, FetchCall]] = defaultdict(dict)
         self._deadlines: list[tuple[int, int, FetchCall]] = []
         self._count = 0
 
@@ -118,14 +118,14 @@ class Fetches:
         self._count += 1
         call.number = self._count
         for item in call.items:
-            self._by_group[item.group][call.number] = call
+            self._by_log[item.log_id][call.number] = call
         heapq.heappush(self._deadlines, (call.deadline_ms, call.number, call))
         if self._clients.room(call.client) <= 0:
             self._wait_for_room(call)
 
-    def wake(self, group: GroupId) -> None:
+    def wake(self, log_id: LogId) -> None:
         """Mark the partition's fetches to be checked, after new data or a change of its role."""
-        waiting = self._by_group.get(group)
+        waiting = self._by_log.get(log_id)
         if waiting:
             self._woken.update(waiting)
 
@@ -169,11 +169,11 @@ class Fetches:
         self._short_of_room.get(call.client, {}).pop(call.number, None)
         self._woken.pop(call.number, None)
         for item in call.items:
-            waiting = self._by_group.get(item.group)
+            waiting = self._by_log.get(item.log_id)
             if waiting is not None:
                 waiting.pop(call.number, None)
                 if not waiting:
-                    del self._by_group[item.group]
+                    del self._by_log[item.log_id]
 
     def _try(self, call: FetchCall) -> bool:
         """Answer if any partition has data or an error and the client has room for the answer."""
@@ -202,7 +202,7 @@ class Fetches:
     def _look(self, call: FetchCall, item: FetchItem, bytes_max: int) -> _Found:
         try:
             find = self._env.leader if call.strict else self._env.replica
-            partition = find(item.group)
+            partition = find(item.log_id)
             if not self._makes_sure(call, item, partition):
                 partition.check_fetch(item.offset)
             return self._find(partition, item, bytes_max, committed=call.committed)
@@ -227,24 +227,24 @@ class Fetches:
             raise partition.unreadable(error) from error
         hot = partition.log.read_cached(first, last, bytes_max)
         return _Found(
-            fields, _for_clients(item.group, hot).data if hot else None, first, last, bytes_max
+            fields, _for_clients(item.log_id, hot).data if hot else None, first, last, bytes_max
         )
 
     def _makes_sure(self, call: FetchCall, item: FetchItem, partition: Partition) -> bool:
         """Whether the leader has to confirm its leadership before it denies an offset."""
         is_beyond = item.offset > partition.high_watermark
-        if not call.strict or not is_beyond or item.group in call.confirmed:
+        if not call.strict or not is_beyond or item.log_id in call.confirmed:
             return False
-        if item.group not in call.asked:
-            call.asked.add(item.group)
+        if item.log_id not in call.asked:
+            call.asked.add(item.log_id)
             partition.on_read(
-                partial(self._confirmed, call, item.group), lambda _: self._look_again(call)
+                partial(self._confirmed, call, item.log_id), lambda _: self._look_again(call)
             )
         return True
 
-    def _confirmed(self, call: FetchCall, group: GroupId) -> None:
+    def _confirmed(self, call: FetchCall, log_id: LogId) -> None:
         """Note that this replica was the leader after the fetch arrived."""
-        call.confirmed.add(group)
+        call.confirmed.add(log_id)
         self._look_again(call)
 
     def _answer(self, call: FetchCall, found: list[_Found]) -> None:
@@ -253,7 +253,7 @@ class Fetches:
         if not cold:
             self._reply(call, [f.fields for f in found], [f.data or b"" for f in found])
             return
-        partitions = {slot: self._env.partitions[call.items[slot].group] for slot in cold}
+        partitions = {slot: self._env.partitions[call.items[slot].log_id] for slot in cold}
         logs = {slot: partition.log for slot, partition in partitions.items()}
         budget = sum(found[slot].bytes_max for slot in cold)
         # A read returns at least one frame, whatever its budget.
@@ -271,7 +271,7 @@ class Fetches:
                     room = min(answer.bytes_max, left)
                     # `read_range` would read the next frame, too, and find that it has no room.
                     result = logs[slot].read(answer.first, answer.last, room)
-                    result = _for_clients(logs[slot].group, result)
+                    result = _for_clients(logs[slot].log_id, result)
                 except AegisError as error:
                     results[slot] = error
                 else:

@@ -37,14 +37,14 @@ class Offsets:
 
     def handle(self, exchange: Exchange, request: ListOffsets) -> None:
         """Answer once each partition has confirmed its leadership (read index)."""
-        groups = request.logs
+        log_ids = request.logs
         time_ms = request.time_ms if isinstance(request.time_ms, int) else None
-        call = Results(len(groups), lambda results: exchange.reply([results]))
-        if not groups:
+        call = Results(len(log_ids), lambda results: exchange.reply([results]))
+        if not log_ids:
             exchange.reply([[]])
-        for slot, group in enumerate(groups):
+        for slot, log_id in enumerate(log_ids):
             try:
-                partition = self._env.replica(group)
+                partition = self._env.replica(log_id)
                 answer = partial(self._answer, call, slot, partition, time_ms)
                 partition.on_read(answer, partial(call.refuse, slot))
             except AegisError as error:

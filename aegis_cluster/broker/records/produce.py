@@ -1,6 +1,6 @@
 """The produce request, which appends batches and answers once each is committed.
 
-request fields:  [[group, topic, partition], ...], with one batch for each entry as a raw part;
+request fields:  [[log, topic, partition], ...], with one batch for each entry as a raw part;
                  optionally the acknowledgement level (see `Acks`) and the transactional id
 reply fields:    [[code, base_offset, time_ms] or [code, message, details], ...] in the same order
 
@@ -141,7 +141,7 @@ class Produce:
         call.joins = request.joins
         for slot, one in enumerate(request.batches):
             try:
-                partition = self._env.replica(one.group)
+                partition = self._env.replica(one.log_id)
                 batch = bytes(parts[slot])
                 settings = self._settings(partition)
                 header = check_batch(batch, settings.max_message_bytes)
@@ -184,7 +184,7 @@ class Produce:
             raise InvalidTopic(
                 f"{topic} belongs to the cluster itself; clients cannot write to it."
             )
-        settings = self._env.settings_of(partition.group)
+        settings = self._env.settings_of(partition.log_id)
         if settings.kind == FEED_KIND:
             raise InvalidTopic("This topic is a change feed; only its connector writes to it.")
         if settings.holds_events:

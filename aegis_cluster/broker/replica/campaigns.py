@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.ids import GroupId, NodeId
+    from aegis_cluster.ids import LogId, NodeId
 
 CAMPAIGNS_PER_TICK: Final = 64
 
@@ -26,7 +26,7 @@ class Campaigns:
     """The elections of one shard's replicas."""
 
     def __init__(self, node: NodeId) -> None:
-        self._wanted: dict[GroupId, Partition] = {}
+        self._wanted: dict[LogId, Partition] = {}
         """Replicas that are waiting to start a campaign."""
         self._room = CAMPAIGNS_PER_TICK
         """The number of campaigns that may still start before the next tick."""
@@ -39,7 +39,7 @@ class Campaigns:
             self._room -= 1
             partition.replica.campaign()
         else:
-            self._wanted[partition.group] = partition
+            self._wanted[partition.log_id] = partition
 
     def those_to_tick(self, waiting: Sequence[Partition]) -> Iterator[Partition]:
         """Start the requested campaigns, and yield the replicas that may have a tick.
@@ -47,16 +47,16 @@ class Campaigns:
         waiting: all active replicas without a leader.
         """
         self._room = CAMPAIGNS_PER_TICK
-        yield from self._begin({partition.group: partition for partition in waiting})
+        yield from self._begin({partition.log_id: partition for partition in waiting})
         count = min(self._room, len(waiting))
         start, self._next = self._next, self._next + count
         for place in range(start, start + count):
             yield waiting[place % len(waiting)]
 
-    def _begin(self, waiting: dict[GroupId, Partition]) -> Iterator[Partition]:
-        for group, partition in list(self._wanted.items())[: self._room]:
-            del self._wanted[group]
-            if waiting.get(group) is partition:  # otherwise it has a leader by now, or is gone
+    def _begin(self, waiting: dict[LogId, Partition]) -> Iterator[Partition]:
+        for log_id, partition in list(self._wanted.items())[: self._room]:
+            del self._wanted[log_id]
+            if waiting.get(log_id) is partition:  # otherwise it has a leader by now, or is gone
                 self._room -= 1
                 partition.replica.campaign()
                 yield partition

@@ -38,8 +38,8 @@ from aegis_cluster.errors import (
     invariant,
 )
 from aegis_cluster.ids import (
-    METADATA_GROUP,
-    GroupId,
+    METADATA_LOG,
+    LogId,
     LogIndex,
     Member,
     RecordOffset,
@@ -200,7 +200,7 @@ class Partition:
     def __init__(
         self,
         *,
-        group: GroupId,
+        log_id: LogId,
         name: TopicPartition,
         replica: Replica,
         log: PartitionLog,
@@ -211,7 +211,7 @@ class Partition:
         send: Sender,
         read_later: ReadLater,
     ) -> None:
-        self.group = group
+        self.log_id = log_id
         self.name = name
         self.is_internal = is_internal_topic(name.topic)
         """Whether this is one of the cluster's own logs. They accept writes on a full disk."""
@@ -359,7 +359,7 @@ class Partition:
         loader = self.state.loader()
         self._snapshot_bytes = sum(map(len, slices))
         for number, block in enumerate(slices):
-            loader.add(decode_slice(block, self.group, number))
+            loader.add(decode_slice(block, self.log_id, number))
         loader.finish()
         self._state_loaded(index, body)
         self.replica.applied(index)
@@ -449,7 +449,7 @@ class Partition:
         half of the reserve, and the cluster's metadata all of it."""
         if not self._store.disk_full:
             return False
-        return not self.is_internal or (self._store.is_exhausted and self.group != METADATA_GROUP)
+        return not self.is_internal or (self._store.is_exhausted and self.log_id != METADATA_LOG)
 
     def _lacks_room_for(self, request: AppendRequest) -> bool:
         """Whether a request has writes that the full disk can't take."""
@@ -640,7 +640,7 @@ class Partition:
         if self.snapshot_index < index - 1:
             self._rounds.want_snapshot(self)
         upto = min(index, self.snapshot_index + 1, self.replica.commit_hint)
-        first = self._store.drop_before(self.group, LogIndex(upto))
+        first = self._store.drop_before(self.log_id, LogIndex(upto))
         if first > self.replica.log.first_index:
             self.replica.compact(LogIndex(first - 1))
 
@@ -677,7 +677,7 @@ class Partition:
     def _stage(self, effects: Effects) -> None:
         if effects.durable is not None:
             state = HardState(effects.durable.term, effects.durable.vote)
-            self._store.set_hard_state(self.group, state)
+            self._store.set_hard_state(self.log_id, state)
         if effects.install is not None:
             self._install(effects.install)
         if effects.truncate_from is not None and not self._truncate(effects.truncate_from):
@@ -703,7 +703,7 @@ class Partition:
         self._send_all(effects.reply)
         self.replica.effects_done(effects)
         if self.log.commit_index < self.replica.commit_hint:
-            self._store.note_commit(self.group, self.replica.commit_hint)
+            self._store.note_commit(self.log_id, self.replica.commit_hint)
         while self._disk_waiters and self._disk_waiters[0][0] <= self.replica.durable_index:
             self._disk_waiters.popleft()[1].then()
 
@@ -802,7 +802,7 @@ class Partition:
         self._send(self, to, message, None)
 
     def _tell_removed(self, member: Member, members: Membership) -> None:
-        """Tell a removed member that it is no longer in the group.
+        """Tell a removed member that it is no longer a member.
 
         Raft sends nothing to removed members, so they would request votes for ever. An offer whose
         membership does not include them tells them.
@@ -852,7 +852,7 @@ class Partition:
         """
         invariant(from_index > self.applied, "an applied frame was cut", at=from_index)
         try:
-            self._store.truncate(self.group, from_index)
+            self._store.truncate(self.log_id, from_index)
         except Corruption as error:
             self.damage_met(error)
             self.replica.mark_damaged()
@@ -867,9 +867,11 @@ class Partition:
 
     def _append(self, entries: tuple[Entry, ...]) -> None:
         framed = [self._frame_of(entry) for entry in entries]
-        self._store.append(self.group, [one.data for one in framed], [one.header for one in framed])
+        self._store.append(
+            self.log_id, [one.data for one in framed], [one.header for one in framed]
+        )
         if self.log.last_chain != self._chain:
-            invariant(False, "the log left its chain", group=self.group)
+            invariant(False, "the log left its chain", log_id=self.log_id)
         self._unapplied.extend(framed)
         if not self.leads:
             self._next_offset = self.log.end_offset
@@ -899,7 +901,7 @@ class Partition:
         """Check that the first new frame after a truncation continues the log's chain."""
         self._chain_is_unproved = False
         try:
-            check_received(self.group, frame, 0, self.log.last_index + 1, self._chain)
+            check_received(self.log_id, frame, 0, self.log.last_index + 1, self._chain)
         except CorruptRecord as error:
             raise InvariantBroken("a leader's log left the chain of ours", why=str(error)) from None
 
@@ -907,7 +909,7 @@ class Partition:
         invariant(entry.term == self.replica.term, "only frames of our own term are made")
         if isinstance(proposal, _Proposal):
             return encode_data_frame(
-                group=self.group,
+                log_id=self.log_id,
                 index=entry.index,
                 term=entry.term,
                 time_ms=proposal.time_ms,
@@ -926,7 +928,7 @@ class Partition:
         if entry.membership is not None:
             payload = encode_fields(membership_to_fields(entry.membership))
         return encode_frame(
-            group=self.group,
+            log_id=self.log_id,
             index=entry.index,
             term=entry.term,
             kind=kind,
@@ -946,7 +948,7 @@ class Partition:
         try:
             position = 0
             while position < len(frames):
-                header = check_received(self.group, frames, position, reached + 1, chain)
+                header = check_received(self.log_id, frames, position, reached + 1, chain)
                 chain = header.chain
                 frame = _as_bytes(frames[position : position + header.size])
                 entry = entry_of(header, frame, header.index - reached - 1)
@@ -1055,7 +1057,7 @@ class Partition:
                 for waiter in self._waiters.pop(index):
                     waiter.then()
         self.replica.applied(self.applied)
-        self._store.note_commit(self.group, self.replica.commit_hint)
+        self._store.note_commit(self.log_id, self.replica.commit_hint)
         self._forget_terms()
         if self.snapshot_is_due:
             self._rounds.want_snapshot(self)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Container, Mapping
 
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
 
 REPLICAS_PER_CHECK: Final = 128
 CHECKS_MAX: Final = 10
@@ -22,17 +22,17 @@ CHECKS_MAX: Final = 10
 class Patrol:
     """The turns of one check."""
 
-    def __init__(self, partitions: Mapping[GroupId, Partition]) -> None:
+    def __init__(self, partitions: Mapping[LogId, Partition]) -> None:
         self._partitions = partitions
         self._checks = 0
 
-    def due(self, *, everyone: bool = False, also: Container[GroupId] = ()) -> list[Partition]:
+    def due(self, *, everyone: bool = False, also: Container[LogId] = ()) -> list[Partition]:
         """Return the replicas whose turn it is. also: those that cannot wait for theirs."""
         period = 1 if everyone else min(1 + len(self._partitions) // REPLICAS_PER_CHECK, CHECKS_MAX)
         self._checks += 1
         turn = self._checks % period
         return [
             partition
-            for group, partition in self._partitions.items()
-            if group % period == turn or group in also
+            for log_id, partition in self._partitions.items()
+            if log_id % period == turn or log_id in also
         ]

@@ -17,7 +17,7 @@ from aegis_cluster.broker.replica.slow_commits import SlowCommits
 from aegis_cluster.broker.replica.snapshot_maker import SnapshotMaker
 from aegis_cluster.broker.replica.snapshots import Body, body_from_values, recovered_membership
 from aegis_cluster.errors import Corruption, invariant
-from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, TopicPartition, is_internal_topic
+from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, TopicPartition, is_internal_topic
 from aegis_cluster.limits import RAFT_THRIFT_ENTRIES
 from aegis_cluster.raft.config import RaftConfig
 from aegis_cluster.raft.log import RaftLog
@@ -36,12 +36,12 @@ if TYPE_CHECKING:
     from aegis_cluster.raft.messages import InstallSnapshot
     from aegis_cluster.storage.journal.rounds import Round
     from aegis_cluster.storage.log.partition_log import PartitionLog
-    from aegis_cluster.storage.recovery.shard import RecoveredGroup
+    from aegis_cluster.storage.recovery.shard import RecoveredLog
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.storage.types import Snapshot
 
 UNKNOWN: Final = Member(NodeId(0), "unknown")
-"""A placeholder for the voters of a group with an unreadable manifest. It makes the group count as
+"""A placeholder for the voters of a log with an unreadable manifest. It makes the log count as
 having other replicas."""
 
 new_config: Callable[..., RaftConfig] = RaftConfig
@@ -58,7 +58,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(eq=False, kw_only=True)
 class ReplicaManager:
-    """The replicas by group. `turn` steps those that are due, `begin_round` writes their data.
+    """The replicas by log. `turn` steps those that are due, `begin_round` writes their data.
 
     partitions: filled by this object.
     state_of: creates the empty state of a partition.
@@ -67,7 +67,7 @@ class ReplicaManager:
 
     me: Member
     store: ShardStore
-    partitions: dict[GroupId, Partition]
+    partitions: dict[LogId, Partition]
     campaigns: Campaigns
     rng: random.Random
     clock: MachineClock
@@ -85,12 +85,12 @@ class ReplicaManager:
         self.want_snapshot = self.snapshots.want
         self.hurry = SlowCommits()
         self._patrol = Patrol(self.partitions)
-        self._due: dict[GroupId, Partition] = {}
-        self._awake: dict[GroupId, Partition] = {}
+        self._due: dict[LogId, Partition] = {}
+        self._awake: dict[LogId, Partition] = {}
         """The replicas that need ticks. Thousands of idle ones need not even be checked."""
         self._ticks = 0
         self._round_number = 1
-        self._waiting: dict[GroupId, Partition] = {}
+        self._waiting: dict[LogId, Partition] = {}
         self._round_members: dict[int, list[Partition]] = {}
 
     # ---- opening and closing
@@ -100,21 +100,21 @@ class ReplicaManager:
         for found in self.store.recover():
             self._open_found(found)
 
-    def reopen(self, group: GroupId) -> Partition:
+    def reopen(self, log_id: LogId) -> Partition:
         """Reopen a replica from its current files."""
-        self.partitions[group].close()
-        opened = self._open_found(self.store.recovered(group))
+        self.partitions[log_id].close()
+        opened = self._open_found(self.store.recovered(log_id))
         self.on_opened(opened)
         return opened
 
-    def _open_found(self, found: RecoveredGroup) -> Partition:
+    def _open_found(self, found: RecoveredLog) -> Partition:
         entry, snapshot, damage = found.entry, found.snapshot, found.log.damage
         body = None if snapshot is None else body_from_values(snapshot.body)
         start, changes = recovered_membership(
             found, Membership.of(entry.voters or (UNKNOWN,)), body
         )
         partition = self._open(
-            group=entry.group,
+            log_id=entry.log_id,
             name=TopicPartition(entry.topic, entry.partition),
             membership=start,
             changes=changes,
@@ -141,40 +141,40 @@ class ReplicaManager:
             partition.damage_met(error)
             partition.replica.mark_damaged()
 
-    def create(self, group: GroupId, name: TopicPartition, voters: Sequence[Member]) -> Partition:
+    def create(self, log_id: LogId, name: TopicPartition, voters: Sequence[Member]) -> Partition:
         """Create an empty replica. Its directory and manifest entry are durable on return."""
-        entry = ManifestEntry(group, name.topic, name.partition, tuple(voters))
-        self.store.prepare_groups((entry,))
+        entry = ManifestEntry(log_id, name.topic, name.partition, tuple(voters))
+        self.store.prepare_logs((entry,))
         return self.start(entry)
 
     def start(self, entry: ManifestEntry) -> Partition:
         """Open a new, empty replica whose files are already prepared."""
-        group = entry.group
-        invariant(group not in self.partitions, "a group is opened once", group=group)
+        log_id = entry.log_id
+        invariant(log_id not in self.partitions, "a log is opened once", log_id=log_id)
         opened = self._open(
-            group=group,
+            log_id=log_id,
             name=TopicPartition(entry.topic, entry.partition),
             membership=Membership.of(entry.voters),
             changes=(),
-            log_=self.store.start_group(entry),
+            log_=self.store.start_log(entry),
         )
         self.on_opened(opened)
         return opened
 
-    def remove(self, group: GroupId) -> None:
+    def remove(self, log_id: LogId) -> None:
         """Close and delete a replica whose topic was deleted."""
-        partition = self.partitions.pop(group)
+        partition = self.partitions.pop(log_id)
         partition.close()
-        self._due.pop(group, None)
-        self._awake.pop(group, None)
-        self._waiting.pop(group, None)
-        self.store.remove_group(group)
+        self._due.pop(log_id, None)
+        self._awake.pop(log_id, None)
+        self._waiting.pop(log_id, None)
+        self.store.remove_log(log_id)
         self.on_advance(partition)  # answers the fetches that wait for its data
 
     def _open(
         self,
         *,
-        group: GroupId,
+        log_id: LogId,
         name: TopicPartition,
         membership: Membership,
         changes: Sequence[tuple[LogIndex, Membership]],
@@ -205,7 +205,7 @@ class ReplicaManager:
             damaged=damaged,
         )
         partition = Partition(
-            group=group,
+            log_id=log_id,
             name=name,
             replica=replica,
             log=log_,
@@ -217,15 +217,15 @@ class ReplicaManager:
             read_later=self.read_later,
         )
         partition.on_advance = self.on_advance
-        self.partitions[group] = partition
-        self._due[group] = self._awake[group] = partition
+        self.partitions[log_id] = partition
+        self._due[log_id] = self._awake[log_id] = partition
         return partition
 
     # ---- ticks and turns
 
     def due(self, partition: Partition) -> None:
         """Process a replica in this turn."""
-        self._due[partition.group] = partition
+        self._due[partition.log_id] = partition
 
     @property
     def is_quiet(self) -> bool:
@@ -236,25 +236,25 @@ class ReplicaManager:
         """Run one Raft tick for every replica that is not quiet."""
         self._ticks += 1
         if self._ticks % LOOK_AT_ALL_TICKS == 0:
-            self._awake = {one.group: one for one in self._patrol.due(also=self._awake)}
+            self._awake = {one.log_id: one for one in self._patrol.due(also=self._awake)}
         quiet, waiting = [], []
-        for group, partition in self._awake.items():
+        for log_id, partition in self._awake.items():
             replica = partition.replica
             if replica.quiet or (replica.damaged and replica.leader is None):
-                quiet.append(group)  # it does nothing by itself
+                quiet.append(log_id)  # it does nothing by itself
             elif replica.lacks_leader and not replica.damaged:
                 waiting.append(partition)
             else:
                 self._tick(partition)
-        for group in quiet:
-            del self._awake[group]
+        for log_id in quiet:
+            del self._awake[log_id]
         for partition in self.campaigns.those_to_tick(waiting):
             self._tick(partition)
 
     def _tick(self, partition: Partition) -> None:
         partition.tick()
         if partition.replica.has_effects:
-            self._due[partition.group] = partition
+            self._due[partition.log_id] = partition
 
     def turn(self, now_ms: int) -> None:
         """Process the replicas that are due, and those that become due by that."""
@@ -265,10 +265,10 @@ class ReplicaManager:
             due, self._due = self._due, {}
             for partition in due.values():
                 # A step of `__cluster/0` may have removed the replicas of a deleted topic.
-                if self.partitions.get(partition.group) is partition:
+                if self.partitions.get(partition.log_id) is partition:
                     partition.step()
                     if not partition.replica.quiet:
-                        self._awake[partition.group] = partition
+                        self._awake[partition.log_id] = partition
                     if partition.replica.relies_on_few:
                         self.hurry.watch(partition, now_ms)
 
@@ -276,7 +276,7 @@ class ReplicaManager:
 
     def wait_for_round(self, partition: Partition) -> int:
         """Return the number of the round that will write what this replica has staged."""
-        self._waiting[partition.group] = partition
+        self._waiting[partition.log_id] = partition
         return self._round_number
 
     def begin_round(self) -> tuple[int, Round | None] | None:
@@ -289,12 +289,12 @@ class ReplicaManager:
         if not self._waiting:
             return None
         written = self.store.begin_round()
-        left = self.store.staged_groups
+        left = self.store.staged_logs
         if written is None and left:
             return None
         number = self._round_number
         waiting = self._waiting
-        self._waiting = {group: waiting.pop(group) for group in left if group in waiting}
+        self._waiting = {log_id: waiting.pop(log_id) for log_id in left if log_id in waiting}
         self._round_members[number] = list(waiting.values())
         self._round_number += 1
         return number, written
@@ -322,6 +322,6 @@ class ReplicaManager:
 
     def _promise(self, number: int) -> None:
         for partition in self._round_members.pop(number):
-            if self.partitions.get(partition.group) is partition:
+            if self.partitions.get(partition.log_id) is partition:
                 partition.round_done(number)
                 self.due(partition)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 SETTLED: Final = "settled"
 """The key in the payload of a POSITION frame, and the name in a snapshot."""
 STEPS: Final = 4
-"""Tombstones begin their time in groups, at most this many within it. Each group costs a pass."""
+"""Tombstones begin their time in sets, at most this many within it. Each set costs a pass."""
 
 
 class Settled(NamedTuple):

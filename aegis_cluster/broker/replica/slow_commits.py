@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.ids import GroupId, LogIndex
+    from aegis_cluster.ids import LogId, LogIndex
 
 HURRY_MS: Final = 4
 """Longer than a commit takes on a machine and disk that are not overloaded."""
@@ -29,12 +29,12 @@ class SlowCommits:
 
     def __init__(self) -> None:
         self._commits: deque[_Commit] = deque()
-        self._watched: set[GroupId] = set()
+        self._watched: set[LogId] = set()
 
     def watch(self, partition: Partition, now_ms: int) -> None:
         """Watch a partition whose newest entries were sent to a bare majority."""
-        if partition.group not in self._watched:
-            self._watched.add(partition.group)
+        if partition.log_id not in self._watched:
+            self._watched.add(partition.log_id)
             last_index = partition.replica.log.last_index
             self._commits.append(_Commit(partition, last_index, now_ms + HURRY_MS))
 
@@ -43,7 +43,7 @@ class SlowCommits:
         late = []
         while self._commits and self._commits[0].due_ms <= now_ms:
             commit = self._commits.popleft()
-            self._watched.discard(commit.partition.group)
+            self._watched.discard(commit.partition.log_id)
             if commit.partition.replica.commit_index < commit.index:
                 late.append(commit.partition)
         return late

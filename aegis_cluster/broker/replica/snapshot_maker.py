@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from aegis_cluster.broker.replica.partition import Partition, ReadLater
-    from aegis_cluster.ids import GroupId, LogIndex
+    from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.storage.journal.rounds import SnapshotTicket
     from aegis_cluster.storage.store import ShardStore
 
@@ -48,7 +48,7 @@ class SnapshotMaker:
     def __init__(self, store: ShardStore, read_later: ReadLater) -> None:
         self._store = store
         self._read_later = read_later
-        self._wanted: dict[GroupId, Partition] = {}
+        self._wanted: dict[LogId, Partition] = {}
         self._making: _Making | None = None
         self._not_before_ms = 0
 
@@ -56,7 +56,7 @@ class SnapshotMaker:
         """Request a snapshot of this replica. `snapshot_saved` is called once it is durable."""
         making = self._making
         if making is None or making.partition is not partition:
-            self._wanted[partition.group] = partition
+            self._wanted[partition.log_id] = partition
 
     def turn(self, now_ms: int) -> None:
         """Encode one slice, or start the next snapshot."""
@@ -73,7 +73,7 @@ class SnapshotMaker:
         package, slices = partition.capture()
         body = package.body(rebuilding=False).to_values()
         try:
-            ticket = self._store.begin_snapshot(partition.group, partition.applied, body)
+            ticket = self._store.begin_snapshot(partition.log_id, partition.applied, body)
         except Corruption as error:
             partition.damage_met(error)
             return
@@ -83,7 +83,7 @@ class SnapshotMaker:
         data = next(making.slices, None)
         if data is not None:
             number = len(making.blocks)
-            making.blocks.append(encode_slice(making.partition.group, number, data))
+            making.blocks.append(encode_slice(making.partition.log_id, number, data))
             return
         making.is_written = True
         store, ticket, blocks = self._store, making.ticket, making.blocks

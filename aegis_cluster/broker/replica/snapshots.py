@@ -27,7 +27,7 @@ from aegis_cluster.wire.protocol import decode_fields
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.state import StateLoader
     from aegis_cluster.raft.voters import Membership
-    from aegis_cluster.storage.recovery.shard import RecoveredGroup
+    from aegis_cluster.storage.recovery.shard import RecoveredLog
 
 BODY_VERSION: Final = versions.SNAPSHOT_BODIES.newest
 
@@ -144,7 +144,7 @@ def _mark_from(values: Any) -> list[Any]:
 
 
 def recovered_membership(
-    found: RecoveredGroup, first: Membership, body: Body | None
+    found: RecoveredLog, first: Membership, body: Body | None
 ) -> tuple[Membership, list[tuple[LogIndex, Membership]]]:
     """Return the membership at a replica's start, and the later changes in its log.
 

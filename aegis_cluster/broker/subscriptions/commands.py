@@ -2,7 +2,7 @@
 
 One frame holds all commands of one decision, one record each, so that they are applied together.
 
-A *log* is the Raft group of one partition of the topic. If the topic is deleted and created again,
+A *log* is the id of one partition of the topic. If the topic is deleted and created again,
 its logs are different, so offsets can't be confused.
 """
 
@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.broker.command_log import Command, CommandCodec
-from aegis_cluster.ids import GroupId, ProducerId
+from aegis_cluster.ids import LogId, ProducerId
 from aegis_cluster.wire.messages.subscriptions import Letter, SubscriptionRequest
 
 ROUND_ROBIN: Final = "round_robin"
@@ -58,7 +58,7 @@ class Rules(NamedTuple):
 class Run(NamedTuple):
     """The offsets [first, end) of one log."""
 
-    log: GroupId
+    log: LogId
     first: int
     end: int
 
@@ -70,7 +70,7 @@ class Handed(NamedTuple):
     keys do not matter.
     """
 
-    log: GroupId
+    log: LogId
     first: int
     end: int
     keys: tuple[int | None, ...] | None = None
@@ -84,14 +84,14 @@ class Later(NamedTuple):
     spared: 1 if the last delivery does not count as a try, otherwise 0.
     """
 
-    log: GroupId
+    log: LogId
     offset: int
     at_ms: int
     spared: int
 
 
 class Park(NamedTuple):
-    log: GroupId
+    log: LogId
     offset: int
     reason: str
 
@@ -106,7 +106,7 @@ class Create(Command, frozen=True, tag="create"):
     key: Key
     token: str
     rules: Rules
-    starts: tuple[tuple[GroupId, int], ...]
+    starts: tuple[tuple[LogId, int], ...]
 
 
 class Configure(Command, frozen=True, tag="configure"):
@@ -122,7 +122,7 @@ class Reset(Command, frozen=True, tag="reset"):
 
     key: Key
     token: str
-    starts: tuple[tuple[GroupId, int], ...]
+    starts: tuple[tuple[LogId, int], ...]
 
 
 class Drop(Command, frozen=True, tag="drop"):
@@ -169,7 +169,7 @@ class Replay(Command, frozen=True, tag="replay"):
 
     key: Key
     at_ms: int
-    messages: tuple[tuple[GroupId, int], ...]
+    messages: tuple[tuple[LogId, int], ...]
 
 
 SubscriptionCommand = Create | Configure | Reset | Drop | HandOut | Settle | Bury | Replay

@@ -48,7 +48,7 @@ from aegis_cluster.errors import (
     Throttled,
     TopicNotFound,
 )
-from aegis_cluster.ids import NO_INDEX, GroupId, LogIndex, ProducerId
+from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, ProducerId
 from aegis_cluster.limits import (
     ACK_TIMEOUT_MS_MAX,
     SUBSCRIPTION_CONSUMERS_MAX,
@@ -85,7 +85,7 @@ reason, and a program can still delete it."""
 
 logger = logging.getLogger(__name__)
 
-Logs = dict[GroupId, int]
+Logs = dict[LogId, int]
 """The logs of a topic with their partition numbers."""
 
 
@@ -164,7 +164,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         logs_of: Callable[[str], Logs],
         now_ms: int,
         consumers_are_dead: bool = False,
-        is_deleted: Callable[[GroupId], bool] = lambda _: False,
+        is_deleted: Callable[[LogId], bool] = lambda _: False,
     ) -> None:
         """consumers_are_dead: no consumer that has received messages so far is still alive.
         is_deleted: whether a log is certainly deleted, and not just unknown here yet."""
@@ -454,7 +454,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         ]
         return state, rows, [found.ready, found.held, found.delayed, found.to_bury]
 
-    def losses(self, key: Key, log: GroupId, start: int) -> Losses:
+    def losses(self, key: Key, log: LogId, start: int) -> Losses:
         """Count the unsettled messages below the start of a log. Those whose acknowledgement waits
         for its commit are not among them."""
         live = self._known(key)
@@ -741,7 +741,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         live: Live,
         consumer: Consumer,
         handed: Sequence[Terms],
-        burials: Sequence[tuple[GroupId, int, Delivery]],
+        burials: Sequence[tuple[LogId, int, Delivery]],
     ) -> None:
         """Answer a poll.
 
@@ -795,7 +795,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
                 consumer.exchange.refuse(NotReady("The coordinator starts over."))
 
 
-def pairs(places: Iterable[messages.Start]) -> tuple[tuple[GroupId, int], ...]:
+def pairs(places: Iterable[messages.Start]) -> tuple[tuple[LogId, int], ...]:
     """Return places in logs as commands hold them."""
     return tuple((one.log, one.offset) for one in places)
 

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from aegis_cluster.broker.subscriptions.table import Delivery, Subscription
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
 
 NO_ROOM_MS: Final = 10_000
 """If too many messages are parked to add another, it is delivered again after this time."""
@@ -75,7 +75,7 @@ class Terms(NamedTuple):
     unseen: see `Lease`. The consumer extends the locks when its program gets the messages.
     """
 
-    log: GroupId
+    log: LogId
     first: int
     end: int
     count: int  # type: ignore[assignment] # hides tuple.count
@@ -94,13 +94,13 @@ class Dispatcher:
     def __init__(self, state: Subscription, *, now_ms: int, log_ms: int, locked_until_ms: int):
         self.state = state
         self._ready = queue_for(state.rules)
-        self._scanned: dict[GroupId, int] = {}
-        self._seen_end: dict[GroupId, int] = {}
-        self._leases: dict[GroupId, dict[int, Lease]] = {}
-        self._deadlines: list[tuple[int, int, GroupId, range, Lease]] = []
+        self._scanned: dict[LogId, int] = {}
+        self._seen_end: dict[LogId, int] = {}
+        self._leases: dict[LogId, dict[int, Lease]] = {}
+        self._deadlines: list[tuple[int, int, LogId, range, Lease]] = []
         self._deadlines_max = DEADLINES_KEPT
-        self._delayed: list[tuple[int, GroupId, int]] = []
-        self._to_bury: dict[tuple[GroupId, int], None] = {}
+        self._delayed: list[tuple[int, LogId, int]] = []
+        self._to_bury: dict[tuple[LogId, int], None] = {}
         """Messages that need a dead letter, in this order."""
         self._burying = 0
         self._pushed = 0
@@ -110,7 +110,7 @@ class Dispatcher:
 
     def _take_up(
         self,
-        log: GroupId,
+        log: LogId,
         offset: int,
         delivery: Delivery,
         now_ms: int,
@@ -132,7 +132,7 @@ class Dispatcher:
 
     # ---- reported messages
 
-    def scan_from(self, log: GroupId) -> int:
+    def scan_from(self, log: LogId) -> int:
         """Return the next offset that consumers should report for a log."""
         return self._scanned.setdefault(log, self.state.of(log).position)
 
@@ -159,7 +159,7 @@ class Dispatcher:
         and are ready again take no room, so that the limit never blocks them."""
         return max(0, SUBSCRIPTION_UNSETTLED_MAX - self.held - self.delayed - len(self._to_bury))
 
-    def holder_of(self, log: GroupId, offset: int) -> str:
+    def holder_of(self, log: LogId, offset: int) -> str:
         """Return the consumer that holds a message, or `NOBODY`."""
         lease = self._leases.get(log, {}).get(offset)
         return NOBODY if lease is None else lease.consumer
@@ -171,7 +171,7 @@ class Dispatcher:
 
     def reported(
         self,
-        log: GroupId,
+        log: LogId,
         first: int,
         end: int,
         runs: Iterable[tuple[int, int]],
@@ -208,7 +208,7 @@ class Dispatcher:
         return gaps if is_fresh else _without(gaps, [o for o in progress.open if first <= o < end])
 
     def _add_unseen(
-        self, log: GroupId, start: int, stop: int, keys: Sequence[int | None] | None
+        self, log: LogId, start: int, stop: int, keys: Sequence[int | None] | None
     ) -> None:
         """Add the messages of a range that an earlier coordinator knew but never delivered."""
         progress = self.state.of(log)
@@ -220,7 +220,7 @@ class Dispatcher:
     def consumers_are(self, names: Iterable[str]) -> None:
         self._ready.consumers_are(names)
 
-    def replayed(self, log: GroupId, offset: int) -> None:
+    def replayed(self, log: LogId, offset: int) -> None:
         """Make a parked message ready again, after its command was applied."""
         key = self.state.of(log).open[offset].key
         self._ready.hold(log, offset, key)
@@ -275,7 +275,7 @@ class Dispatcher:
             yield Terms(log, start, stop, count, deliveries, alone)
             start = stop
 
-    def take_burials(self, consumer: str, now_ms: int) -> list[tuple[GroupId, int, Delivery]]:
+    def take_burials(self, consumer: str, now_ms: int) -> list[tuple[LogId, int, Delivery]]:
         """Return the dead letters that this consumer should write. Only one consumer does so at a
         time.
 
@@ -293,7 +293,7 @@ class Dispatcher:
         self._burying = len(chosen)
         return [(log, offset, self.state.of(log).open[offset]) for log, offset in chosen]
 
-    def burial_of(self, log: GroupId, offset: int, consumer: str) -> Delivery | None:
+    def burial_of(self, log: LogId, offset: int, consumer: str) -> Delivery | None:
         """Return the message if this consumer should write its dead letter, or else None."""
         lease = self._leases.get(log, {}).get(offset)
         if lease is None or not lease.burial or lease.consumer != consumer:
@@ -302,17 +302,17 @@ class Dispatcher:
 
     # ---- settling
 
-    def holds(self, log: GroupId, offset: int, count: int) -> bool:
+    def holds(self, log: LogId, offset: int, count: int) -> bool:
         """Whether the delivery with this count still has a valid lock."""
         if offset not in self._leases.get(log, ()):
             return False
         return self.state.of(log).open[offset].count == count
 
-    def is_burial(self, log: GroupId, offset: int) -> bool:
+    def is_burial(self, log: LogId, offset: int) -> bool:
         """Whether the message is locked for writing its dead letter."""
         return self._leases[log][offset].burial
 
-    def buried(self, log: GroupId, offset: int) -> None:
+    def buried(self, log: LogId, offset: int) -> None:
         """Release a message whose dead letter is committed. The caller settles it."""
         key = self.state.of(log).open[offset].key
         if offset in self._leases.get(log, ()):
@@ -320,20 +320,20 @@ class Dispatcher:
         self._to_bury.pop((log, offset), None)
         self._ready.free(log, offset, key)
 
-    def not_buried(self, log: GroupId, offset: int, now_ms: int) -> None:
+    def not_buried(self, log: LogId, offset: int, now_ms: int) -> None:
         """Retry later after a dead letter could not be written."""
         if self._leases.get(log, {}).get(offset) is not None:
             lease = Lease(NOBODY, now_ms + BURY_AGAIN_MS, burial=True)
             self._lock(log, range(offset, offset + 1), lease)
 
-    def settled(self, log: GroupId, offset: int) -> None:
+    def settled(self, log: LogId, offset: int) -> None:
         """Release a message that was acknowledged or parked. The command follows."""
         key = self.state.of(log).open[offset].key
         self._unlock(log, offset)
         self._ready.free(log, offset, key)
 
     def failed(
-        self, log: GroupId, offset: int, *, spared: bool, delay_ms: int, now_ms: int, log_ms: int
+        self, log: LogId, offset: int, *, spared: bool, delay_ms: int, now_ms: int, log_ms: int
     ) -> Later | Park:
         """Release a message that was not handled, and return what has to be recorded.
 
@@ -349,7 +349,7 @@ class Dispatcher:
             self._ready.again(log, offset, delivery.key)
         return Later(log, offset, log_ms + delay_ms, int(spared))
 
-    def extend(self, consumer: str, log: GroupId, offsets: Iterable[int], now_ms: int) -> None:
+    def extend(self, consumer: str, log: LogId, offsets: Iterable[int], now_ms: int) -> None:
         """Extend the locks of messages that the consumer's program has.
 
         This also tells a new coordinator which consumer holds them.
@@ -368,7 +368,7 @@ class Dispatcher:
             if self.state.of(log).open[offset].at_ms
         ]
 
-    def give_up_delayed(self, log: GroupId, below: int) -> list[int]:
+    def give_up_delayed(self, log: LogId, below: int) -> list[int]:
         """Release the delayed messages below an offset, and return their offsets in order. The
         command that settles them follows."""
         gone = sorted(offset for _, one, offset in self._delayed if one == log and offset < below)
@@ -414,7 +414,7 @@ class Dispatcher:
         return found
 
     def _lost(
-        self, log: GroupId, offset: int, lease: Lease, now_ms: int, log_ms: int
+        self, log: LogId, offset: int, lease: Lease, now_ms: int, log_ms: int
     ) -> Iterable[Later | Park]:
         """Release a message whose lock was lost, and return what has to be recorded."""
         delivery = self.state.of(log).open[offset]
@@ -437,7 +437,7 @@ class Dispatcher:
         limit = self.state.rules.max_deliveries
         return bool(limit) and delivery.tries >= limit
 
-    def _give_up(self, log: GroupId, offset: int, delivery: Delivery, now_ms: int) -> Park | None:
+    def _give_up(self, log: LogId, offset: int, delivery: Delivery, now_ms: int) -> Park | None:
         """Return the message to park, or None if it needs a dead letter or too many are parked."""
         if self.state.rules.dead_letter:
             self._to_bury[log, offset] = None
@@ -448,7 +448,7 @@ class Dispatcher:
         self._ready.free(log, offset, delivery.key)
         return Park(log, offset, f"it was delivered {delivery.tries} times and never acknowledged")
 
-    def _lock(self, log: GroupId, offsets: range, lease: Lease) -> None:
+    def _lock(self, log: LogId, offsets: range, lease: Lease) -> None:
         self._leases.setdefault(log, {}).update(dict.fromkeys(offsets, lease))
         self._pushed += 1
         heappush(self._deadlines, (lease.deadline_ms, self._pushed, log, offsets, lease))
@@ -465,7 +465,7 @@ class Dispatcher:
         heapify(self._deadlines)
         self._deadlines_max = max(DEADLINES_KEPT, 2 * len(self._deadlines))
 
-    def _unlock(self, log: GroupId, offset: int) -> None:
+    def _unlock(self, log: LogId, offset: int) -> None:
         lease = self._leases[log].pop(offset)
         if lease.burial and self._burying:
             self._burying -= 1

@@ -19,7 +19,7 @@ from heapq import heapify, heappop, heapreplace
 from typing import TYPE_CHECKING, Final, Protocol
 
 from aegis_cluster.broker.subscriptions.commands import PINNED, Handed
-from aegis_cluster.ids import GroupId
+from aegis_cluster.ids import LogId
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -37,16 +37,16 @@ class ReadyQueue(Protocol):
     def __len__(self) -> int:
         """Return the number of waiting messages, whether ready or blocked."""
 
-    def add(self, log: GroupId, first: int, end: int, keys: Sequence[int | None] | None) -> None:
+    def add(self, log: LogId, first: int, end: int, keys: Sequence[int | None] | None) -> None:
         """Add new messages at the end of their log."""
 
-    def hold(self, log: GroupId, offset: int, key: int | None) -> None:
+    def hold(self, log: LogId, offset: int, key: int | None) -> None:
         """Note a message that is already delivered, or may not be delivered yet."""
 
-    def again(self, log: GroupId, offset: int, key: int | None) -> None:
+    def again(self, log: LogId, offset: int, key: int | None) -> None:
         """Make a delivered or held message ready again."""
 
-    def free(self, log: GroupId, offset: int, key: int | None) -> None:
+    def free(self, log: LogId, offset: int, key: int | None) -> None:
         """Remove a settled message that was delivered or held."""
 
     def take(self, consumer: str, count: int) -> list[Handed]:
@@ -64,24 +64,24 @@ class RunQueue:
     """Delivers messages in the order of arrival. Repeated ones come first."""
 
     def __init__(self) -> None:
-        self._again: deque[tuple[GroupId, int]] = deque()
+        self._again: deque[tuple[LogId, int]] = deque()
         self._runs: deque[Handed] = deque()
         self._waiting = 0
 
     def __len__(self) -> int:
         return self._waiting
 
-    def add(self, log: GroupId, first: int, end: int, keys: Sequence[int | None] | None) -> None:
+    def add(self, log: LogId, first: int, end: int, keys: Sequence[int | None] | None) -> None:
         self._runs.append(Handed(log, first, end))
         self._waiting += end - first
 
-    def hold(self, log: GroupId, offset: int, key: int | None) -> None:
+    def hold(self, log: LogId, offset: int, key: int | None) -> None:
         """Does nothing: messages do not block each other."""
 
-    def free(self, log: GroupId, offset: int, key: int | None) -> None:
+    def free(self, log: LogId, offset: int, key: int | None) -> None:
         """Does nothing: messages do not block each other."""
 
-    def again(self, log: GroupId, offset: int, key: int | None) -> None:
+    def again(self, log: LogId, offset: int, key: int | None) -> None:
         self._again.append((log, offset))
         self._waiting += 1
 
@@ -106,7 +106,7 @@ class RunQueue:
         """Does nothing: every consumer can get every message."""
 
 
-_Waiting = tuple[GroupId, int, int | None]
+_Waiting = tuple[LogId, int, int | None]
 """(log, offset, hash of the key)"""
 LaneId = tuple[int, int]
 """(-1, hash of the key) in ordered mode; otherwise, or without a key, (log, offset)."""
@@ -142,18 +142,18 @@ class LaneQueue:
     def __len__(self) -> int:
         return self._waiting
 
-    def add(self, log: GroupId, first: int, end: int, keys: Sequence[int | None] | None) -> None:
+    def add(self, log: LogId, first: int, end: int, keys: Sequence[int | None] | None) -> None:
         for place, offset in enumerate(range(first, end)):
             self._wait(log, offset, None if keys is None else keys[place], at_front=False)
 
-    def hold(self, log: GroupId, offset: int, key: int | None) -> None:
+    def hold(self, log: LogId, offset: int, key: int | None) -> None:
         self._lane(log, offset, key).out += 1
 
-    def again(self, log: GroupId, offset: int, key: int | None) -> None:
+    def again(self, log: LogId, offset: int, key: int | None) -> None:
         self._lane(log, offset, key).out -= 1
         self._wait(log, offset, key, at_front=True)
 
-    def free(self, log: GroupId, offset: int, key: int | None) -> None:
+    def free(self, log: LogId, offset: int, key: int | None) -> None:
         lane_id = self._lane_id(log, offset, key)
         lane = self._lanes[lane_id]
         lane.out -= 1
@@ -189,7 +189,7 @@ class LaneQueue:
 
     # ---- internals
 
-    def _head(self, bucket: int) -> tuple[GroupId, int, int]:
+    def _head(self, bucket: int) -> tuple[LogId, int, int]:
         """Return the log and offset of a bucket's next message.
 
         The oldest message of all buckets is delivered first. So messages that are delivered
@@ -198,13 +198,13 @@ class LaneQueue:
         log, offset, _ = self._lanes[self._queues[bucket][0]].waiting[0]
         return log, offset, bucket
 
-    def _lane_id(self, log: GroupId, offset: int, key: int | None) -> LaneId:
+    def _lane_id(self, log: LogId, offset: int, key: int | None) -> LaneId:
         return (-1, key) if self._ordered and key is not None else (log, offset)
 
-    def _lane(self, log: GroupId, offset: int, key: int | None) -> _Lane:
+    def _lane(self, log: LogId, offset: int, key: int | None) -> _Lane:
         return self._lanes.setdefault(self._lane_id(log, offset, key), _Lane())
 
-    def _wait(self, log: GroupId, offset: int, key: int | None, *, at_front: bool) -> None:
+    def _wait(self, log: LogId, offset: int, key: int | None, *, at_front: bool) -> None:
         lane_id = self._lane_id(log, offset, key)
         lane = self._lanes.setdefault(lane_id, _Lane())
         insort(lane.waiting, (log, offset, key), key=lambda one: one[:2])
@@ -240,7 +240,7 @@ def draw(name: str, number: int) -> bytes:
     return hashlib.blake2b(f"{number}/{name}".encode(), digest_size=8).digest()
 
 
-def _extend(taken: list[Handed], log: GroupId, offset: int) -> None:
+def _extend(taken: list[Handed], log: LogId, offset: int) -> None:
     """Add one message, and extend the last run if possible."""
     last = taken[-1] if taken else None
     if last is None or last.log != log or last.end != offset:

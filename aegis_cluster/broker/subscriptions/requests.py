@@ -12,7 +12,7 @@ from aegis_cluster.broker.subscriptions.commands import STRATEGIES, Create, Rule
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator, pairs
 from aegis_cluster.broker.subscriptions.table import Progress
 from aegis_cluster.errors import PeerViolation
-from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, GroupId
+from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, LogId
 from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX, SUBSCRIPTION_REPORT_OFFSETS_MAX
 from aegis_cluster.wire.messages import subscriptions as messages
 
@@ -58,16 +58,16 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             is_deleted=self._is_deleted,
         )
 
-    def _is_deleted(self, log: GroupId) -> bool:
+    def _is_deleted(self, log: LogId) -> bool:
         """Whether a log is deleted. Numbers of logs only rise, so old metadata knows which ones it
         cannot judge."""
         table = self._env.table
-        return log < table.next_group and table.partition_of(log) is None
+        return log < table.next_log_id and table.partition_of(log) is None
 
-    def _logs_of(self, topic: str) -> dict[GroupId, int]:
+    def _logs_of(self, topic: str) -> dict[LogId, int]:
         """Return the logs of a topic with their partition numbers, as this shard knows them."""
         info = self._env.table.topics.get(topic)
-        return {} if info is None else {one.group: one.partition for one in info.partitions}
+        return {} if info is None else {one.log_id: one.partition for one in info.partitions}
 
     # ---- requests
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.subscriptions import Mark
 
 RELEASE: Final = "release"
@@ -95,7 +95,7 @@ def _held(dispatcher: Dispatcher, mark: Mark, found: Outcome) -> list[int]:
     return held
 
 
-def _may_say(dispatcher: Dispatcher, kind: str, log: GroupId, offset: int) -> bool:
+def _may_say(dispatcher: Dispatcher, kind: str, log: LogId, offset: int) -> bool:
     """Whether this kind of entry is allowed for the message.
 
     A message that needs a dead letter can only be released, or parked while no transaction settles
@@ -128,7 +128,7 @@ def _give_back(
         found.later.append(made)
 
 
-def add_runs(runs: list[Run], log: GroupId, offsets: Sequence[int]) -> None:
+def add_runs(runs: list[Run], log: LogId, offsets: Sequence[int]) -> None:
     """Append rising offsets, and join neighbours."""
     for offset in offsets:
         last = runs[-1] if runs else None

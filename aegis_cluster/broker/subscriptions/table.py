@@ -34,7 +34,7 @@ from aegis_cluster.broker.subscriptions.commands import (
 from aegis_cluster.broker.subscriptions.parking import Parked, Parking
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.errors import invariant
-from aegis_cluster.ids import GroupId, ProducerId
+from aegis_cluster.ids import LogId, ProducerId
 from aegis_cluster.limits import SUBSCRIPTION_SESSIONS_KEPT
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class Burial:
     """The messages that one transaction settles if it is committed, with their delivery counts."""
 
     epoch: int
-    letters: dict[tuple[GroupId, int], int] = field(default_factory=dict)
+    letters: dict[tuple[LogId, int], int] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -182,7 +182,7 @@ class Subscription:
         self.rules = rules
         self.burials: dict[ProducerId, Burial] = {}
         """Open transactions that write its dead letters."""
-        self.progress: dict[GroupId, Progress] = {}
+        self.progress: dict[LogId, Progress] = {}
         self.settled: dict[str, Settled] = {}
         """The last settle request of each session, the oldest first."""
         self.skipped = 0
@@ -198,7 +198,7 @@ class Subscription:
         made.skipped = self.skipped
         return made
 
-    def of(self, log: GroupId) -> Progress:
+    def of(self, log: LogId) -> Progress:
         """Return the progress in a log. An unknown log is new, so it starts at offset 0."""
         found = self.progress.get(log)
         if found is None:
@@ -222,14 +222,14 @@ class Subscription:
         """The number of parked messages."""
         return sum(len(progress.parked) for progress in self.progress.values())
 
-    def parked_after(self, log: GroupId, offset: int) -> Iterator[tuple[GroupId, int, Parked]]:
+    def parked_after(self, log: LogId, offset: int) -> Iterator[tuple[LogId, int, Parked]]:
         """Yield the parked messages after an offset of a log, ordered by log and offset."""
         for one in sorted(one for one, progress in self.progress.items() if progress.parked):
             if one >= log:
                 for found in self.progress[one].parked.after(offset if one == log else -1):
                     yield (one, *found)
 
-    def is_buried_by(self, log: GroupId, offset: int) -> tuple[ProducerId, int] | None:
+    def is_buried_by(self, log: LogId, offset: int) -> tuple[ProducerId, int] | None:
         """Return the producer and epoch of the transaction with its dead letter, or None."""
         for producer, one in self.burials.items():
             if (log, offset) in one.letters:
@@ -279,7 +279,7 @@ class Subscription:
             while len(self.settled) > SUBSCRIPTION_SESSIONS_KEPT:
                 del self.settled[next(iter(self.settled))]
 
-    def _reset(self, token: str, starts: tuple[tuple[GroupId, int], ...]) -> None:
+    def _reset(self, token: str, starts: tuple[tuple[LogId, int], ...]) -> None:
         self.token = token
         self.skipped = 0
         self.burials.clear()
@@ -310,7 +310,7 @@ class Subscription:
             if known is not None and known.count == count:
                 progress.finish(offset, offset + 1)
 
-    def _replay(self, log: GroupId, offset: int, at_ms: int) -> None:
+    def _replay(self, log: LogId, offset: int, at_ms: int) -> None:
         progress = self.of(log)
         known = progress.parked.pop(offset, None)
         if known is not None:
@@ -368,7 +368,7 @@ class SubscriptionTable:
         if kind == BURIALS:
             self._add_burials(Key(*key), ProducerId(log), rows)
             return
-        progress = self.subscriptions[Key(*key)].of(GroupId(log))
+        progress = self.subscriptions[Key(*key)].of(LogId(log))
         if kind == AHEAD:
             for first, end in rows:
                 progress.ahead.add(first, end)
@@ -384,7 +384,7 @@ class SubscriptionTable:
         burials = self.subscriptions[key].burials
         for epoch, log, offset, count in rows:
             found = burials.setdefault(producer, Burial(epoch))
-            found.letters[GroupId(log), offset] = count
+            found.letters[LogId(log), offset] = count
 
 
 class SubscriptionFold(CommandFold[SubscriptionTable]):
@@ -448,7 +448,7 @@ def _from_fields(key: Key, fields: list[Any]) -> Subscription:
     made = Subscription(key, token, Rules(*rules))
     made.skipped = fields[4] if len(fields) > 4 else 0
     for log, position in positions:
-        made.of(GroupId(log)).position = position
+        made.of(LogId(log)).position = position
     for session, number, refused in settled:
         made.settled[session] = Settled(number, tuple(Run(*run) for run in refused))
     return made

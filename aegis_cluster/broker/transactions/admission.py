@@ -15,7 +15,7 @@ from msgspec import UNSET
 
 from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.errors import AegisError, InvalidBatch, NotReady
-from aegis_cluster.ids import TRANSACTIONS_TOPIC, GroupId, ProducerId
+from aegis_cluster.ids import TRANSACTIONS_TOPIC, LogId, ProducerId
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.transactions import Verified, VerifyTransaction
 from aegis_cluster.wire.partitioner import partition_for
@@ -37,7 +37,7 @@ class Admission:
     def __init__(self, env: Environment) -> None:
         self._env = env
         self._leaders = Leaders(env)
-        self._waiting: dict[tuple[GroupId, ProducerId, int], list[Go]] = {}
+        self._waiting: dict[tuple[LogId, ProducerId, int], list[Go]] = {}
         """Batches that wait for the same answer, in order. Clients' credits limit their number."""
 
     def admit(
@@ -48,7 +48,7 @@ class Admission:
         joins: the partition is added to the transaction by this (KIP-890, part 2).
         """
         producer, epoch = ProducerId(batch.producer_id), batch.producer_epoch
-        key = (partition.group, producer, epoch)
+        key = (partition.log_id, producer, epoch)
         if key in self._waiting:
             self._waiting[key].append(go)
         elif partition.serving and partition.state.producers.opens(batch):
@@ -57,7 +57,7 @@ class Admission:
         else:
             go(None)
 
-    def _settle(self, key: tuple[GroupId, ProducerId, int], error: AegisError | None) -> None:
+    def _settle(self, key: tuple[LogId, ProducerId, int], error: AegisError | None) -> None:
         for go in self._waiting.pop(key, ()):
             go(error)
 
@@ -72,7 +72,7 @@ class Admission:
         if info is None:
             done(NotReady("This node does not know of any transactions yet."))
             return
-        log = info.partitions[partition_for(name.encode(), len(info.partitions))].group
+        log = info.partitions[partition_for(name.encode(), len(info.partitions))].log_id
         key = self._leaders.of(log)
         if key is None:
             done(NotReady("This node does not know of the transaction's coordinator yet."))
@@ -86,7 +86,7 @@ class Admission:
                 self._leaders.failed(log, reply)
             done(reply)
 
-        request = VerifyTransaction(name, producer, epoch, partition.group, joins or UNSET)
+        request = VerifyTransaction(name, producer, epoch, partition.log_id, joins or UNSET)
         env.call(key, request, answered, wait_ms=CALL_MS)
 
 

@@ -9,19 +9,19 @@ from typing import Final, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.broker.command_log import Command, CommandCodec
-from aegis_cluster.ids import GroupId, ProducerId, TopicPartition
+from aegis_cluster.ids import LogId, ProducerId, TopicPartition
 from aegis_cluster.wire.messages.transactions import Identity
 
 
 class Participant(NamedTuple):
     """A log that gets a marker.
 
-    log: its Raft group, which differs if a topic is deleted and created again.
+    log: its Raft log, which differs if a topic is deleted and created again.
     """
 
     topic: str
     partition: int
-    log: GroupId
+    log: LogId
 
     @property
     def place(self) -> TopicPartition:

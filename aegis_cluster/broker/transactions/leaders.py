@@ -6,7 +6,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import NotLeader
-from aegis_cluster.ids import GroupId, NodeId
+from aegis_cluster.ids import LogId, NodeId
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -19,10 +19,10 @@ class Leaders:
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        self._leaders: dict[GroupId, NodeId] = {}
-        self._turns: defaultdict[GroupId, int] = defaultdict(int)
+        self._leaders: dict[LogId, NodeId] = {}
+        self._turns: defaultdict[LogId, int] = defaultdict(int)
 
-    def of(self, log: GroupId) -> PeerKey | None:
+    def of(self, log: LogId) -> PeerKey | None:
         """Return the shard to ask: the leader if it is known, or else the next replica.
 
         Returns None if the log is unknown.
@@ -42,7 +42,7 @@ class Leaders:
             node = replicas[self._turns[log] % len(replicas)].node
         return env.shard_of(node, log)
 
-    def failed(self, log: GroupId, error: AegisError) -> None:
+    def failed(self, log: LogId, error: AegisError) -> None:
         """Note that the node did not answer or does not lead, so that another one is asked."""
         leader = error.details.get("leader") if isinstance(error, NotLeader) else None
         if isinstance(leader, int) and leader > 0:

@@ -16,7 +16,7 @@ from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.network.exchange import Results
 from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.errors import AegisError
-from aegis_cluster.ids import GroupId, ProducerId
+from aegis_cluster.ids import LogId, ProducerId
 from aegis_cluster.limits import MARKERS_PER_CALL_MAX
 from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.event_frames import encode_committed
@@ -71,7 +71,7 @@ class MarkerSender:
         A log that this node does not know yet may be new, because its metadata may lag.
         """
         table = self._env.table
-        return participant.log < table.next_group and table.partition_of(participant.log) is None
+        return participant.log < table.next_log_id and table.partition_of(participant.log) is None
 
     def _call(self, key: PeerKey, markers: list[MarkerToSend]) -> None:
         rows = (MarkerToWrite(one.participant.log, *one.marker) for one in markers)
@@ -83,7 +83,7 @@ class MarkerSender:
 
         self._env.call(key, request, done, wait_ms=CALL_MS)
 
-    def _take(self, log: GroupId, slot: int, reply: Reply | AegisError) -> bool:
+    def _take(self, log: LogId, slot: int, reply: Reply | AegisError) -> bool:
         """Whether the reply confirms that this marker is in the log."""
         try:
             if isinstance(reply, AegisError):

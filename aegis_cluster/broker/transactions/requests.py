@@ -116,7 +116,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         info = self._env.table.topics.get(topic)
         if info is None or number >= len(info.partitions):
             raise TopicNotFound(f"There is no partition {topic}/{number}.", topic=topic)
-        return Participant(topic, number, info.partitions[number].group)
+        return Participant(topic, number, info.partitions[number].log_id)
 
     # ---- queries
 

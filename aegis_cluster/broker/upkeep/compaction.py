@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.storage.compaction.job import Rewritten, SegmentSpec
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.storage.store import ShardStore
@@ -73,7 +73,7 @@ def compact_here(store: ShardStore, job: CompactionJob) -> CompactionResult | No
         return store.compact(job)
     except (CorruptRecord, OffsetOutOfRange) as error:
         # The scrub job decides whether this is damage, because it reads with the current log.
-        log.warning("Compaction of group %s gave up: %s", job.group, error)
+        log.warning("Compaction of log %s gave up: %s", job.log_id, error)
         return None
 
 
@@ -135,12 +135,12 @@ class Compaction:
     """Runs the compaction of one shard. on_removed: gets `CompactionResult.removed_events`."""
 
     def __init__(
-        self, env: Environment, on_removed: Callable[[GroupId, Mapping[str, tuple[int, int]]], None]
+        self, env: Environment, on_removed: Callable[[LogId, Mapping[str, tuple[int, int]]], None]
     ) -> None:
         self._env = env
         self._on_removed = on_removed
         self._patrol = Patrol(env.partitions)
-        self._states: dict[GroupId, _State] = {}
+        self._states: dict[LogId, _State] = {}
         self._busy = False
         self._count = 0
 
@@ -148,8 +148,8 @@ class Compaction:
         """Start a pass if one is due."""
         if self._busy:
             return
-        for group in [one for one in self._states if one not in self._env.partitions]:
-            del self._states[group]
+        for log_id in [one for one in self._states if one not in self._env.partitions]:
+            del self._states[log_id]
         due = self._patrol.due(also=self._states)
         # Those that have waited longest come first, so that a busy partition holds up no other.
         for partition in sorted(due, key=self._passed_ms):
@@ -163,15 +163,15 @@ class Compaction:
 
     def last_pass(self, partition: Partition) -> Passed | None:
         """Return the last pass of this process over the log that the replica has now."""
-        state = self._states.get(partition.group)
-        if state is None or state.installs != self._env.store.installs(partition.group):
+        state = self._states.get(partition.log_id)
+        if state is None or state.installs != self._env.store.installs(partition.log_id):
             return None
         return state.last
 
     def passed(self) -> Iterator[tuple[Partition, Passed]]:
         """Yield the replicas that have had a pass, each with the last one."""
-        for group in self._states:
-            partition = self._env.partitions.get(group)
+        for log_id in self._states:
+            partition = self._env.partitions.get(log_id)
             if partition is not None and (last := self.last_pass(partition)) is not None:
                 yield partition, last
 
@@ -181,13 +181,13 @@ class Compaction:
         if not log_.resetting and offset <= partition.high_watermark:
             self._state(partition).wanted_to = offset
             if log_.segments[-1].header.before.offset < offset:
-                self._env.store.roll(partition.group)
+                self._env.store.roll(partition.log_id)
         return RecordOffset(0) if last is None else last.clean_to
 
     def report(self, partition: Partition) -> dict[str, Any] | None:
         """Return the work since this process started, for a status answer; None if there is
         none."""
-        state = self._states.get(partition.group)
+        state = self._states.get(partition.log_id)
         if state is None or state.last is None:
             return None
         return {
@@ -205,7 +205,7 @@ class Compaction:
             return None
         if log_.resetting or log_.damage is not None or len(log_.segments) < 2:
             return None
-        found = self._env.table.partition_of(partition.group)
+        found = self._env.table.partition_of(partition.log_id)
         if found is None or found[0].name == SCHEMAS_TOPIC:
             return None
         settings = found[0].settings
@@ -218,13 +218,13 @@ class Compaction:
         return versions.may_write(versions.GAPS, self._env.table.release)
 
     def _state(self, partition: Partition) -> _State:
-        installs = self._env.store.installs(partition.group)
-        state = self._states.get(partition.group)
+        installs = self._env.store.installs(partition.log_id)
+        state = self._states.get(partition.log_id)
         if state is None or state.installs != installs:
             state = _State(installs, _clean_to(partition), self._env.now_ms, self._shrinks)
             if state.clean_to:  # an earlier process has compacted it
                 state.hidden_events = partition.state.of(EventFold).hidden_events
-            self._states[partition.group] = state
+            self._states[partition.log_id] = state
         return state
 
     def _begin(self, partition: Partition, settings: TopicSettings) -> bool:
@@ -267,7 +267,7 @@ class Compaction:
         self._count += 1
         scavenges = not settings.compacts
         return CompactionJob(
-            group=partition.group,
+            log_id=partition.log_id,
             directory=partition.log.directory,
             token=f"{self._env.context.boot_id[:8]}-{self._count}",
             segments=specs,
@@ -340,7 +340,7 @@ class Compaction:
             return
         is_quiet = now_ms - max(state.quiet[1], state.last.at_ms) >= QUIET_MS
         if is_quiet and growing.end >= max(QUIET_BYTES, sum(one.end for one in closed)):
-            self._env.store.roll(partition.group)
+            self._env.store.roll(partition.log_id)
 
     def _room(self) -> int:
         """Return the number of bytes that a pass may write without filling the disk."""
@@ -392,7 +392,7 @@ class Compaction:
         end = job.segments[-1].after
         state.clean_to, state.shrinks = result.clean_to, job.shrinking is not None
         if job.hidden is not None:
-            self._on_removed(job.group, result.removed_events)
+            self._on_removed(job.log_id, result.removed_events)
             if result.clean_to >= end.offset:
                 state.hidden_events = under_way.hidden_events
             else:  # another pass for the rest, by the same rule

@@ -21,7 +21,7 @@ from statistics import median
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.network.transport import PeerKey
-from aegis_cluster.ids import METADATA_GROUP, NodeId, ShardId
+from aegis_cluster.ids import METADATA_LOG, NodeId, ShardId
 from aegis_cluster.limits import MIB
 from aegis_cluster.wire.messages import peers as messages
 
@@ -116,7 +116,7 @@ class Disks:
         return state is None or _is_slow(state.sync_ms, self.others_sync_ms)
 
     def _state_of(self, member: Member, partition: Partition) -> DiskState | None:
-        return self._valid().get(self._env.shard_of(member.node, partition.group))
+        return self._valid().get(self._env.shard_of(member.node, partition.log_id))
 
     def _valid(self) -> dict[PeerKey, DiskState]:
         since = self._env.now_ms - VALID_MS
@@ -191,8 +191,7 @@ class Disks:
             for node, names in sorted(lacking.items())
         ]
         return [
-            {"group": METADATA_GROUP, "topic": "", "about": about, "why": why}
-            for about, why in found
+            {"group": METADATA_LOG, "topic": "", "about": about, "why": why} for about, why in found
         ]
 
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.upkeep.disks import Disks
-    from aegis_cluster.ids import GroupId, Member
+    from aegis_cluster.ids import LogId, Member
 
 LOOK_EVERY_MS: Final = 1_000
 STEADY_MS: Final = 5_000
@@ -45,7 +45,7 @@ class Leadership:
         self._env = env
         self._disks = disks
         self._patrol = Patrol(env.partitions)
-        self._steady_since_ms: dict[GroupId, int] = {}
+        self._steady_since_ms: dict[LogId, int] = {}
         self._slow_since_ms: int | None = None
         self._stepping_down: list[tuple[int, Exchange]] = []
 
@@ -55,7 +55,7 @@ class Leadership:
         left = HANDOVERS_MAX
         for partition in self._patrol.due(everyone=is_full or is_slow, also=self._steady_since_ms):
             if not partition.serving:
-                self._steady_since_ms.pop(partition.group, None)
+                self._steady_since_ms.pop(partition.log_id, None)
             elif partition.lacks_room:
                 self._leave_full_disk(partition)
             elif left and (heir := self._heir(partition, is_slow=is_slow)) is not None:
@@ -96,16 +96,16 @@ class Leadership:
 
     def _heir(self, partition: Partition, *, is_slow: bool) -> Member | None:
         """Return the member that should lead in our place now, or None."""
-        group, me, now_ms = partition.group, self._env.context.me, self._env.now_ms
+        log_id, me, now_ms = partition.log_id, self._env.context.me, self._env.now_ms
         voters = partition.replica.membership.voters
-        found = self._env.table.partition_of(group)
+        found = self._env.table.partition_of(log_id)
         preferred = found[1].replicas[0] if found is not None else me
         if preferred != me and preferred in voters and self._may_lead(preferred, partition):
-            since_ms = self._steady_since_ms.setdefault(group, now_ms)
+            since_ms = self._steady_since_ms.setdefault(log_id, now_ms)
             if is_slow or now_ms - since_ms >= STEADY_MS:
                 return preferred
         else:
-            self._steady_since_ms.pop(group, None)
+            self._steady_since_ms.pop(log_id, None)
         others = (one for one in voters if one != me and self._may_lead(one, partition))
         return next(others, None) if is_slow else None
 

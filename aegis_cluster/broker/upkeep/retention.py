@@ -35,7 +35,7 @@ from aegis_cluster.wire.messages.records import Fetch, FetchItem, FetchResult
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.ids import GroupId, LogIndex
+    from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.wire.descriptions import TopicSettings
     from aegis_cluster.wire.protocol import Reply
@@ -55,7 +55,7 @@ class Retention:
     def __init__(self, env: Environment) -> None:
         self._env = env
         self._patrol = Patrol(env.partitions)
-        self._newest: dict[GroupId, tuple[LogIndex, int]] = {}
+        self._newest: dict[LogId, tuple[LogIndex, int]] = {}
         """The index and append time of the newest frame, for partitions where it was read."""
         self._seen_index = NO_INDEX
         """The metadata whose settings all partitions have."""
@@ -80,12 +80,12 @@ class Retention:
 
     def prepare(self, partition: Partition) -> None:
         """Set the segment limits of a replica that was opened, before its first append."""
-        found = self._env.table.partition_of(partition.group)
+        found = self._env.table.partition_of(partition.log_id)
         if found is not None and not partition.is_internal and found[0].name != SCHEMAS_TOPIC:
             _set_rolls(partition, found[0].settings)
 
     def _look_at(self, partition: Partition) -> None:
-        found = self._env.table.partition_of(partition.group)
+        found = self._env.table.partition_of(partition.log_id)
         if partition.is_internal:
             if partition.serving:
                 self._cut_to_snapshot(partition)
@@ -160,10 +160,10 @@ class Retention:
     def _newest_ms(self, partition: Partition) -> int:
         """Return the append time of the log's last frame."""
         last = partition.log.last_index
-        known = self._newest.get(partition.group)
+        known = self._newest.get(partition.log_id)
         if known is None or known[0] != last:
             time_ms = decode_header(partition.log.read(last, last, 1).data).time_ms
-            known = self._newest[partition.group] = (last, time_ms)
+            known = self._newest[partition.log_id] = (last, time_ms)
         return known[1]
 
     # ---- on every replica
@@ -180,8 +180,10 @@ class Retention:
                     self._carry_out(partition, RecordOffset(min(start, partition.high_watermark)))
 
         if leader is not None:
-            request = Fetch(0, [FetchItem(partition.group, partition.high_watermark, 0)])
-            env.call(env.shard_of(leader.node, partition.group), request, answered, wait_ms=CALL_MS)
+            request = Fetch(0, [FetchItem(partition.log_id, partition.high_watermark, 0)])
+            env.call(
+                env.shard_of(leader.node, partition.log_id), request, answered, wait_ms=CALL_MS
+            )
 
     def _carry_out(self, partition: Partition, start: RecordOffset) -> None:
         """Delete the segments below a start that is committed."""

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.errors import OffsetOutOfRange
-from aegis_cluster.ids import GroupId, LogIndex
+from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import SCRUB_BYTES_PER_READ
 
 if TYPE_CHECKING:
@@ -26,19 +26,19 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-NO_GROUP: Final = GroupId(-1)
-"""The position before the first group."""
+NO_LOG: Final = LogId(-1)
+"""The position before the first log."""
 REST_MS: Final = 60_000
 """The pause between two passes, so that a small log is not read all day."""
 
 
 class Scrub:
-    """Reads the groups of one shard in order, frame by frame, then starts again."""
+    """Reads the logs of one shard in order, frame by frame, then starts again."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
         self._rest_until_ms = 0
-        self._group = NO_GROUP
+        self._log_id = NO_LOG
         self._next = LogIndex(0)
         self._busy = False
         self._passes = 0
@@ -75,18 +75,18 @@ class Scrub:
     def _partition(self) -> Partition | None:
         """Return the partition to read next, or None at the end of a pass."""
         partitions = self._env.partitions
-        if self._group in partitions and self._next <= _last(partitions[self._group]):
-            return partitions[self._group]
-        later = [group for group in sorted(partitions) if group > self._group]
-        for group in later:
-            self._group, self._next = group, partitions[group].log.first_index
-            if self._next <= _last(partitions[group]):
-                return partitions[group]
+        if self._log_id in partitions and self._next <= _last(partitions[self._log_id]):
+            return partitions[self._log_id]
+        later = [log_id for log_id in sorted(partitions) if log_id > self._log_id]
+        for log_id in later:
+            self._log_id, self._next = log_id, partitions[log_id].log.first_index
+            if self._next <= _last(partitions[log_id]):
+                return partitions[log_id]
         self._end_pass()
         return None
 
     def _end_pass(self) -> None:
-        self._group = NO_GROUP
+        self._log_id = NO_LOG
         self._rest_until_ms = self._env.now_ms + REST_MS
         if self._checked_bytes == 0:
             return  # nothing is stored yet

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.settled import Settled
     from aegis_cluster.broker.upkeep.compaction import Compaction, Passed
-    from aegis_cluster.ids import GroupId, Member, Term
+    from aegis_cluster.ids import LogId, Member, Term
     from aegis_cluster.wire.protocol import Reply
 
 CALL_MS: Final = 2_000
@@ -51,30 +51,32 @@ class Settling:
     def __init__(self, env: Environment, compaction: Compaction) -> None:
         self._env = env
         self._compaction = compaction
-        self._busy: set[GroupId] = set()
+        self._busy: set[LogId] = set()
         """Partitions with an open question or an uncommitted frame."""
-        self._asked_ms: dict[GroupId, tuple[int, int]] = {}
+        self._asked_ms: dict[LogId, tuple[int, int]] = {}
         """When the members were first and last asked for what is not settled yet."""
 
     def tick(self) -> None:
         env = self._env
         if not versions.may_write(versions.SETTLED, env.table.release):
             return
-        led = {one.group: (one, own) for one, own in self._compaction.passed() if one.serving}
-        self._asked_ms = {group: times for group, times in self._asked_ms.items() if group in led}
-        for group, (partition, own) in led.items():
-            if group in self._busy:
+        led = {one.log_id: (one, own) for one, own in self._compaction.passed() if one.serving}
+        self._asked_ms = {
+            log_id: times for log_id, times in self._asked_ms.items() if log_id in led
+        }
+        for log_id, (partition, own) in led.items():
+            if log_id in self._busy:
                 continue
             settled = partition.settled
             if (timed := self._timed(partition, settled, own)) != settled:
                 self._write(partition, timed)
             elif own.clean_to <= settled.clean_to and not _has_old_terms(partition):
-                self._asked_ms.pop(group, None)
+                self._asked_ms.pop(log_id, None)
             elif self._may_ask(partition):
                 self._ask(partition, own)
 
     def _timed(self, partition: Partition, settled: Settled, own: Passed) -> Settled:
-        placed = self._env.table.partition_of(partition.group)
+        placed = self._env.table.partition_of(partition.log_id)
         if placed is None:
             return settled
         kept_ms = placed[0].settings.tombstone_retention_ms
@@ -83,24 +85,26 @@ class Settling:
     def _may_ask(self, partition: Partition) -> bool:
         """Whether all members can answer. The longer they lag, the less often they are asked."""
         if not all(one.takes_entries for one in partition.replica.progress.values()):
-            self._asked_ms.pop(partition.group, None)
+            self._asked_ms.pop(partition.log_id, None)
             return False
         now_ms = self._env.now_ms
-        first_ms, last_ms = self._asked_ms.get(partition.group, (now_ms, now_ms))
+        first_ms, last_ms = self._asked_ms.get(partition.log_id, (now_ms, now_ms))
         if now_ms - last_ms < min((last_ms - first_ms) // 4, AGAIN_MS):
             return False
-        self._asked_ms[partition.group] = (first_ms, now_ms)
+        self._asked_ms[partition.log_id] = (first_ms, now_ms)
         return True
 
     def _ask(self, partition: Partition, own: Passed) -> None:
         env, replica = self._env, partition.replica
-        self._busy.add(partition.group)
+        self._busy.add(partition.log_id)
         poll = _Poll(partition, replica.term, replica.membership_index)
         members = replica.membership.members
         for member in members:
-            request = AskCompacted(partition.group, member.incarnation, own.clean_to)
+            request = AskCompacted(partition.log_id, member.incarnation, own.clean_to)
             answered = partial(self._answered, poll, member, len(members))
-            env.call(env.shard_of(member.node, partition.group), request, answered, wait_ms=CALL_MS)
+            env.call(
+                env.shard_of(member.node, partition.log_id), request, answered, wait_ms=CALL_MS
+            )
 
     def handle(self, exchange: Exchange, request: AskCompacted) -> None:
         """Say how far the local replica is, and let it compact as far as its leader."""
@@ -118,7 +122,7 @@ class Settling:
             answer = None
         poll.answers[member] = answer
         if len(poll.answers) == count:
-            self._busy.discard(poll.partition.group)
+            self._busy.discard(poll.partition.log_id)
             self._decide(poll)
 
     def _decide(self, poll: _Poll) -> None:
@@ -137,7 +141,7 @@ class Settling:
             return
         ends_term = replica.log.term_at(new.held) > replica.log.term_at(replica.log.first_index)
         if new.clean_to > old.clean_to or ends_term:
-            self._asked_ms.pop(partition.group, None)
+            self._asked_ms.pop(partition.log_id, None)
             own = self._compaction.last_pass(partition)
             self._write(partition, new if own is None else self._timed(partition, new, own))
 
@@ -146,8 +150,8 @@ class Settling:
             index = partition.append_position(settled.encode())
         except AegisError:
             return  # the next check tries again
-        done = partial(self._busy.discard, partition.group)
-        self._busy.add(partition.group)
+        done = partial(self._busy.discard, partition.log_id)
+        self._busy.add(partition.log_id)
         partition.on_commit(index, done, lambda _: done())
 
 

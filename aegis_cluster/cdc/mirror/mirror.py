@@ -105,8 +105,8 @@ class Mirror(FeedFollower):
             self._thread = ThreadPoolExecutor(1, thread_name_prefix=f"cdc mirror {self._feed}")
         cluster = self._engine.cluster
         await cluster.refresh([self._feed], self._engine.deadline(None))
-        group = cluster.metadata.topic(self._feed).partitions[0].group
-        name = f"{origin_of(cluster.metadata.cluster_id)}/{group}".encode()
+        log_id = cluster.metadata.topic(self._feed).partitions[0].log_id
+        name = f"{origin_of(cluster.metadata.cluster_id)}/{log_id}".encode()
         number = int.from_bytes(hashlib.blake2b(name, digest_size=7).digest())
         self._next = await self._do(partial(self._opened, number))
         self._is_open = True

@@ -496,7 +496,7 @@ class ClusterClient:
             with contextlib.suppress(Unavailable):
                 await self.refresh([name], deadline)
             found = self.metadata.topics.get(name)
-            if found and known and found.partitions[0].group != known.partitions[0].group:
+            if found and known and found.partitions[0].log_id != known.partitions[0].log_id:
                 raise OutcomeUnknown(
                     f"The deletion of {name!r} was not answered, and somebody has created"
                     " the topic again since. Delete it again if that one should go too.",

@@ -14,7 +14,7 @@ from msgspec import UNSET
 from aegis_cluster import versions
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, GroupNotFound, OutcomeUnknown
-from aegis_cluster.ids import GROUPS_TOPIC, GroupId, TopicPartition
+from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX
 from aegis_cluster.wire.messages.base import Message, Place, ToCoordinator
 from aegis_cluster.wire.messages.groups import (
@@ -162,7 +162,7 @@ async def commit_positions(
     cluster: ClusterClient,
     group: str,
     positions: Mapping[TopicPartition, int],
-    logs: Mapping[TopicPartition, GroupId],
+    logs: Mapping[TopicPartition, LogId],
     deadline: float,
     *,
     member: str = "",

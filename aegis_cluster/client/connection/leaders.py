@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from aegis_cluster.client.connection.metadata import ShardAddress
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ async def ask_leader(
     cluster: ClusterClient,
     find: Callable[[], Awaitable[TopicInfo]],
     partition: int,
-    ask: Callable[[ShardAddress, GroupId, float], Awaitable[T]],
+    ask: Callable[[ShardAddress, LogId, float], Awaitable[T]],
     deadline: float,
     *,
     try_s: float,
@@ -66,7 +66,7 @@ async def ask_leader(
     best: AegisError | None = None
     while True:
         info = await find()
-        log = info.partitions[partition].group
+        log = info.partitions[partition].log_id
         leader = cluster.metadata.address_of(info, partition)
         failure: AegisError
         try:

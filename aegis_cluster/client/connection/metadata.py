@@ -1,6 +1,6 @@
 """The metadata of a client: nodes, topics, and the probable leader of each partition.
 
-All of it may be outdated, except the group ids. A wrong leader costs one more request, because the
+All of it may be outdated, except the log ids. A wrong leader costs one more request, because the
 shard refuses the request and names the leader.
 """
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from aegis_cluster import versions
 from aegis_cluster.config import control_endpoint, data_endpoint
 from aegis_cluster.errors import TopicNotFound
-from aegis_cluster.ids import NO_INDEX, GroupId, LogIndex, NodeId, TopicPartition
+from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, NodeId, TopicPartition
 from aegis_cluster.wire.descriptions import (
     NodeInfo,
     TopicInfo,
@@ -87,16 +87,16 @@ class Metadata:
     """The release at which the cluster is finalized; see `versions`."""
     nodes: dict[NodeId, NodeInfo] = field(default_factory=dict)
     topics: dict[str, TopicInfo] = field(default_factory=dict)
-    leaders: dict[GroupId, NodeId] = field(default_factory=dict)
+    leaders: dict[LogId, NodeId] = field(default_factory=dict)
     deletions: int = 0
     """Rises whenever a topic turns out to be deleted."""
     _doubted: dict[str, TopicInfo] = field(default_factory=dict)
     """Topics that have left `topics` only because their description is outdated."""
-    _asked: dict[GroupId, NodeId] = field(default_factory=dict)
-    """The node that `address_of` has returned last, for groups whose leader was not forgotten since
+    _asked: dict[LogId, NodeId] = field(default_factory=dict)
+    """The node that `address_of` has returned last, for logs whose leader was not forgotten since
     then."""
-    _failed: dict[GroupId, NodeId] = field(default_factory=dict)
-    """The node that has failed last as the leader of a group."""
+    _failed: dict[LogId, NodeId] = field(default_factory=dict)
+    """The node that has failed last as the leader of a log."""
     _addresses: dict[tuple[NodeId, int], ShardAddress] = field(default_factory=dict)
     """A cache of addresses, by node and shard."""
 
@@ -123,27 +123,27 @@ class Metadata:
             found[info.name] = info
             for partition, leader in zip(info.partitions, one.leaders, strict=False):
                 if leader:
-                    self.leaders[partition.group] = NodeId(leader)
+                    self.leaders[partition.log_id] = NodeId(leader)
         has_lost = False
         for name in {*self.topics, *self._doubted} if asked is None else asked:
             doubted = self._doubted.pop(name, None)
             old, new = self.topics.get(name, doubted), found.get(name)
             if new is None:
                 self.topics.pop(name, None)
-            if old is not None:  # a topic that was created again has other groups
-                has_lost |= new is None or old.partitions[0].group != new.partitions[0].group
+            if old is not None:  # a topic that was created again has other logs
+                has_lost |= new is None or old.partitions[0].log_id != new.partitions[0].log_id
         self.topics.update(found)
         if has_lost:
             self.deletions += 1
-            known = self.groups()
+            known = self.log_ids()
             for nodes in (self.leaders, self._asked, self._failed):
-                for group in nodes.keys() - known:
-                    del nodes[group]
+                for log_id in nodes.keys() - known:
+                    del nodes[log_id]
 
-    def groups(self) -> set[GroupId]:
-        """The Raft groups of all topics that are not known to be deleted."""
+    def log_ids(self) -> set[LogId]:
+        """The Raft logs of all topics that are not known to be deleted."""
         infos = (*self.topics.values(), *self._doubted.values())
-        return {placed.group for info in infos for placed in info.partitions}
+        return {placed.log_id for info in infos for placed in info.partitions}
 
     def require(self, index: LogIndex, changed: Sequence[str]) -> None:
         """Ignore metadata older than `index` from now on, and forget the topics that have
@@ -168,10 +168,10 @@ class Metadata:
         except KeyError:
             raise TopicNotFound(f"There is no topic {name!r}.", topic=name) from None
 
-    def logs_of(self, places: Iterable[TopicPartition]) -> dict[TopicPartition, GroupId]:
-        """The Raft groups of partitions. Raises `TopicNotFound`."""
+    def logs_of(self, places: Iterable[TopicPartition]) -> dict[TopicPartition, LogId]:
+        """The Raft logs of partitions. Raises `TopicNotFound`."""
         return {
-            place: self.topic(place.topic).partitions[place.partition].group for place in places
+            place: self.topic(place.topic).partitions[place.partition].log_id for place in places
         }
 
     def address_of(self, info: TopicInfo, partition: int) -> ShardAddress | None:
@@ -181,41 +181,41 @@ class Metadata:
         Returns None if that node is not known; the caller should refresh the metadata then.
         """
         placed = info.partitions[partition]
-        leader = self.leaders.get(placed.group)
+        leader = self.leaders.get(placed.log_id)
         if leader is None or leader not in self.nodes:
             replicas = [replica.node for replica in placed.replicas]
-            failed = self._failed.get(placed.group)
+            failed = self._failed.get(placed.log_id)
             turn = replicas.index(failed) + 1 if failed in replicas else 0
             leader = replicas[turn % len(replicas)]
-        self._asked[placed.group] = leader
+        self._asked[placed.log_id] = leader
         node = self.nodes.get(leader)
         if node is None:
             return None
-        shard = node.shard_of(placed.group)
+        shard = node.shard_of(placed.log_id)
         found = self._addresses.get((leader, shard))
         if found is None:
             data, control = self.routes.data(node, shard), self.routes.control(node, shard)
             found = self._addresses[leader, shard] = ShardAddress(leader, shard, data, control)
         return found
 
-    def note_leader(self, group: GroupId, leader: object) -> None:
+    def note_leader(self, log_id: LogId, leader: object) -> None:
         """Store the leader that a shard has named. If it does not know the leader, try the next
         replica."""
         if isinstance(leader, int) and leader in self.nodes:
-            self.leaders[group] = NodeId(leader)
+            self.leaders[log_id] = NodeId(leader)
         else:
-            self.forget_leader(group)
+            self.forget_leader(log_id)
 
-    def forget_leader(self, group: GroupId) -> None:
+    def forget_leader(self, log_id: LogId) -> None:
         """Try the next replica, because the last one does not answer or does not lead.
 
         If several requests to the same replica fail together, only the first failure counts.
         Otherwise each would skip a replica, and they could return to the same one for ever.
         """
-        failed = self._asked.pop(group, None)
+        failed = self._asked.pop(log_id, None)
         if failed is not None:
-            self._failed[group] = failed
-            self.leaders.pop(group, None)
+            self._failed[log_id] = failed
+            self.leaders.pop(log_id, None)
 
     def control_endpoints(self) -> list[str]:
         """The control endpoints of all known nodes, the controller's first."""

@@ -226,7 +226,7 @@ def _topics(
 def leaders_in(
     nodes: Mapping[NodeInfo, list[ShardStatus | None]],
 ) -> tuple[dict[int, dict[str, Any]], set[tuple[int, int]]]:
-    """The report of the leader of each group, and the node and group of each replica that answers.
+    """The report of the leader of each log, and the node and log of each replica that answers.
     An idle leader notices late that a follower is gone."""
     leading: dict[int, dict[str, Any]] = {}
     heard: set[tuple[int, int]] = set()
@@ -250,18 +250,18 @@ def _topic_status(
 ) -> dict[str, Any]:
     partitions = []
     for placed in topic.partitions:
-        found: dict[str, Any] = defaultdict(lambda: None, leading.get(placed.group, {}))
+        found: dict[str, Any] = defaultdict(lambda: None, leading.get(placed.log_id, {}))
         partitions.append(
             {
                 "partition": placed.partition,
-                "group": placed.group,
+                "group": placed.log_id,
                 "leader": _name(cluster, found["leader"]),
                 "term": found["term"],
                 "replicas": [_name(cluster, member.node) for member in placed.replicas],
                 "in_sync": [
                     _name(cluster, node)
                     for node in found["in_sync"] or ()
-                    if (node, placed.group) in heard
+                    if (node, placed.log_id) in heard
                 ],
                 **{
                     name: found[name]

@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.connection.link import Link
     from aegis_cluster.client.connection.metadata import ShardAddress
-    from aegis_cluster.ids import GroupId, NodeId
+    from aegis_cluster.ids import LogId, NodeId
     from aegis_cluster.wire.descriptions import TopicInfo
 
 REQUEST_BYTES: Final = 4 * MIB
@@ -192,8 +192,8 @@ class _Lane:
     coordinator first."""
 
     @property
-    def group(self) -> GroupId:
-        return self.info.partitions[self.partition].group
+    def log_id(self) -> LogId:
+        return self.info.partitions[self.partition].log_id
 
     def learn(self, info: TopicInfo) -> None:
         """Use the newest settings and replicas of the topic."""
@@ -231,7 +231,7 @@ class Producer:
         self._deletions = cluster.metadata.deletions
         """The deletions of topics whose lanes are dropped."""
         self._busy: dict[int, _Lane] = {}
-        """Lanes with batches that are open, waiting or in flight. The keys are groups, because a
+        """Lanes with batches that are open, waiting or in flight. The keys are logs, because a
         topic that was deleted and created again may have old and new lanes here."""
         self._sticky: dict[str, int] = {} if within is None else within.sticky
         self._runs: dict[str, _Run] = {}
@@ -649,7 +649,7 @@ class Producer:
         lane = self._lanes.get((info.name, partition))
         if (
             lane is None
-            or lane.info.partitions[partition].group != info.partitions[partition].group
+            or lane.info.partitions[partition].log_id != info.partitions[partition].log_id
         ):
             self._drop_deleted()
             lane = _Lane(info, partition)
@@ -689,7 +689,7 @@ class Producer:
         self.excuse_stall(now)
         lane.open = _Open(builder, outcome, now, deadline, left)
         self._cluster.renew_aside(now)  # sending alone would never refresh the metadata
-        self._busy[lane.group] = lane
+        self._busy[lane.log_id] = lane
         self._wake()
         return lane.open
 
@@ -814,7 +814,7 @@ class Producer:
                 if lane.queue.in_flight:
                     pause = EXPIRY_STEP_S
                 else:
-                    del self._busy[lane.group]
+                    del self._busy[lane.log_id]
                 continue
             pause = EXPIRY_STEP_S
             if not lane.admitted:
@@ -884,7 +884,7 @@ class Producer:
         self, link: Link, address: ShardAddress, batches: list[tuple[_Lane, PendingBatch]]
     ) -> None:
         """Send the fields of a `Produce`. Making that object first would delay a single record."""
-        fields: list[Any] = [[(lane.group, lane.info.name, lane.partition) for lane, _ in batches]]
+        fields: list[Any] = [[(lane.log_id, lane.info.name, lane.partition) for lane, _ in batches]]
         if self._within is not None:
             fields += [Acks.QUORUM, self._within.transactional_id]
         elif self._options.acks is not Acks.QUORUM:
@@ -944,7 +944,7 @@ class Producer:
     def _refused(self, lane: _Lane, batch: PendingBatch, error: AegisError) -> None:
         if isinstance(error, NotLeader):
             self._cluster.metadata.note_leader(
-                lane.info.partitions[lane.partition].group, error.details.get("leader")
+                lane.info.partitions[lane.partition].log_id, error.details.get("leader")
             )
         if isinstance(error, OutOfOrderSequence) or not (
             error.retriable or isinstance(error, OutcomeUnknown)
@@ -965,7 +965,7 @@ class Producer:
         """Handle the failure of a whole request: find the leaders again, and retry its batches."""
         for lane, batch in batches:
             if unanswered or error.retriable:
-                self._cluster.metadata.forget_leader(lane.info.partitions[lane.partition].group)
+                self._cluster.metadata.forget_leader(lane.info.partitions[lane.partition].log_id)
                 lane.queue.note(error)
                 self._retry(lane, batch, unanswered=unanswered)
             else:
@@ -982,7 +982,7 @@ class Producer:
     def _follow_leader(self, lane: _Lane) -> None:
         """Retry at once if another node is known to lead the partition now. If nodes name each
         other, or a node that cannot be reached, only the first retry is without a pause."""
-        leader, now = self._cluster.metadata.leaders.get(lane.group), self.loop.time()
+        leader, now = self._cluster.metadata.leaders.get(lane.log_id), self.loop.time()
         is_new = leader is not None and leader != lane.asked
         if is_new and now >= lane.moved_at + FOLLOW_S:
             lane.moved_at = now
@@ -1026,7 +1026,7 @@ class Producer:
             lane.failures += 1
             lane.queue.retry_at = now + link.patience_s(RETRY_S_MAX)
             if lane.failures > 1:
-                self._cluster.metadata.forget_leader(lane.info.partitions[lane.partition].group)
+                self._cluster.metadata.forget_leader(lane.info.partitions[lane.partition].log_id)
                 self._locate(lane)
         self.once(link, partial(self._await_link, link, lanes))
         return min(EXPIRY_STEP_S, min(lane.queue.retry_at for lane in lanes) - now)
@@ -1059,7 +1059,7 @@ class Producer:
             if lane.info.name != topic:
                 continue
             placed = () if info is None else info.partitions[lane.partition : lane.partition + 1]
-            if info is not None and [one.group for one in placed] == [lane.group]:
+            if info is not None and [one.log_id for one in placed] == [lane.log_id]:
                 lane.learn(info)
                 if lane.queue.waiting:
                     self._follow_leader(lane)

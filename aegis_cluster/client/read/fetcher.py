@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.connection.metadata import ShardAddress
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.layout import BatchHeader
     from aegis_cluster.wire.protocol import Part
@@ -124,8 +124,8 @@ class _Cursor:
     log_start: int = 0
 
     @property
-    def group(self) -> GroupId:
-        return self.info.partitions[self.place.partition].group
+    def log_id(self) -> LogId:
+        return self.info.partitions[self.place.partition].log_id
 
 
 class Fetcher:
@@ -204,11 +204,11 @@ class Fetcher:
         """The first offset that each partition had at its last fetch."""
         return {place: cursor.log_start for place, cursor in self._cursors.items()}
 
-    def group_of(self, topic: str) -> GroupId | None:
+    def log_id_of(self, topic: str) -> LogId | None:
         """The log of a topic's first partition. A topic that was deleted and created again has
         another one."""
         cursor = self._cursors.get(TopicPartition(topic, 0))
-        return cursor.group if cursor else None
+        return cursor.log_id if cursor else None
 
     def partitions_of(self, topic: str) -> int:
         """The number of partitions of a topic that are read."""
@@ -392,7 +392,8 @@ class Fetcher:
         asked = min(budget * len(cursors), FETCH_BYTES_MAX)
         self._asked += asked
         items = [
-            FetchItem(cursor.group, RecordOffset(cursor.fetch_offset), budget) for cursor in cursors
+            FetchItem(cursor.log_id, RecordOffset(cursor.fetch_offset), budget)
+            for cursor in cursors
         ]
         try:
             link = self._cluster.link(address.endpoint)
@@ -447,8 +448,8 @@ class Fetcher:
 
     def _refused(self, cursor: _Cursor, error: AegisError) -> None:
         if isinstance(error, NotLeader):
-            self._cluster.metadata.note_leader(cursor.group, error.details.get("leader"))
-            if cursor.group not in self._cluster.metadata.leaders:  # the leader is not known
+            self._cluster.metadata.note_leader(cursor.log_id, error.details.get("leader"))
+            if cursor.log_id not in self._cluster.metadata.leaders:  # the leader is not known
                 self._pause(cursor)
                 self._locate(cursor.place.topic)
         elif isinstance(error, OffsetOutOfRange) or not error.retriable:
@@ -465,7 +466,7 @@ class Fetcher:
             return
         if isinstance(error, Throttled):
             self._seldom.warn("limit", f"A limit holds reading {cursor.place.topic} back: {error}")
-        self._cluster.metadata.forget_leader(cursor.group)
+        self._cluster.metadata.forget_leader(cursor.log_id)
         self._pause(cursor)
 
     def _pause(self, cursor: _Cursor) -> None:
@@ -491,7 +492,7 @@ class Fetcher:
         try:
             await self._cluster.refresh([topic], loop.time() + 1.0)
             fresh = self._cluster.metadata.topic(topic)
-            if self.group_of(topic) not in (None, fresh.partitions[0].group):
+            if self.log_id_of(topic) not in (None, fresh.partitions[0].log_id):
                 raise TopicNotFound(f"Topic {topic!r} was deleted and created again.", topic=topic)
             self._follow(fresh)
         except TopicNotFound as error:
@@ -513,7 +514,7 @@ class Fetcher:
             if (
                 place.topic == fresh.name
                 and place.partition < len(fresh.partitions)
-                and fresh.partitions[place.partition].group == cursor.group
+                and fresh.partitions[place.partition].log_id == cursor.log_id
             ):
                 cursor.info = fresh
 

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.background import Background
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.read.heartbeats import MemberConfig, News
-    from aegis_cluster.ids import GroupId, TopicPartition
+    from aegis_cluster.ids import LogId, TopicPartition
     from aegis_cluster.wire.descriptions import TopicInfo
 
     Callback = Callable[[list[TopicPartition]], Awaitable[None]]
@@ -122,7 +122,7 @@ class Membership:
         """Partitions for which `on_revoked` was called already."""
         self._partitions: dict[TopicPartition, Handled] = {}
         """The progress in each partition, without the messages of the present run."""
-        self._logs: dict[TopicPartition, GroupId] = {}
+        self._logs: dict[TopicPartition, LogId] = {}
         """The log of each partition. A topic that is deleted and created again has other logs."""
         self._messages = 0
         """The number of delivered messages, without those in batches."""
@@ -510,13 +510,13 @@ class Membership:
                 info = await self._cluster.topic(place.topic, deadline)
             if not _holds(info, place, logs):
                 raise NotReady(f"{place} is not known here yet.")
-            self._logs[place] = info.partitions[place.partition].group
+            self._logs[place] = info.partitions[place.partition].log_id
 
     def _is_still(self, place: TopicPartition) -> bool:
         """Whether the topic is still the one that was looked up. If it was deleted, the coordinator
         will change the assignment soon."""
         info = self._cluster.metadata.topics.get(place.topic)
-        logs = [] if info is None else [placed.group for placed in info.partitions]
+        logs = [] if info is None else [placed.log_id for placed in info.partitions]
         return self._logs[place] in logs
 
     async def _starts_of(
@@ -711,7 +711,7 @@ def _broken(error: BaseException) -> Misuse:
 
 def _holds(info: TopicInfo, place: TopicPartition, logs: Mapping[str, int]) -> bool:
     """Whether the topic has this partition, and is the one that the coordinator has assigned."""
-    first = info.partitions[0].group
+    first = info.partitions[0].log_id
     return place.partition < len(info.partitions) and logs.get(info.name, first) == first
 
 

@@ -120,7 +120,7 @@ async def _ask(
         failures[placed.partition] = better(failures.get(placed.partition), error)
 
     metadata = cluster.metadata
-    logs = [placed.group for placed in partitions]
+    logs = [placed.log_id for placed in partitions]
     request = ListOffsets(logs, UNSET if time_ms is None else time_ms)
     until = min(deadline, cluster.now() + TRY_S)
     try:
@@ -129,7 +129,7 @@ async def _ask(
         if not is_passing(error):
             raise
         for placed in partitions:
-            metadata.forget_leader(placed.group)
+            metadata.forget_leader(placed.log_id)
             failed(placed, error)
         return {}
     found = {}
@@ -139,7 +139,7 @@ async def _ask(
             if time_ms is not None and one.at_time is None:
                 one.at_time = one.high_watermark
         except NotLeader as error:
-            metadata.note_leader(placed.group, error.details.get("leader"))
+            metadata.note_leader(placed.log_id, error.details.get("leader"))
             failed(placed, error)
         except AegisError as error:
             if not error.retriable and not isinstance(error, PeerViolation):

@@ -887,7 +887,7 @@ class Subscriber(EarlierCalls):
         if self._closed:  # meanwhile
             raise Misuse("This subscriber is closed; subscribe again.")
         if self._config.group_id is not None:
-            logs = (info.partitions[-1].group for info in infos.values())
+            logs = (info.partitions[-1].log_id for info in infos.values())
             await self._join(self._config.group_id, max(logs, default=-1) + 1, deadline)
             return
         if self._patterns:
@@ -1009,8 +1009,8 @@ class Subscriber(EarlierCalls):
         known = cluster.metadata.topics
         followed = {name: known[name] for name in self._names if name in known} | self._matching()
         for name, info in followed.items():
-            group = fetcher.group_of(name)
-            is_same = group == info.partitions[0].group
+            group = fetcher.log_id_of(name)
+            is_same = group == info.partitions[0].log_id
             if is_same and len(info.partitions) == fetcher.partitions_of(name):
                 continue
             if not is_same and name in self._names:

@@ -17,7 +17,7 @@ from aegis_cluster.client.connection.coordinators import (
     internal_topic,
 )
 from aegis_cluster.errors import SubscriptionNotFound, Unavailable
-from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, GroupId, TopicPartition
+from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, LogId, TopicPartition
 from aegis_cluster.wire.messages.base import Message
 from aegis_cluster.wire.messages.subscriptions import (
     DescribeSubscription,
@@ -130,7 +130,7 @@ class SubscriptionCalls:
         """The next parked messages after a log and offset, sorted by these. Raises
         `SubscriptionNotFound`."""
         log, offset = after
-        request = ListParked(*self.key, GroupId(log), offset, count)
+        request = ListParked(*self.key, LogId(log), offset, count)
         return (await self.ask(request, deadline)).messages
 
     async def replay(self, messages: Iterable[tuple[int, int]] | None, deadline: float) -> int:
@@ -138,7 +138,7 @@ class SubscriptionCalls:
         Returns the number of replayed messages."""
         if messages is None:
             return (await self.ask(ReplayParked(*self.key, None), deadline)).count
-        rows = tuple(Start(GroupId(log), offset) for log, offset in messages)
+        rows = tuple(Start(LogId(log), offset) for log, offset in messages)
         count = 0
         for at in range(0, len(rows), REPLAYED_ROWS):
             part = ReplayParked(*self.key, rows[at : at + REPLAYED_ROWS])

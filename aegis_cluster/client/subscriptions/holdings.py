@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
 
 MOMENT_S: Final = 1.0
 """As many messages are fetched ahead as the program settles in this time. Short locks reduce it."""
@@ -38,7 +38,7 @@ class Lease(NamedTuple):
     delivered it to a consumer; it identifies this delivery when the message is settled. deliveries:
     the number of times that a program has got it."""
 
-    log: GroupId
+    log: LogId
     offset: int
     count: int  # type: ignore[assignment] # hides tuple.count
     deliveries: int

@@ -406,7 +406,7 @@ class PersistentSubscription:
                 low, high = offsets.log_start, offsets.high_watermark
                 start = offset_in(offsets, config.start, high)
                 # Partitions differ in length, so that some may not have this offset.
-                starts.append(Start(info.partitions[number].group, min(max(low, start), high)))
+                starts.append(Start(info.partitions[number].log_id, min(max(low, start), high)))
         await self._prepare_dead_letters(config, deadline)
         is_given = self._config is not None  # then they have to match those of an existing one
         return await self._calls.open("have", deadline, config.rules, tuple(starts), given=is_given)
@@ -577,7 +577,7 @@ class PersistentSubscription:
         info = await self._session.cluster.topic(self.topic, deadline)
         if partition >= len(info.partitions):
             return None
-        log = info.partitions[partition].group
+        log = info.partitions[partition].log_id
         rows = await self._calls.parked((log, offset - 1), 1, deadline)
         found = (one for one in rows if (one.log, one.offset) == (log, offset))
         return next((_parked(one, None) for one in found), None)
@@ -621,7 +621,7 @@ class PersistentSubscription:
             for number, offsets in found.items()
             if (place := TopicPartition(self.topic, number)).partition < len(info.partitions)
         }
-        starts = (Start(info.partitions[p.partition].group, at) for p, at in positions.items())
+        starts = (Start(info.partitions[p.partition].log_id, at) for p, at in positions.items())
         request = ResetSubscription(self.topic, self.name, uuid.uuid4().hex, tuple(starts))
         await self._calls.ask(request, deadline)
         return positions

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
     from aegis_cluster.client.subscriptions.notices import Notices
     from aegis_cluster.client.subscriptions.record_reader import LeaseReader
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.records import RecordColumns
 
 PATIENCE_S: Final = 60.0
@@ -64,7 +64,7 @@ class Scout:
         self._notices = notices
         self._loop = asyncio.get_running_loop()
         self._fetcher: Fetcher
-        self._logs: dict[int, GroupId] = {}
+        self._logs: dict[int, LogId] = {}
         self._reported: dict[int, int] = {}
         """The offset after the last reported one, for each partition."""
         self._has_partitions = asyncio.Event()
@@ -100,7 +100,7 @@ class Scout:
                         info = self._calls.cluster.metadata.topic(self._calls.topic)
                     if partition >= len(info.partitions):
                         continue  # it is new, and the metadata does not have it yet
-                    self._logs[partition] = info.partitions[partition].group
+                    self._logs[partition] = info.partitions[partition].log_id
                     next_offset, _ = await self._report(partition, 0, 0, [], b"")
                     self._fetcher.add(info, {partition: next_offset})
                     self._reported[partition] = next_offset

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.connection.metadata import ShardAddress
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.records import Record, RecordColumns
 
 REMEMBERED_BYTES_MAX: Final = 16 * MIB
@@ -74,19 +74,19 @@ class LeaseReader:
     def __init__(self, cluster: ClusterClient, topic: str) -> None:
         self._cluster = cluster
         self._topic = topic
-        self._kept: defaultdict[GroupId, dict[int, Kept]] = defaultdict(dict)
+        self._kept: defaultdict[LogId, dict[int, Kept]] = defaultdict(dict)
         """Cached batches by log and offset, for a fast search: there may be a hundred thousand with
         one message each."""
-        self._order: deque[tuple[GroupId, Kept]] = deque()
+        self._order: deque[tuple[LogId, Kept]] = deque()
         self._size = 0
-        self._starts: dict[GroupId, int] = {}
+        self._starts: dict[LogId, int] = {}
 
-    def start_of(self, log: GroupId) -> int:
+    def start_of(self, log: LogId) -> int:
         """The first offset of a log, as far as `read` has found out. Retention has removed the
         missing records below it; compaction has replaced those above."""
         return self._starts.get(log, 0)
 
-    async def appended_ms(self, log: GroupId, offset: int, deadline: float) -> int | None:
+    async def appended_ms(self, log: LogId, offset: int, deadline: float) -> int | None:
         """The time at which a message was stored; None if it is gone. Raises the errors of
         `read`."""
         kept = self._kept[log].get(offset)
@@ -95,11 +95,11 @@ class LeaseReader:
             kept = next((one for one in fetched if offset in one.offsets), None)
         return None if kept is None else kept.appended_ms
 
-    def remember(self, log: GroupId, batches: Iterable[RecordColumns]) -> None:
+    def remember(self, log: LogId, batches: Iterable[RecordColumns]) -> None:
         """Add batches to the cache. The oldest ones are removed if it is full."""
         self._keep(log, map(Kept, batches))
 
-    def _keep(self, log: GroupId, found: Iterable[Kept]) -> None:
+    def _keep(self, log: LogId, found: Iterable[Kept]) -> None:
         for kept in found:
             self._kept[log].update(dict.fromkeys(kept.offsets, kept))
             self._order.append((log, kept))
@@ -112,7 +112,7 @@ class LeaseReader:
                 if here.get(offset) is old:  # else the offset was read again since
                     del here[offset]
 
-    async def read(self, log: GroupId, first: int, end: int, deadline: float) -> list[Record]:
+    async def read(self, log: LogId, first: int, end: int, deadline: float) -> list[Record]:
         """The existing records with offsets in [first, end), in order.
 
         Raises `RequestTimeout`, `TopicNotFound`, `Corruption`.
@@ -133,7 +133,7 @@ class LeaseReader:
             place = behind
         return found
 
-    async def _fetch(self, log: GroupId, offset: int, deadline: float) -> tuple[list[Kept], int]:
+    async def _fetch(self, log: LogId, offset: int, deadline: float) -> tuple[list[Kept], int]:
         """Fetch batches from an offset on. Returns them with the offset after the fetched range.
 
         A missing record counts as removed only if the leader has later records, or if its log
@@ -142,17 +142,17 @@ class LeaseReader:
         """
         cluster, topic = self._cluster, self._topic
         info = await cluster.topic(topic, deadline)
-        partition = next((p.partition for p in info.partitions if p.group == log), None)
+        partition = next((p.partition for p in info.partitions if p.log_id == log), None)
         if partition is None:
             await cluster.refresh([topic], deadline)
             info = cluster.metadata.topic(topic)
-            partition = next((p.partition for p in info.partitions if p.group == log), None)
+            partition = next((p.partition for p in info.partitions if p.log_id == log), None)
         if partition is None:  # the logs of a later topic have higher numbers
-            if log < info.partitions[0].group:
+            if log < info.partitions[0].log_id:
                 raise cluster.topic_gone(topic)
             raise RequestTimeout(f"A new partition of {topic} is not known here yet.")
 
-        async def ask(leader: ShardAddress, now: GroupId, until: float) -> tuple[list[Kept], int]:
+        async def ask(leader: ShardAddress, now: LogId, until: float) -> tuple[list[Kept], int]:
             item = FetchItem(log, RecordOffset(offset), FETCH_BYTES)
             if now != log:
                 raise cluster.topic_gone(topic)

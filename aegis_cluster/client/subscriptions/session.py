@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
     from aegis_cluster.client.subscriptions.settling import Wanted
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.subscriptions import Opened, Polled, Run
     from aegis_cluster.wire.records import Record
 
@@ -124,7 +124,7 @@ class SubscriptionSession:
         """The connection of the last reply."""
         self._is_left = False
         """Whether to give back the waiting messages, because the program does not ask for them."""
-        self._unreadable: dict[GroupId, tuple[float, int]] = {}
+        self._unreadable: dict[LogId, tuple[float, int]] = {}
         """Partitions that could not be read: the time of the next attempt, and how many failed."""
         self._era = ""
         """Changes with the coordinator and with the rules of the subscription."""
@@ -417,11 +417,11 @@ class SubscriptionSession:
         delay the others."""
         self.settle_soon(Decision("release", PUT_OFF_MS), _leases(run))
 
-    def partition_of(self, log: GroupId) -> int:
+    def partition_of(self, log: LogId) -> int:
         """The partition of a log; -1 if the topic no longer has it."""
         info = self.calls.cluster.metadata.topics.get(self.calls.topic)
         placed = () if info is None else info.partitions
-        return next((one.partition for one in placed if one.group == log), -1)
+        return next((one.partition for one in placed if one.log_id == log), -1)
 
     async def _read_and_bury(self, leases: Sequence[Lease]) -> None:
         deadline = self._loop.time() + PATIENCE_S

@@ -23,7 +23,7 @@ from aegis_cluster.errors import (
     Throttled,
     TopicNotFound,
 )
-from aegis_cluster.ids import GroupId
+from aegis_cluster.ids import LogId
 from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX
 from aegis_cluster.wire.messages.subscriptions import LOST, Mark, SettleMessages
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX
@@ -268,7 +268,7 @@ def marks(decided: Iterable[tuple[Decision, Iterable[Lease]]]) -> tuple[Mark, ..
     """Encode decisions for a request, with one mark for consecutive messages with the same
     decision."""
     found: list[Mark] = []
-    last = Mark("", GroupId(0), 0, -1, 0, 0, "")
+    last = Mark("", LogId(0), 0, -1, 0, 0, "")
     for (kind, delay_ms, reason), leases in decided:
         is_alike = (last.kind, last.delay_ms, last.reason) == (kind, delay_ms, reason)
         for log, offset, count, _ in leases:

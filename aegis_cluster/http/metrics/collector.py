@@ -98,8 +98,10 @@ class Collector:
                 continue
             found[name] = {}
             for placed in info.partitions:
-                led = leading.get(placed.group, {})
-                in_sync = [node for node in led.get("in_sync", ()) if (node, placed.group) in heard]
+                led = leading.get(placed.log_id, {})
+                in_sync = [
+                    node for node in led.get("in_sync", ()) if (node, placed.log_id) in heard
+                ]
                 found[name][placed.partition] = PartitionFigures(
                     led.get("leader") or NO_LEADER,
                     placed.replicas[0].node,
@@ -212,7 +214,7 @@ class Collector:
         leader = cluster.metadata.address_of(info, place.partition)
         if leader is None:
             return None
-        item = FetchItem(info.partitions[place.partition].group, RecordOffset(offset), 1)
+        item = FetchItem(info.partitions[place.partition].log_id, RecordOffset(offset), 1)
         _, frames = await fetch_once(cluster, leader, item, deadline)
         return next((header.time_ms for _, header in iter_frames(frames)), None)
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.session import Session
     from aegis_cluster.http.schemas.decisions import Decision
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.records import RecordColumns
 
 T = TypeVar("T")
@@ -68,7 +68,7 @@ class SchemaStore:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._registry = Registry()
-        self._log: GroupId | None = None
+        self._log: LogId | None = None
         """The log that the registry was read from. Release 0.2 lets users delete the topic."""
         self._positions: dict[int, int] = {}
         self._records = self._ignored = 0
@@ -108,10 +108,10 @@ class SchemaStore:
         cluster = self._session.cluster
         ends = await list_offsets(cluster, SCHEMAS_TOPIC, deadline)
         info = cluster.metadata.topic(SCHEMAS_TOPIC)
-        if info.partitions[0].group != self._log:
+        if info.partitions[0].log_id != self._log:
             given, self._registry = self._registry.last_id, Registry()
             self._registry.forget_up_to(given)
-            self._log, self._positions = info.partitions[0].group, {}
+            self._log, self._positions = info.partitions[0].log_id, {}
         # Release 0.2 lets retention delete records. Each of them may have had a new id.
         self._registry.forget_up_to(sum(end.log_start for end in ends.values()))
         for partition, end in ends.items():

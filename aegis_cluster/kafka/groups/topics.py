@@ -15,7 +15,7 @@ from aegis_cluster.kafka.topic_ids import topic_id
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from aegis_cluster.ids import GroupId, TopicPartition
+    from aegis_cluster.ids import LogId, TopicPartition
     from aegis_cluster.kafka.gateway import Gateway
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -34,12 +34,12 @@ class Topics:
         self._fresh_until = 0.0
         self._loading = asyncio.Lock()
 
-    def log_of(self, place: TopicPartition) -> GroupId | None:
+    def log_of(self, place: TopicPartition) -> LogId | None:
         """Return the log of a partition; None if there is no such partition."""
         info = self._infos.get(place.topic)
         if info is None or not 0 <= place.partition < len(info.partitions):
             return None
-        return info.partitions[place.partition].group
+        return info.partitions[place.partition].log_id
 
     async def renew(self, deadline: float, *, now: bool = False) -> None:
         """Bring them up to date. Raises `Unavailable`.

@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.layout import BatchHeader
 
 MISSING_MAX: Final = 10_000
@@ -31,10 +31,10 @@ class FirstBatches:
     """The first batches of producers that came on one connection, and are not stored yet."""
 
     def __init__(self) -> None:
-        self._missing: dict[tuple[GroupId, int], _Missing] = {}
+        self._missing: dict[tuple[LogId, int], _Missing] = {}
         """By log and producer id; the oldest first."""
 
-    def sending(self, log: GroupId, batch: BatchHeader) -> bool:
+    def sending(self, log: LogId, batch: BatchHeader) -> bool:
         """Note a batch, and return whether it follows a first batch that may be missing."""
         key = (log, batch.producer_id)
         if batch.base_sequence == 0:
@@ -51,7 +51,7 @@ class FirstBatches:
         first.follower = first.follower or batch.base_sequence
         return True
 
-    def refused(self, log: GroupId, batch: BatchHeader, *, is_damaged: bool = False) -> None:
+    def refused(self, log: LogId, batch: BatchHeader, *, is_damaged: bool = False) -> None:
         """Note that a batch is refused for good, so that nothing waits for it any longer.
 
         is_damaged: it has failed its checksum. Only some clients then send it again.
@@ -65,6 +65,6 @@ class FirstBatches:
             if first is not None and first.epoch == batch.producer_epoch:
                 del self._missing[key]
 
-    def stored(self, log: GroupId, batch: BatchHeader) -> None:
+    def stored(self, log: LogId, batch: BatchHeader) -> None:
         """Note that a batch is stored, so that the partition knows its producer."""
         self._missing.pop((log, batch.producer_id), None)

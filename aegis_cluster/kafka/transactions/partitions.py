@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import Message, Request
@@ -128,7 +128,7 @@ async def _look_up(cluster: ClusterClient, topics: Iterable[str], deadline: floa
 async def _ask(
     cluster: ClusterClient,
     place: TopicPartition,
-    request: Callable[[GroupId], Request[R]],
+    request: Callable[[LogId], Request[R]],
     deadline: float,
 ) -> R:
     """Send a request about its log to the leader of a partition."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from aegis_cluster.ids import GroupId, LogIndex, RecordOffset  # noqa: TC001 - msgspec reads types
+from aegis_cluster.ids import LogId, LogIndex, RecordOffset  # noqa: TC001 - msgspec reads types
 from aegis_cluster.storage.log.segment import ASIDE_SUFFIX, HandleCache, Segment
 from aegis_cluster.storage.types import LogPoint, SegmentHeader  # noqa: TC001 - msgspec reads types
 
@@ -54,7 +54,7 @@ class Shrinking:
 class CompactionJob:
     """Everything that one compaction needs to know."""
 
-    group: GroupId
+    log_id: LogId
     directory: str
     token: str
     """Part of the temporary file names, so that two compactions never write to the same file."""

@@ -313,7 +313,7 @@ class _Rewriting:
             self._rule.leaves_some = True
             return frame, 0
         check_kept(before, after)
-        return rewrite_frame(self._job.group, bytes(frame), after), batch.count - len(kept)
+        return rewrite_frame(self._job.log_id, bytes(frame), after), batch.count - len(kept)
 
     def _kept(
         self, header: FrameHeader, batch: BatchHeader, frame: memoryview
@@ -349,7 +349,7 @@ def _frames(
 ) -> Iterator[tuple[int, FrameHeader, memoryview, RecordOffset]]:
     """Yield each checked frame of a segment, with its position and the offset after it."""
     segment = _file_of(disk, job, spec)
-    scanner = FrameScanner(job.group, segment.file, segment_start(segment), spec.end)
+    scanner = FrameScanner(job.log_id, segment.file, segment_start(segment), spec.end)
     position = scanner.place.position
     while found := scanner.next():
         meta, frame = found

@@ -36,7 +36,7 @@ class Writer:
 
     def __init__(self, disk: Disk, job: CompactionJob, first: SegmentSpec) -> None:
         before = first.header
-        header = SegmentHeader(before.group, before.before, before.compactions + 1)
+        header = SegmentHeader(before.log_id, before.before, before.compactions + 1)
         self.specs = [first]
         """The segments that the file replaces."""
         self.dropped = 0
@@ -71,7 +71,7 @@ class Writer:
             (last, end_offset), point = self._left_out, self._point
             gap = Gap(LogIndex(point.index + 1), point.chain, point.offset, end_offset)
             self._left_out = None
-            self._put(encode_gap(self._job.group, gap, last))
+            self._put(encode_gap(self._job.log_id, gap, last))
 
     def _put(self, frame: bytes) -> None:
         segment = self._segment

@@ -1,9 +1,9 @@
-"""The names in a node's directory, and the manifest, which has one checked file per group.
+"""The names in a node's directory, and the manifest, which has one checked file per log.
 
-The idea: `manifest/<group>` lists the groups that this node has started and the places of their
-logs. So a listed log that is missing counts as damage and never as a new group.
+The idea: `manifest/<log id>` lists the logs that this node has started and their directories. So a
+listed log that is missing counts as damage and never as a new one.
 
-The rule it protects: only groups that are marked for removal are deleted. The mark is the log's
+The rule it protects: only logs that are marked for removal are deleted. The mark is the log's
 directory in `removed/`, because moving it there needs no space. A directory in `partitions/`
 without a manifest is moved to `quarantine/`.
 """
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster import versions
 from aegis_cluster.basics.names import made
 from aegis_cluster.errors import CorruptLog
-from aegis_cluster.ids import GroupId, Member
+from aegis_cluster.ids import LogId, Member
 from aegis_cluster.limits import FILE_NAME_BYTES_MAX
 from aegis_cluster.storage.files.checked_file import read_typed, write_all_checked
 
@@ -35,9 +35,9 @@ NODE_DIRS: Final = (MANIFEST_DIR, PARTITIONS_DIR, REMOVED_DIR, QUARANTINE_DIR)
 
 
 class ManifestEntry(NamedTuple):
-    """One group that was started on this node. The fields are the body of its file."""
+    """One log that was started on this node. The fields are the body of its file."""
 
-    group: GroupId
+    log_id: LogId
     topic: str
     partition: int
     voters: tuple[Member, ...]
@@ -48,17 +48,17 @@ class ManifestEntry(NamedTuple):
     @property
     def directory_name(self) -> str:
         """The name of the log's directory in `partitions/`."""
-        ending = f"-{self.partition}-g{self.group}"
+        ending = f"-{self.partition}-g{self.log_id}"
         return made(self.topic, ending, bytes_max=FILE_NAME_BYTES_MAX)
 
 
-def manifest_path(node_dir: str, group: GroupId) -> str:
-    """Return the path of the group's manifest file."""
-    return f"{node_dir}/{MANIFEST_DIR}/{group:020}"
+def manifest_path(node_dir: str, log_id: LogId) -> str:
+    """Return the path of the log's manifest file."""
+    return f"{node_dir}/{MANIFEST_DIR}/{log_id:020}"
 
 
 def partition_dir(node_dir: str, entry: ManifestEntry) -> str:
-    """Return the directory of the group's log."""
+    """Return the directory of the log."""
     return f"{node_dir}/{PARTITIONS_DIR}/{entry.directory_name}"
 
 
@@ -69,7 +69,7 @@ def write_manifest(disk: Disk, node_dir: str, entry: ManifestEntry) -> None:
 
 def write_manifests(disk: Disk, node_dir: str, entries: Iterable[ManifestEntry]) -> None:
     """Write manifest files. All are synced when this returns."""
-    bodies = {manifest_path(node_dir, one.group): one for one in entries}
+    bodies = {manifest_path(node_dir, one.log_id): one for one in entries}
     write_all_checked(disk, bodies, kind=MANIFEST_KIND, version=MANIFEST_VERSION)
 
 
@@ -78,10 +78,10 @@ def read_manifest(disk: Disk, path: str) -> ManifestEntry:
     return read_typed(disk, path, kind=MANIFEST_KIND, version=MANIFEST_VERSION, shape=ManifestEntry)
 
 
-def list_manifest(disk: Disk, node_dir: str) -> tuple[list[ManifestEntry], dict[GroupId, str]]:
+def list_manifest(disk: Disk, node_dir: str) -> tuple[list[ManifestEntry], dict[LogId, str]]:
     """Return all readable manifests, and the reason for each one that is not."""
     entries: list[ManifestEntry] = []
-    bad: dict[GroupId, str] = {}
+    bad: dict[LogId, str] = {}
     directory = f"{node_dir}/{MANIFEST_DIR}"
     for name in disk.list_dir(directory):
         if not name.isdecimal():
@@ -89,7 +89,7 @@ def list_manifest(disk: Disk, node_dir: str) -> tuple[list[ManifestEntry], dict[
         try:
             entries.append(read_manifest(disk, f"{directory}/{name}"))
         except CorruptLog as error:
-            bad[GroupId(int(name))] = str(error)
+            bad[LogId(int(name))] = str(error)
     return entries, bad
 
 
@@ -98,8 +98,8 @@ def entry_from_directory(name: str) -> ManifestEntry | None:
 
     The name of a long topic is cut there.
     """
-    head, mark, group = name.rpartition("-g")
+    head, mark, log_id = name.rpartition("-g")
     topic, dash, partition = head.rpartition("-")
-    if not (mark and dash and topic and group.isdecimal() and partition.isdecimal()):
+    if not (mark and dash and topic and log_id.isdecimal() and partition.isdecimal()):
         return None
-    return ManifestEntry(GroupId(int(group)), topic, int(partition), ())
+    return ManifestEntry(LogId(int(log_id)), topic, int(partition), ())

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.ids import GroupId, LogIndex  # noqa: TC001 - msgspec reads types
+from aegis_cluster.ids import LogId, LogIndex  # noqa: TC001 - msgspec reads types
 from aegis_cluster.storage.files.checked_file import read_typed, write_checked
 
 if TYPE_CHECKING:
@@ -29,13 +29,13 @@ class Marker(NamedTuple):
 
     synced_round: int
     """The last durable journal round."""
-    durable: Mapping[GroupId, LogIndex]
+    durable: Mapping[LogId, LogIndex]
     reason: str
 
 
 class _Body(NamedTuple):
     synced_round: int
-    durable: list[tuple[GroupId, LogIndex]]
+    durable: list[tuple[LogId, LogIndex]]
     reason: str
 
 

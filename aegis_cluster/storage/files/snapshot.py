@@ -1,4 +1,4 @@
-"""The snapshot of a group's state, in a file next to its segments.
+"""The snapshot of a log's state, in a file next to its segments.
 
 The idea: the file also stores the state of the *log* at its index (term, chain, next offset), so a
 log can start just after a snapshot. A replica that is too far behind catches up this way (Raft §7).
@@ -21,7 +21,7 @@ from aegis_cluster.storage.files.checked_file import decode_block, encode_checke
 from aegis_cluster.storage.types import LogPoint, Snapshot
 
 if TYPE_CHECKING:
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.storage.files.disk import Disk
 
 SNAPSHOT_VERSION: Final = versions.SNAPSHOT_FILES.newest
@@ -35,31 +35,31 @@ INCOMING: Final = "snapshot.incoming"
 """The temporary name of a snapshot from another replica."""
 
 
-def encode_slice(group: GroupId, number: int, data: bytes) -> bytes:
+def encode_slice(log_id: LogId, number: int, data: bytes) -> bytes:
     """Encode one slice for the file and for other replicas. Numbers start at 0."""
-    return encode_checked(kind=SLICE_KIND, version=SLICE_VERSION, body=[group, number, data])
+    return encode_checked(kind=SLICE_KIND, version=SLICE_VERSION, body=[log_id, number, data])
 
 
-def decode_slice(block: bytes, group: GroupId, number: int, *, path: str = "") -> bytes:
+def decode_slice(block: bytes, log_id: LogId, number: int, *, path: str = "") -> bytes:
     """Decode a slice. Raises `CorruptLog` if it is damaged or not the expected one."""
     version, body, end = decode_block(block, 0, kind=SLICE_KIND, path=path)
     if version != SLICE_VERSION or end != len(block) or not isinstance(body, list):
         raise CorruptLog(f"{path}: a slice of version {version}", want=SLICE_VERSION)
-    if len(body) != 3 or body[:2] != [group, number] or not isinstance(body[2], bytes):
-        raise CorruptLog(f"{path}: not slice {number} of group {group}", have=body[:2])
+    if len(body) != 3 or body[:2] != [log_id, number] or not isinstance(body[2], bytes):
+        raise CorruptLog(f"{path}: not slice {number} of log {log_id}", have=body[:2])
     return body[2]
 
 
 def snapshot_path(directory: str) -> str:
-    """Return the path of a group's snapshot."""
+    """Return the path of a log's snapshot."""
     return f"{directory}/{SNAPSHOT_NAME}"
 
 
 def write_aside(
-    disk: Disk, directory: str, group: GroupId, snapshot: Snapshot, name: str = ASIDE
+    disk: Disk, directory: str, log_id: LogId, snapshot: Snapshot, name: str = ASIDE
 ) -> None:
     """Write and sync the snapshot under a temporary name. `put_in_place` then renames it."""
-    body = [group, list(snapshot.point), snapshot.installed, snapshot.body, len(snapshot.slices)]
+    body = [log_id, list(snapshot.point), snapshot.installed, snapshot.body, len(snapshot.slices)]
     head = encode_checked(kind=SNAPSHOT_KIND, version=SNAPSHOT_VERSION, body=body)
     file = disk.open(f"{directory}/{name}", create=True)
     file.truncate(0)
@@ -76,8 +76,8 @@ def put_in_place(disk: Disk, directory: str, name: str = ASIDE) -> None:
     disk.rename(f"{directory}/{name}", snapshot_path(directory))
 
 
-def read_snapshot(disk: Disk, directory: str, group: GroupId) -> Snapshot | None:
-    """Return the group's snapshot, or None. Raises `CorruptLog` if it is damaged."""
+def read_snapshot(disk: Disk, directory: str, log_id: LogId) -> Snapshot | None:
+    """Return the log's snapshot, or None. Raises `CorruptLog` if it is damaged."""
     path = snapshot_path(directory)
     if not disk.exists(path):
         return None
@@ -89,21 +89,21 @@ def read_snapshot(disk: Disk, directory: str, group: GroupId) -> Snapshot | None
         raise CorruptLog(f"{path}: unknown version {version} of a snapshot", path=path)
     with shape_of(path):
         owner, point, installed, folded, count = body
-        if owner != group:
-            raise CorruptLog(f"{path}: it belongs to group {owner}", want=group)
-        slices = _read_slices(data, position, group, count, path)
+        if owner != log_id:
+            raise CorruptLog(f"{path}: it belongs to log {owner}", want=log_id)
+        slices = _read_slices(data, position, log_id, count, path)
         return Snapshot(LogPoint._make(point), folded, installed, slices)
 
 
 def _read_slices(
-    data: bytes, position: int, group: GroupId, count: int, path: str
+    data: bytes, position: int, log_id: LogId, count: int, path: str
 ) -> tuple[bytes, ...]:
     """Check the slices and return them as encoded blocks."""
     blocks: list[bytes] = []
     for number in range(count):
         _, _, end = decode_block(data, position, kind=SLICE_KIND, path=path)
         block = data[position:end]
-        decode_slice(block, group, number, path=path)
+        decode_slice(block, log_id, number, path=path)
         blocks.append(block)
         position = end
     if position != len(data):

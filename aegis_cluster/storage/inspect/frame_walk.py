@@ -2,7 +2,7 @@
 
 The idea: recovery stops at the first damaged frame, because later ones may not be trusted. A person
 who inspects a log, or recovers data from it, also needs the later frames. A frame's CRC covers its
-group and index, so any position that looks like a frame header can be checked.
+log and index, so any position that looks like a frame header can be checked.
 
 The rule it protects: every frame returned was once appended to this log, byte for byte.
 """
@@ -18,7 +18,7 @@ from aegis_cluster.wire.frame import FrameHeader, check_frame, decode_header
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
 
 _LOOKS: Final = re.compile(rb"\x01[\x01-\x1f]..[\x00\x01]\x00{3}", re.DOTALL)
 """Matches the version, kind, annotation size and flags in a frame's header."""
@@ -43,7 +43,7 @@ class Gap(NamedTuple):
 
 
 def walk(
-    group: GroupId, data: bytes, position: int, previous_chain: bytes | None
+    log_id: LogId, data: bytes, position: int, previous_chain: bytes | None
 ) -> Iterator[Good | Gap]:
     """Yield all frames and gaps from `position` to the end of `data`, in order.
 
@@ -52,9 +52,9 @@ def walk(
     chain = previous_chain
     while position < len(data):
         try:
-            header, continues = _proved(group, data, position, chain)
+            header, continues = _proved(log_id, data, position, chain)
         except CorruptRecord as error:
-            end = _next_good(group, data, position)
+            end = _next_good(log_id, data, position)
             yield Gap(position, end, str(error))
             position, chain = end, None
             continue
@@ -64,30 +64,30 @@ def walk(
 
 
 def _proved(
-    group: GroupId, data: bytes, position: int, chain: bytes | None
+    log_id: LogId, data: bytes, position: int, chain: bytes | None
 ) -> tuple[FrameHeader, bool]:
     try:
-        header = check_frame(group, data, position, previous_chain=chain)
+        header = check_frame(log_id, data, position, previous_chain=chain)
     except CorruptRecord:
         if chain is None:
             raise
-        return check_frame(group, data, position, previous_chain=None), False
+        return check_frame(log_id, data, position, previous_chain=None), False
     return header, chain is not None
 
 
-def _next_good(group: GroupId, data: bytes, position: int) -> int:
+def _next_good(log_id: LogId, data: bytes, position: int) -> int:
     """Return the position of the next valid frame, or the end of the data if there is none.
 
     If the damaged frame's header still shows its size, the position after it is tried first. Then
     no search through users' data is needed.
     """
     behind = _behind(data, position)
-    if behind is not None and _is_good(group, data, behind):
+    if behind is not None and _is_good(log_id, data, behind):
         return behind
     found = _LOOKS.search(data, position + 1 + _LOOKS_AT)
     while found is not None:
         candidate = found.start() - _LOOKS_AT
-        if _is_good(group, data, candidate):
+        if _is_good(log_id, data, candidate):
             return candidate
         found = _LOOKS.search(data, found.start() + 1)
     return len(data)
@@ -100,9 +100,9 @@ def _behind(data: bytes, position: int) -> int | None:
         return None
 
 
-def _is_good(group: GroupId, data: bytes, position: int) -> bool:
+def _is_good(log_id: LogId, data: bytes, position: int) -> bool:
     try:
-        check_frame(group, data, position, previous_chain=None)
+        check_frame(log_id, data, position, previous_chain=None)
     except CorruptRecord:
         return False
     return True

@@ -15,14 +15,14 @@ from aegis_cluster.storage.inspect.segment import DISK, SegmentReport, inspect_s
 from aegis_cluster.storage.inspect.shard import HANDLES, LIMITS
 from aegis_cluster.storage.log.segment import LogPlace, parse_segment_name, segment_name
 from aegis_cluster.storage.recovery.joined import replaced_segments
-from aegis_cluster.storage.recovery.judge import GroupFiles
+from aegis_cluster.storage.recovery.judge import LogFiles
 from aegis_cluster.wire.frame import frame_index
 
 if TYPE_CHECKING:
-    from aegis_cluster.storage.journal.checkpoint import GroupState
-    from aegis_cluster.storage.journal.replay import GroupReplay
+    from aegis_cluster.storage.journal.checkpoint import LogState
+    from aegis_cluster.storage.journal.replay import LogReplay
     from aegis_cluster.storage.recovery.judge import ShardFiles
-    from aegis_cluster.storage.types import Snapshot
+    from aegis_cluster.storage.types import Damage, Snapshot
 
 
 @dataclass(slots=True)
@@ -54,28 +54,28 @@ class PartitionReport:
     segments: list[SegmentReport]
 
 
-def lone_replica(entry: ManifestEntry, directory: str) -> GroupFiles:
+def lone_replica(entry: ManifestEntry, directory: str) -> LogFiles:
     """Return the files of a log without the files of its shard."""
-    return GroupFiles(entry, LogPlace(entry.group, DISK, directory, LIMITS, HANDLES))
+    return LogFiles(entry, LogPlace(entry.log_id, DISK, directory, LIMITS, HANDLES))
 
 
-def replicas_of(node_dir: str, shards: list[ShardFiles]) -> list[GroupFiles]:
+def replicas_of(node_dir: str, shards: list[ShardFiles]) -> list[LogFiles]:
     """Return every replica that the directory has or should have, by topic and partition."""
     listed, _ = list_manifest(DISK, node_dir)
-    entries = {entry.group: entry for entry in listed if not entry.removing}
+    entries = {entry.log_id: entry for entry in listed if not entry.removing}
     for name in DISK.list_dir(f"{node_dir}/{PARTITIONS_DIR}"):
         guessed = entry_from_directory(name)
         if guessed is not None:
-            entries.setdefault(guessed.group, guessed)
+            entries.setdefault(guessed.log_id, guessed)
     return [
-        shards[one.group % len(shards)].group(one)
+        shards[one.log_id % len(shards)].files_of(one)
         if shards
         else lone_replica(one, f"{node_dir}/{PARTITIONS_DIR}/{one.directory_name}")
-        for one in sorted(entries.values(), key=lambda one: (one.topic, one.partition, one.group))
+        for one in sorted(entries.values(), key=lambda one: (one.topic, one.partition, one.log_id))
     ]
 
 
-def segment_paths(replica: GroupFiles) -> list[str]:
+def segment_paths(replica: LogFiles) -> list[str]:
     """Return the paths of its segments, in order."""
     directory = replica.place.directory
     names = DISK.list_dir(directory) if DISK.exists(directory) else []
@@ -84,18 +84,18 @@ def segment_paths(replica: GroupFiles) -> list[str]:
     return [f"{directory}/{segment_name(base)}" for base in bases if base not in replaced]
 
 
-def inspect_replica(replica: GroupFiles, *, frames: bool = False) -> PartitionReport:
+def inspect_replica(replica: LogFiles, *, frames: bool = False) -> PartitionReport:
     """Read all segments of one replica, frame by frame."""
     entry, journal = replica.entry, _describe_replay(replica.journal)
     damage = replica.decide(proves_all=True).damage
     segments = [
-        inspect_segment(path, entry.group, frames=frames) for path in segment_paths(replica)
+        inspect_segment(path, entry.log_id, frames=frames) for path in segment_paths(replica)
     ]
     used = [one for one in segments if one.frames]
     return PartitionReport(
         topic=entry.topic,
         partition=entry.partition,
-        group=entry.group,
+        group=entry.log_id,
         directory=replica.place.directory,
         state="damaged" if damage is not None else _state(segments, replica.journal),
         frames=sum(one.frames for one in segments),
@@ -113,7 +113,7 @@ def inspect_replica(replica: GroupFiles, *, frames: bool = False) -> PartitionRe
     )
 
 
-def _state(segments: list[SegmentReport], journal: GroupReplay) -> str:
+def _state(segments: list[SegmentReport], journal: LogReplay) -> str:
     """Return the state of a log that is not damaged, based on the problems in its segments."""
     reached = [problem.after_index for one in segments for problem in one.problems]
     if any(index + 1 in journal.frames for index in reached):
@@ -127,7 +127,7 @@ def _describe_snapshot(found: Snapshot | None) -> dict[str, Any] | None:
     return {"index": found.at, "offset": found.point.offset, "term": found.point.term}
 
 
-def _describe_state(state: GroupState | None) -> dict[str, Any] | None:
+def _describe_state(state: LogState | None) -> dict[str, Any] | None:
     if state is None:
         return None
     vote = state.hard_state.vote
@@ -140,11 +140,15 @@ def _describe_state(state: GroupState | None) -> dict[str, Any] | None:
         "commit_index": state.commit_index,
         "watermark": state.last.watermark,
         "log_starts": [list(one) for one in state.log_starts],
-        "damage": None if state.damage is None else state.damage._asdict(),
+        "damage": None if state.damage is None else _describe_damage(state.damage),
     }
 
 
-def _describe_replay(journal: GroupReplay) -> dict[str, Any]:
+def _describe_damage(damage: Damage) -> dict[str, Any]:
+    return dict(zip(("group", "index", "file", "position", "reason"), damage, strict=True))
+
+
+def _describe_replay(journal: LogReplay) -> dict[str, Any]:
     return {
         "frames": len(journal.frames),
         "first_index": min(journal.frames, default=None),

@@ -24,8 +24,8 @@ from aegis_cluster.wire.layout import batch_header
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from aegis_cluster.ids import GroupId
-    from aegis_cluster.storage.recovery.judge import GroupFiles
+    from aegis_cluster.ids import LogId
+    from aegis_cluster.storage.recovery.judge import LogFiles
 
 _SALVAGE_PREFIX: Final = "salvage-"
 _SALVAGE_SUFFIX: Final = ".frames"
@@ -59,14 +59,14 @@ class _Place(NamedTuple):
     data: bytes = b""
 
 
-def salvage(replica: GroupFiles) -> Iterator[SalvagedBatch | Loss]:
+def salvage(replica: LogFiles) -> Iterator[SalvagedBatch | Loss]:
     """Yield the batches of a replica in log order, and the gaps between them."""
     places = _newest(_all_places(replica))
     expected: int = replica.first_index
     offset: int | None = 0 if expected == 1 else None
     hole: Loss | None = None
     for index, place in places.items():
-        begins, offsets, batch = _content(replica.entry.group, place)
+        begins, offsets, batch = _content(replica.entry.log_id, place)
         if begins > expected:
             start = hole.start_offset if hole else offset
             first = hole.first_index if hole else expected
@@ -86,7 +86,7 @@ def salvage(replica: GroupFiles) -> Iterator[SalvagedBatch | Loss]:
 
 
 def _lost_tail(
-    replica: GroupFiles, hole: Loss | None, expected: int, offset: int | None
+    replica: LogFiles, hole: Loss | None, expected: int, offset: int | None
 ) -> Loss | None:
     """Return the loss of frames that were once synced here and follow the last readable batch."""
     state = replica.state if replica.journal.reset is None else None
@@ -111,11 +111,11 @@ def _newest(places: dict[int, _Place]) -> dict[int, _Place]:
     return kept
 
 
-def _all_places(replica: GroupFiles) -> dict[int, _Place]:
+def _all_places(replica: LogFiles) -> dict[int, _Place]:
     places: dict[int, _Place] = {}
-    group = replica.entry.group
+    log_id = replica.entry.log_id
     for path in segment_paths(replica):
-        for seen in frames_of(read_segment(path, group)):
+        for seen in frames_of(read_segment(path, log_id)):
             if isinstance(seen, SeenFrame):
                 _note(places, seen.header, path, seen.position)
     journal = replica.journal
@@ -123,12 +123,12 @@ def _all_places(replica: GroupFiles) -> dict[int, _Place]:
         places = {index: place for index, place in places.items() if index < journal.open_cut}
     for frame in journal.frames.values():
         data = bytes(frame)
-        header = _proved(group, data)
+        header = _proved(log_id, data)
         if header is not None:
             places[header.index] = _Place(header.term, "", 0, header.size, data)
     for path in _put_aside(replica):
         file = DISK.open(path)
-        for found in walk(group, file.pread(file.size(), 0), 0, None):
+        for found in walk(log_id, file.pread(file.size(), 0), 0, None):
             if isinstance(found, Good):
                 _note(places, found.header, path, found.position)
     return places
@@ -140,7 +140,7 @@ def _note(places: dict[int, _Place], header: FrameHeader, path: str, position: i
         places[header.index] = _Place(header.term, path, position, header.size)
 
 
-def _put_aside(replica: GroupFiles) -> list[str]:
+def _put_aside(replica: LogFiles) -> list[str]:
     """Return the files with journal frames that recovery has saved for a damaged log."""
     directory = replica.place.directory
     return [
@@ -150,17 +150,17 @@ def _put_aside(replica: GroupFiles) -> list[str]:
     ]
 
 
-def _proved(group: GroupId, frame: bytes) -> FrameHeader | None:
+def _proved(log_id: LogId, frame: bytes) -> FrameHeader | None:
     try:
-        return check_frame(group, frame, previous_chain=None)
+        return check_frame(log_id, frame, previous_chain=None)
     except Corruption:
         return None
 
 
-def _content(group: GroupId, place: _Place) -> tuple[int, range | None, bytes | None]:
+def _content(log_id: LogId, place: _Place) -> tuple[int, range | None, bytes | None]:
     """Return the first index that a frame stands for, and its offsets and batch if it has any."""
     data = place.data or DISK.open(place.path).pread(place.size, place.position)
-    header = check_frame(group, data, previous_chain=None)
+    header = check_frame(log_id, data, previous_chain=None)
     if header.kind is FrameKind.GAP:
         gap = decode_gap(data, header)
         return gap.first, range(gap.offset, gap.end_offset), None

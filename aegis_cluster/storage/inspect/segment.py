@@ -29,7 +29,7 @@ from aegis_cluster.wire.layout import BatchHeader, batch_header
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.storage.types import SegmentHeader
     from aegis_cluster.wire.gap import Gap as Removed
 
@@ -144,14 +144,14 @@ class Segment(NamedTuple):
     path: str
     header: SegmentHeader | None
     """None if it is damaged."""
-    group: GroupId
+    log_id: LogId
     data: bytes
 
 
-def read_segment(path: str, group: GroupId | None) -> Segment:
+def read_segment(path: str, log_id: LogId | None) -> Segment:
     """Read a segment.
 
-    group: the group of its log; None takes the one in its header. Raises `CorruptLog` if neither is
+    log_id: the log of its log; None takes the one in its header. Raises `CorruptLog` if neither is
     known, and `OSError`.
     """
     file = DISK.open(path)
@@ -160,10 +160,10 @@ def read_segment(path: str, group: GroupId | None) -> Segment:
     try:
         header = decode_segment_header(data)
     except CorruptLog:
-        if group is None:
+        if log_id is None:
             raise
-        return Segment(path, None, group, data)
-    return Segment(path, header, header.group if group is None else group, data)
+        return Segment(path, None, log_id, data)
+    return Segment(path, header, header.log_id if log_id is None else log_id, data)
 
 
 def frames_of(segment: Segment) -> Iterator[SeenFrame | Problem | int]:
@@ -178,13 +178,13 @@ def frames_of(segment: Segment) -> Iterator[SeenFrame | Problem | int]:
         size = min(HEADER_BYTES, len(data))
         base = parse_segment_name(os.path.basename(segment.path)) or 1
         yield Problem(0, size, "the segment's header fails its check", base - 1)
-    elif header.group != segment.group:
-        yield Problem(0, HEADER_BYTES, f"the segment belongs to group {header.group}", 0)
+    elif header.log_id != segment.log_id:
+        yield Problem(0, HEADER_BYTES, f"the segment belongs to log {header.log_id}", 0)
     chain = header.before.chain if header is not None else None
     last_index = header.before.index if header is not None else 0
     last_term = header.before.term if header is not None else 0
     after_gap = header is None
-    for found in walk(segment.group, data, HEADER_BYTES, chain):
+    for found in walk(segment.log_id, data, HEADER_BYTES, chain):
         match found:
             case Gap(position, end, reason):
                 yield Problem(position, end - position, reason, last_index)
@@ -206,13 +206,13 @@ def _batch_of(frame: FrameHeader, data: bytes, position: int) -> BatchHeader | N
 
 
 def inspect_segment(
-    path: str, group: GroupId | None = None, *, frames: bool = False
+    path: str, log_id: LogId | None = None, *, frames: bool = False
 ) -> SegmentReport:
     """Return a report on one segment and its index.
 
     frames: also list each frame. Raises `CorruptLog`, `OSError`.
     """
-    segment = read_segment(path, group)
+    segment = read_segment(path, log_id)
     report = SegmentReport(
         os.path.basename(path), len(segment.data), frame_list=[] if frames else None
     )
@@ -239,7 +239,7 @@ def _inspect_index(path: str, segment: Segment, report: SegmentReport) -> dict[s
     file = DISK.open(index_path)
     data = file.pread(file.size(), 0)
     compactions = segment.header.compactions if segment.header is not None else 0
-    index = load_index(segment.group, base, data, compactions)
+    index = load_index(segment.log_id, base, data, compactions)
     state = "ok" if len(data) - len(index) * ENTRY_BYTES < 2 * ENTRY_BYTES else "damaged"
     last = index.last
     if last is not None and last.position > report.bytes:

@@ -71,7 +71,7 @@ def _describe_slot(name: str, found: CheckpointState | CorruptLog | None) -> dic
         "sequence": found.sequence,
         "generation": found.generation,
         "round": found.round,
-        "groups": len(found.groups),
+        "groups": len(found.logs),
     }
 
 

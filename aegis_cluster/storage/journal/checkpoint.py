@@ -1,4 +1,4 @@
-"""Checkpoints of a shard: for each group, what was durable in its segments at one moment.
+"""Checkpoints of a shard: for each log, what was durable in its segments at one moment.
 
 The idea: a checkpoint states the last journal round that it covers and the next generation, so
 recovery replays only later rounds. Two slots are written in turn, each with a sequence number and a
@@ -26,7 +26,7 @@ import msgspec
 
 from aegis_cluster import versions
 from aegis_cluster.errors import CorruptLog
-from aegis_cluster.ids import NO_INDEX, GroupId, LogIndex, RecordOffset
+from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, RecordOffset
 from aegis_cluster.storage.files.checked_file import pack_body, shape_of, unpack_body
 from aegis_cluster.storage.types import Damage, HardState, LogPoint  # noqa: TC001 - msgspec reads types
 from aegis_cluster.wire.crc import crc32c
@@ -53,10 +53,10 @@ class LastSegment(NamedTuple):
     size: int = 0
 
 
-class GroupState(NamedTuple):
-    """One group in a checkpoint. The fields are stored in this order."""
+class LogState(NamedTuple):
+    """One log in a checkpoint. The fields are stored in this order."""
 
-    group: GroupId
+    log_id: LogId
     hard_state: HardState
     durable: LogPoint
     """The end of the durable frames in the segments: index, term, chain, next offset."""
@@ -84,30 +84,30 @@ class CheckpointState:
     """The first journal generation that is not covered."""
     round: int
     """The last journal round that is covered."""
-    groups: tuple[GroupState, ...]
+    logs: tuple[LogState, ...]
 
 
-def pack_group(state: GroupState) -> bytes:
-    """Encode one group for the body. The store keeps the result until the group changes."""
+def pack_log(state: LogState) -> bytes:
+    """Encode one log for the body. The store keeps the result until the log changes."""
     return pack_body(state if state.memberships else state[:-1])
 
 
 def encode_checkpoint(state: CheckpointState) -> bytes:
     """Return the bytes of a slot."""
     place = (state.shard, state.shards, state.generation, state.round)
-    return join_checkpoint(state.sequence, place, [pack_group(one) for one in state.groups])
+    return join_checkpoint(state.sequence, place, [pack_log(one) for one in state.logs])
 
 
 def join_checkpoint(
-    sequence: int, place: tuple[int, int, int, int], groups: Sequence[bytes]
+    sequence: int, place: tuple[int, int, int, int], logs: Sequence[bytes]
 ) -> bytes:
-    """Return the bytes of a slot from groups that are already encoded.
+    """Return the bytes of a slot from logs that are already encoded.
 
     place: shard, number of shards, generation and round, as in `CheckpointState`.
     """
     packer = msgpack.Packer()
     parts = [packer.pack_array_header(len(place) + 1), *map(packer.pack, place)]
-    body = b"".join([*parts, packer.pack_array_header(len(groups)), *groups])
+    body = b"".join([*parts, packer.pack_array_header(len(logs)), *logs])
     rest = _NUMBERS.pack(sequence, len(body)) + body
     return _HEAD.pack(_MAGIC, CHECKPOINT_VERSION, 0, _crc(CHECKPOINT_VERSION, rest)) + rest
 
@@ -129,9 +129,9 @@ def decode_checkpoint(data: bytes) -> CheckpointState:
         raise CorruptLog("checkpoint checksum", sequence=sequence)
     body = unpack_body(data[_BODY_AT : _BODY_AT + size])
     with shape_of("checkpoint"):
-        shard, shards, generation, last_round, groups = body
-        known = [fields[: len(GroupState._fields)] for fields in groups]
-        states = msgspec.convert(known, tuple[GroupState, ...])
+        shard, shards, generation, last_round, logs = body
+        known = [fields[: len(LogState._fields)] for fields in logs]
+        states = msgspec.convert(known, tuple[LogState, ...])
     return CheckpointState(sequence, shard, shards, generation, last_round, states)
 
 

@@ -19,7 +19,7 @@ little endian:
     bytes 48..51  claims         how many come first in the body
     bytes 52..55  items          how many follow
     bytes 56..63  reserved       0
-    body          claims (group, durable index), then items: type, group, number, size, bytes
+    body          claims (log, durable index), then items: type, log, number, size, bytes
 
 The rules it protects: a damaged round at or below a later `synced up to` is a loss of durable data.
 A damaged round above all of them is a torn tail, whatever follows it. Header and body have separate
@@ -36,7 +36,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.errors import CorruptLog, invariant
-from aegis_cluster.ids import GroupId, LogIndex, Member, NodeId, RecordOffset, Term
+from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, RecordOffset, Term
 from aegis_cluster.limits import JOURNAL_BYTES
 from aegis_cluster.storage.files.checked_file import pack_body, unpack_body
 from aegis_cluster.storage.files.reserve import NO_ROOM
@@ -81,7 +81,7 @@ class Item(NamedTuple):
     """One decoded item."""
 
     type: ItemType
-    group: GroupId
+    log_id: LogId
     number: int
     data: memoryview
 
@@ -89,7 +89,7 @@ class Item(NamedTuple):
 class Claim(NamedTuple):
     """Records that a segment was synced directly up to this index."""
 
-    group: GroupId
+    log_id: LogId
     durable: LogIndex
 
 
@@ -115,26 +115,26 @@ class RoundBuilder:
     items: int = 0
     _parts: list[Buffer] = field(default_factory=list)
 
-    def add_frames(self, group: GroupId, first: LogIndex, frames: Sequence[bytes]) -> None:
+    def add_frames(self, log_id: LogId, first: LogIndex, frames: Sequence[bytes]) -> None:
         """Add consecutive frames."""
-        self._add(ItemType.FRAMES, group, first, frames)
+        self._add(ItemType.FRAMES, log_id, first, frames)
 
-    def add_truncate(self, group: GroupId, from_index: LogIndex) -> None:
+    def add_truncate(self, log_id: LogId, from_index: LogIndex) -> None:
         """Add the removal of frames at or above `from_index`."""
-        self._add(ItemType.TRUNCATE, group, from_index, ())
+        self._add(ItemType.TRUNCATE, log_id, from_index, ())
 
-    def add_hard_state(self, group: GroupId, state: HardState) -> None:
-        """Add a group's term and vote."""
-        self._add(ItemType.HARD_STATE, group, state.term, (pack_body(state.vote),))
+    def add_hard_state(self, log_id: LogId, state: HardState) -> None:
+        """Add a log's term and vote."""
+        self._add(ItemType.HARD_STATE, log_id, state.term, (pack_body(state.vote),))
 
-    def add_reset(self, group: GroupId, begin: LogPoint) -> None:
-        """Add a new start of the group's log after `begin`."""
+    def add_reset(self, log_id: LogId, begin: LogPoint) -> None:
+        """Add a new start of the log after `begin`."""
         body = pack_body([begin.term, begin.chain, begin.offset])
-        self._add(ItemType.RESET, group, begin.index, (body,))
+        self._add(ItemType.RESET, log_id, begin.index, (body,))
 
-    def _add(self, kind: ItemType, group: GroupId, number: int, parts: Sequence[bytes]) -> None:
+    def _add(self, kind: ItemType, log_id: LogId, number: int, parts: Sequence[bytes]) -> None:
         size = sum(map(len, parts))
-        self._parts.append(_ITEM.pack(kind, size, group, number))
+        self._parts.append(_ITEM.pack(kind, size, log_id, number))
         self._parts += parts
         self.size += _ITEM_BYTES + size
         self.items += 1
@@ -249,8 +249,8 @@ def round_claims(found: FoundRound) -> list[Claim]:
     invariant(body is not None, "only a good round is read")
     end = found.header.claims * _CLAIM_BYTES
     return [
-        Claim(GroupId(group), LogIndex(durable))
-        for group, durable in _CLAIM.iter_unpack((body or b"")[:end])
+        Claim(LogId(log_id), LogIndex(durable))
+        for log_id, durable in _CLAIM.iter_unpack((body or b"")[:end])
     ]
 
 
@@ -259,11 +259,11 @@ def round_items(found: FoundRound) -> Iterator[Item]:
     body = found.body or memoryview(b"")
     position = found.header.claims * _CLAIM_BYTES
     for _ in range(found.header.items):
-        kind, size, group, number = _ITEM.unpack_from(body, position)
+        kind, size, log_id, number = _ITEM.unpack_from(body, position)
         position += _ITEM_BYTES
         if position + size > len(body):
             raise CorruptLog("an item leaves its round", round=found.header.number)
-        yield Item(ItemType(kind), GroupId(group), number, body[position : position + size])
+        yield Item(ItemType(kind), LogId(log_id), number, body[position : position + size])
         position += size
 
 

@@ -2,7 +2,7 @@
 
 The idea: rounds continue the checkpoint's number without a gap. The first missing or damaged round
 ends the replay. If no later `synced up to` reaches it, it is a torn tail, whatever follows it on
-disk; otherwise it is damage. The remaining rounds are combined into one final state per group: its
+disk; otherwise it is damage. The remaining rounds are combined into one final state per log: its
 hard state, its durable watermark, the truncations of its log, and its frames in the journal.
 """
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from aegis_cluster.ids import NO_INDEX, GroupId, LogIndex
+from aegis_cluster.ids import NO_INDEX, LogId, LogIndex
 from aegis_cluster.storage.journal.journal import (
     FoundRound,
     Item,
@@ -88,12 +88,12 @@ def _damage(by_number: Mapping[int, FoundRound], number: int) -> JournalDamage:
 
 
 @dataclass(slots=True)
-class GroupReplay:
-    """The changes of one group in the journal since the checkpoint."""
+class LogReplay:
+    """The changes of one log in the journal since the checkpoint."""
 
     hard_state: HardState = NO_HARD_STATE
     durable: LogIndex = NO_INDEX
-    """The group's latest durable watermark."""
+    """The log's latest durable watermark."""
     reset: LogPoint | None = None
     """Set if the log was replaced by one that starts after this point."""
     lowest_cut: LogIndex | None = None
@@ -111,53 +111,52 @@ class GroupReplay:
         self.frames.clear()
 
 
-def replay(findings: JournalFindings, checkpoint: CheckpointState) -> dict[GroupId, GroupReplay]:
-    """Combine the checkpoint and the replayed rounds into one state per group."""
-    groups = {
-        state.group: GroupReplay(state.hard_state, state.durable.index)
-        for state in checkpoint.groups
+def replay(findings: JournalFindings, checkpoint: CheckpointState) -> dict[LogId, LogReplay]:
+    """Combine the checkpoint and the replayed rounds into one state per log."""
+    replays = {
+        state.log_id: LogReplay(state.hard_state, state.durable.index) for state in checkpoint.logs
     }
     for one in findings.rounds:
         for claim in round_claims(one):
-            group = groups.setdefault(claim.group, GroupReplay())
-            group.durable = max(group.durable, claim.durable)
+            replayed = replays.setdefault(claim.log_id, LogReplay())
+            replayed.durable = max(replayed.durable, claim.durable)
         synced = one.header.number <= findings.synced_up_to
         for item in round_items(one):
-            _apply(groups.setdefault(item.group, GroupReplay()), item, synced=synced)
-    return groups
+            _apply(replays.setdefault(item.log_id, LogReplay()), item, synced=synced)
+    return replays
 
 
-def _apply(group: GroupReplay, item: Item, *, synced: bool) -> None:
+def _apply(replayed: LogReplay, item: Item, *, synced: bool) -> None:
     match item.type:
         case ItemType.FRAMES:
-            _apply_frames(group, item, synced=synced)
+            _apply_frames(replayed, item, synced=synced)
         case ItemType.TRUNCATE:
-            _apply_truncate(group, LogIndex(item.number))
+            _apply_truncate(replayed, LogIndex(item.number))
         case ItemType.HARD_STATE:
             state = item_hard_state(item)
-            if state.term >= group.hard_state.term:
-                group.hard_state = state
+            if state.term >= replayed.hard_state.term:
+                replayed.hard_state = state
         case ItemType.RESET:
-            group.restart(item_reset(item))
+            replayed.restart(item_reset(item))
 
 
-def _apply_frames(group: GroupReplay, item: Item, *, synced: bool) -> None:
+def _apply_frames(replayed: LogReplay, item: Item, *, synced: bool) -> None:
     index = item.number
-    if group.open_cut is not None and index <= group.open_cut:
-        group.open_cut = None
+    if replayed.open_cut is not None and index <= replayed.open_cut:
+        replayed.open_cut = None
     for position, header in iter_frames(item.data):
-        group.frames[index] = item.data[position : position + header.size]
+        replayed.frames[index] = item.data[position : position + header.size]
         index = header.index + 1
     if synced:
-        group.durable = max(group.durable, LogIndex(index - 1))
+        replayed.durable = max(replayed.durable, LogIndex(index - 1))
 
 
-def _apply_truncate(group: GroupReplay, from_index: LogIndex) -> None:
-    for index in [index for index in group.frames if index >= from_index]:
-        del group.frames[index]
-    group.durable = min(group.durable, LogIndex(from_index - 1))
-    group.lowest_cut = min(group.lowest_cut or from_index, from_index)
-    group.open_cut = min(group.open_cut or from_index, from_index)
+def _apply_truncate(replayed: LogReplay, from_index: LogIndex) -> None:
+    for index in [index for index in replayed.frames if index >= from_index]:
+        del replayed.frames[index]
+    replayed.durable = min(replayed.durable, LogIndex(from_index - 1))
+    replayed.lowest_cut = min(replayed.lowest_cut or from_index, from_index)
+    replayed.open_cut = min(replayed.open_cut or from_index, from_index)
 
 
 def contiguous(frames: Mapping[int, memoryview], first: int) -> Sequence[memoryview]:

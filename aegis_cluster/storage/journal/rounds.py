@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from aegis_cluster.ids import GroupId, LogIndex
+    from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.storage.files.disk import File
     from aegis_cluster.storage.files.manifest import ManifestEntry
     from aegis_cluster.storage.log.partition_log import DirtyFiles
@@ -30,12 +30,12 @@ class Round:
     """The number in the journal; 0 if this round was not written there."""
     files: dict[int, File] = field(default_factory=dict)
     directories: set[str] = field(default_factory=set)
-    ends: dict[GroupId, LogIndex] = field(default_factory=dict)
-    """The last index that becomes durable, for each group. A later truncation lowers it."""
-    hard_states: set[GroupId] = field(default_factory=set)
-    """Groups whose term and vote become durable."""
-    direct: set[GroupId] = field(default_factory=set)
-    """Groups whose segments are synced instead of the journal."""
+    ends: dict[LogId, LogIndex] = field(default_factory=dict)
+    """The last index that becomes durable, for each log. A later truncation lowers it."""
+    hard_states: set[LogId] = field(default_factory=set)
+    """Logs whose term and vote become durable."""
+    direct: set[LogId] = field(default_factory=set)
+    """Logs whose segments are synced instead of the journal."""
     covers: int = 0
     """The number of rounds right before this one that the same sync makes durable."""
     started: bool = False
@@ -66,13 +66,13 @@ class Checkpoint:
     """The last journal round that it covers."""
     slot: File
     removed: list[ManifestEntry]
-    """Removed groups whose files are to be deleted."""
+    """Removed logs whose files are to be deleted."""
     data: bytes = b""
     """The bytes of the slot."""
     files: list[File] = field(default_factory=list)
     directories: set[str] = field(default_factory=set)
-    taken: dict[GroupId, DirtyFiles] = field(default_factory=dict)
-    """The same files by group, for rounds that are synced directly before this is durable."""
+    taken: dict[LogId, DirtyFiles] = field(default_factory=dict)
+    """The same files by log, for rounds that are synced directly before this is durable."""
     doomed: list[Segment] = field(default_factory=list)
     """Segments to delete once the slot is durable."""
     synced: bool = False
@@ -82,7 +82,7 @@ class Checkpoint:
 class SnapshotTicket:
     """A snapshot that a worker thread writes to a temporary file, which is then put in place."""
 
-    group: GroupId
+    log_id: LogId
     directory: str
     aside: str
     """The name of the temporary file."""

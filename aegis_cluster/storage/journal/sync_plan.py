@@ -1,12 +1,12 @@
-"""Decides which groups of a round are synced without the journal.
+"""Decides which logs of a round are synced without the journal.
 
-The idea: the journal costs one sync for any number of groups, but its bytes are written twice. For
-a group with many bytes, syncing its own segment is cheaper, as long as there are few such groups,
-because each costs its own sync. Measured on two cores and a virtual disk, p50 of a round: one group
+The idea: the journal costs one sync for any number of logs, but its bytes are written twice. For
+a log with many bytes, syncing its own segment is cheaper, as long as there are few such logs,
+because each costs its own sync. Measured on two cores and a virtual disk, p50 of a round: one log
 of 128 KB takes 0.75 ms through the journal and 0.51 ms directly, four of 256 KB take 2.8 and 1.9
 ms, eight of 64 KB 3.1 and 2.7 ms, sixteen of 64 KB 6.0 and 6.6 ms.
 
-The rule it protects: a group whose log was truncated since the last checkpoint always uses the
+The rule it protects: a log that was truncated since the last checkpoint always uses the
 journal, because only the journal can distinguish its new frames from the old ones.
 """
 
@@ -16,25 +16,25 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.storage.types import StoreLimits
 
 
 @dataclass(slots=True)
-class GroupWork:
-    """The staged work of one group for a round."""
+class LogWork:
+    """The staged work of one log for a round."""
 
-    group: GroupId
+    log_id: LogId
     size: int
     """The size of its frames."""
     forced: bool
     """Whether it must use the journal."""
 
 
-def sync_plan(work: list[GroupWork], limits: StoreLimits) -> set[GroupId]:
-    """Return the groups whose segments are synced directly. All others use the journal."""
-    able = [one for one in work if not one.forced and one.size >= limits.direct_group_bytes]
+def sync_plan(work: list[LogWork], limits: StoreLimits) -> set[LogId]:
+    """Return the logs whose segments are synced directly. All others use the journal."""
+    able = [one for one in work if not one.forced and one.size >= limits.direct_log_bytes]
     if not able:
         return set()
-    largest = sorted(able, key=lambda one: (-one.size, one.group))
-    return {one.group for one in largest[: limits.direct_groups]}
+    largest = sorted(able, key=lambda one: (-one.size, one.log_id))
+    return {one.log_id for one in largest[: limits.direct_logs]}

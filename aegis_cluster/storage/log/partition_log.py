@@ -1,4 +1,4 @@
-"""The log of one group: segments on disk, the newest frames in memory, and reads from both.
+"""The log of one replica: segments on disk, the newest frames in memory, and reads from both.
 
 The idea: changes are *operations* (frames, a truncation, a new start). `stage_*` makes an operation
 visible to readers at once, in memory. `write` applies it to the segments' files when the store
@@ -168,7 +168,7 @@ class ReadTicket:
             size = decode_header(data, position).size
             if position + size > len(data) or (position and position + size > self.bytes_max):
                 break
-            header = check_frame(self.log.group, data, position, previous_chain=chain)
+            header = check_frame(self.log.log_id, data, position, previous_chain=chain)
             _require_index(first_index(data, header, position), index)
             has_gaps = has_gaps or header.kind is FrameKind.GAP
             chain = header.chain
@@ -183,9 +183,9 @@ class ReadTicket:
         if self.log.cuts != self.cuts:
             return self.log.out_of_range(self.first, self.last)
         return CorruptLog(
-            f"group {self.log.group}: {self.segment.path} is damaged at or after byte {position}, "
+            f"log {self.log.log_id}: {self.segment.path} is damaged at or after byte {position}, "
             f"index {self.first}: {error}",
-            group=self.log.group,
+            group=self.log.log_id,
             index=self.first,
             file=self.segment.path,
             position=position,
@@ -217,10 +217,10 @@ class DirtyFiles:
 
 
 class PartitionLog:
-    """The log of one group. Indexes are inclusive, `end_offset` is exclusive."""
+    """The log of one replica. Indexes are inclusive, `end_offset` is exclusive."""
 
     def __init__(self, place: LogPlace, cache: TailCache) -> None:
-        self.group = place.group
+        self.log_id = place.log_id
         self.directory = place.directory
         self.durable_index = LogIndex(0)
         """Frames up to this index survive a power loss of this node."""
@@ -343,7 +343,7 @@ class PartitionLog:
         if not self.first_index <= index <= self.last_index:
             raise Misuse(
                 "an index outside the log",
-                group=self.group,
+                group=self.log_id,
                 have=index,
                 first=self.first_index,
                 last=self.last_index,
@@ -413,8 +413,8 @@ class PartitionLog:
     def out_of_range(self, first: LogIndex, last: LogIndex) -> OffsetOutOfRange:
         """Return the error for frames that the log does not have, or no longer has."""
         return OffsetOutOfRange(
-            f"group {self.group} has no frames {first} to {last}",
-            group=self.group,
+            f"log {self.log_id} has no frames {first} to {last}",
+            group=self.log_id,
             first=first,
             last=last,
             have_first=self.first_index,
@@ -447,7 +447,7 @@ class PartitionLog:
         try:
             entry = segment.index.by_index(index)
             place = entry_place(entry) if entry else segment_start(segment)
-            scanner = FrameScanner(self.group, segment.file, place, segment.end)
+            scanner = FrameScanner(self.log_id, segment.file, place, segment.end)
             while scanner.place.before.index < index and scanner.next():
                 pass
             if scanner.place.before.index > index:
@@ -459,8 +459,8 @@ class PartitionLog:
 
     def _unreadable(self, segment: Segment, index: LogIndex, error: CorruptRecord) -> CorruptLog:
         return CorruptLog(
-            f"group {self.group}: {segment.path} is damaged before index {index}: {error}",
-            group=self.group,
+            f"log {self.log_id}: {segment.path} is damaged before index {index}: {error}",
+            group=self.log_id,
             index=index,
             file=segment.path,
             reason=error.message,
@@ -480,7 +480,7 @@ class PartitionLog:
         for _, found in self._walk_from_offset(offset):
             if found.after.offset > offset:
                 return found.at
-        raise CorruptLog(f"group {self.group}: no frame holds offset {offset}", group=self.group)
+        raise CorruptLog(f"log {self.log_id}: no frame holds offset {offset}", group=self.log_id)
 
     def _walk_from_offset(self, offset: RecordOffset) -> Iterator[tuple[LogPoint, FrameMeta]]:
         segments = self.segments
@@ -509,7 +509,7 @@ class PartitionLog:
         """Yield the log's frames in one file, each with the state before it."""
         start = place or segment_start(segment)
         try:
-            for at, meta in FrameScanner(self.group, segment.file, start, segment.end):
+            for at, meta in FrameScanner(self.log_id, segment.file, start, segment.end):
                 if meta.at > self._on_file:
                     return
                 yield at.before, meta
@@ -532,7 +532,7 @@ class PartitionLog:
 
         headers: the headers of the frames, if they were already decoded.
         """
-        invariant(self.damage is None, "a damaged log takes no frames", group=self.group)
+        invariant(self.damage is None, "a damaged log takes no frames", log_id=self.log_id)
         metas: list[FrameMeta] = []
         point, size, is_plain = self.end, 0, True
         staged = list(frames)
@@ -546,7 +546,7 @@ class PartitionLog:
                 invariant(
                     False,
                     "whole frames follow the log's end",
-                    group=self.group,
+                    log_id=self.log_id,
                     have=(after.index, after.term, len(frame)),
                     want=(point.index + 1, point.term, meta.size),
                 )
@@ -569,11 +569,11 @@ class PartitionLog:
         if not gap.first <= point.index < header.index:
             return frame
         rest = Gap(LogIndex(point.index + 1), point.chain, point.offset, gap.end_offset)
-        return encode_gap(self.group, rest, header)
+        return encode_gap(self.log_id, rest, header)
 
     def stage_truncate(self, from_index: LogIndex) -> TruncateOp:
         """Remove the frames at or above `from_index` in memory."""
-        invariant(self.damage is None, "a damaged log is not cut", group=self.group)
+        invariant(self.damage is None, "a damaged log is not cut", log_id=self.log_id)
         self._require_kept(from_index)
         end = self.point_at(LogIndex(from_index - 1))
         self.end = end._replace(term=self.term_at(end.index))
@@ -693,7 +693,7 @@ class PartitionLog:
         return self._start_segment(end)
 
     def _start_segment(self, before: LogPoint) -> Segment:
-        header = SegmentHeader(self.group, before)
+        header = SegmentHeader(self.log_id, before)
         segment = Segment(self._disk, self.directory, header, self._handles)
         self._handles.pin(segment)
         segment.create()
@@ -854,7 +854,7 @@ class PartitionLog:
                 self._handles.touch(segment)
 
     def forget(self) -> None:
-        """Free the memory and close the files of a removed group.
+        """Free the memory and close the files of a removed log.
 
         This happens now and not when this object is freed, because an open file keeps its disk
         space.

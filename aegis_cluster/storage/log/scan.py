@@ -20,7 +20,7 @@ from aegis_cluster.wire.gap import first_index
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.storage.files.disk import File
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.storage.log.sparse_index import IndexEntry
@@ -78,10 +78,10 @@ class Window:
 class FrameScanner:
     """Reads and checks the frames of one file, starting at a place."""
 
-    def __init__(self, group: GroupId, file: File, place: Place, end: int) -> None:
+    def __init__(self, log_id: LogId, file: File, place: Place, end: int) -> None:
         self.place = place
         """The place after the last frame that was returned."""
-        self._group = group
+        self._log_id = log_id
         self._window = Window(file, end)
         self._end = end
 
@@ -97,7 +97,7 @@ class FrameScanner:
         size = decode_header(self._window.data, start).size
         start = self._window.at(position, size)
         data = self._window.data
-        header = check_frame(self._group, data, start, previous_chain=before.chain)
+        header = check_frame(self._log_id, data, start, previous_chain=before.chain)
         if first_index(data, header, start) != before.index + 1:
             raise CorruptRecord("frame index", have=header.index, want=before.index + 1)
         meta = read_meta(data, before.offset, start)

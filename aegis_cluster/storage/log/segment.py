@@ -8,7 +8,7 @@ Layout, little endian, 64 bytes:
     bytes  8..9   version         1
     bytes 10..11  flags           0
     bytes 12..15  header size     64
-    bytes 16..23  group
+    bytes 16..23  log id
     bytes 24..31  base index      index of the first frame; the file's name
     bytes 32..39  base offset     next offset before the first frame
     bytes 40..47  previous term   term of the frame before, 0 for none
@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.errors import CorruptLog, invariant
-from aegis_cluster.ids import GroupId, LogIndex, RecordOffset, Term
+from aegis_cluster.ids import LogId, LogIndex, RecordOffset, Term
 from aegis_cluster.storage.log.sparse_index import FOOTER, IndexEntry, SparseIndex, load_index
 from aegis_cluster.storage.types import NO_TIME, LogPoint, SegmentHeader
 from aegis_cluster.wire.crc import crc32c
@@ -61,7 +61,7 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
         SEGMENT_VERSION,
         0,
         HEADER_BYTES,
-        header.group,
+        header.log_id,
         header.base_index,
         before.offset,
         before.term,
@@ -75,7 +75,7 @@ def decode_segment_header(data: bytes) -> SegmentHeader:
     """Decode a segment's header. Raises `CorruptLog` if it is damaged."""
     if len(data) < HEADER_BYTES:
         raise CorruptLog("too short for a segment header", have=len(data), want=HEADER_BYTES)
-    magic, version, flags, size, group, base, offset, term, chain, compactions = (
+    magic, version, flags, size, log_id, base, offset, term, chain, compactions = (
         _HEADER.unpack_from(data)
     )
     if _CRC.pack(crc32c(data[: _HEADER.size])) != data[_HEADER.size : HEADER_BYTES]:
@@ -85,7 +85,7 @@ def decode_segment_header(data: bytes) -> SegmentHeader:
     if base < 1:
         raise CorruptLog("a segment starts at index 1 or above", have=base)
     before = LogPoint(LogIndex(base - 1), Term(term), chain, RecordOffset(offset))
-    return SegmentHeader(GroupId(group), before, compactions)
+    return SegmentHeader(LogId(log_id), before, compactions)
 
 
 def segment_name(base_index: int) -> str:
@@ -102,9 +102,9 @@ def parse_segment_name(name: str) -> LogIndex | None:
 
 @dataclass(frozen=True, slots=True)
 class LogPlace:
-    """The directory of a group's log, and what is needed to open it."""
+    """The directory of a log, and what is needed to open it."""
 
-    group: GroupId
+    log_id: LogId
     disk: Disk
     directory: str
     limits: StoreLimits
@@ -205,10 +205,10 @@ class Segment:
         except FileNotFoundError:
             return self._new_index()
         data = file.pread(file.size(), 0)
-        return load_index(self.header.group, self.base_index, data, self.header.compactions)
+        return load_index(self.header.log_id, self.base_index, data, self.header.compactions)
 
     def _new_index(self) -> SparseIndex:
-        return SparseIndex(self.header.group, self.base_index, self.header.compactions)
+        return SparseIndex(self.header.log_id, self.base_index, self.header.compactions)
 
     def create(self) -> None:
         """Write the header to a new file without a sync."""
@@ -269,7 +269,7 @@ class Segment:
         self._index = None
 
     def close_for_good(self) -> None:
-        """Close handle and index for good, because the group was removed.
+        """Close handle and index for good, because the log was removed.
 
         Readers with the file open continue to read it.
         """

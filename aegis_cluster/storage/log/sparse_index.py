@@ -10,7 +10,7 @@ part may be missing or old. Each entry's CRC continues the CRC before it, so ent
 only up to the first one that does not follow. The last accepted entry is then compared with the
 frame in the segment, whose chain covers everything before it.
 
-Layout, little endian: header of 40 bytes (magic, version, group, base index, compactions, CRC),
+Layout, little endian: header of 40 bytes (magic, version, log, base index, compactions, CRC),
 then entries of 56 bytes (index, offset, time, position, term, chain before, flags, CRC).
 """
 
@@ -27,7 +27,7 @@ from aegis_cluster.wire.crc import crc32c, crc32c_extend
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from aegis_cluster.ids import GroupId, LogIndex, RecordOffset, Term
+    from aegis_cluster.ids import LogId, LogIndex, RecordOffset, Term
     from aegis_cluster.storage.files.disk import File
 
 INDEX_VERSION: Final = versions.SPARSE_INDEXES.newest
@@ -68,9 +68,9 @@ class IndexEntry(NamedTuple):
 class SparseIndex:
     """The entries of one segment, packed into 56 bytes each to save memory."""
 
-    def __init__(self, group: GroupId, base_index: LogIndex, compactions: int = 0) -> None:
+    def __init__(self, log_id: LogId, base_index: LogIndex, compactions: int = 0) -> None:
         """compactions: as in the segment's header. An index with another number is not used."""
-        head = _HEADER.pack(_MAGIC, INDEX_VERSION, 0, 0, group, base_index, compactions)
+        head = _HEADER.pack(_MAGIC, INDEX_VERSION, 0, 0, log_id, base_index, compactions)
         self._crc = crc32c(head)
         self._header = head + _CRC.pack(self._crc)
         self._packed = bytearray()
@@ -171,10 +171,10 @@ class SparseIndex:
 
 
 def load_index(
-    group: GroupId, base_index: LogIndex, data: bytes, compactions: int = 0
+    log_id: LogId, base_index: LogIndex, data: bytes, compactions: int = 0
 ) -> SparseIndex:
     """Read the valid entries at the start of an index file. Errors only shorten the index."""
-    index = SparseIndex(group, base_index, compactions)
+    index = SparseIndex(log_id, base_index, compactions)
     index._file_entries = max(0, len(data) - HEADER_BYTES + ENTRY_BYTES - 1) // ENTRY_BYTES
     if data[:HEADER_BYTES] != index._header:
         return index

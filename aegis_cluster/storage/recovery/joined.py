@@ -46,13 +46,13 @@ def _end_if_compacted(files: LogPlace, base: LogIndex) -> LogIndex:
         header = decode_segment_header(file.pread(HEADER_BYTES, 0))
     except Corruption:
         return NO_INDEX
-    if not header.compactions or (header.group, header.base_index) != (files.group, base):
+    if not header.compactions or (header.log_id, header.base_index) != (files.log_id, base):
         return NO_INDEX
     segment = Segment(files.disk, files.directory, header, HandleCache(1))
     footer = segment.load_index().last
     if footer is not None and footer.is_footer and footer.position == file.size():
         return LogIndex(footer.index - 1)
-    scanner = FrameScanner(files.group, file, segment_start(segment), file.size())
+    scanner = FrameScanner(files.log_id, file, segment_start(segment), file.size())
     with suppress(Corruption):  # recovery reports it
         while scanner.next():
             pass

@@ -1,7 +1,7 @@
 """Decides which of a shard's files can be used after a stop, without changing any of them.
 
 The idea: checkpoint, journal and damage marker are read first and judged by pure functions
-(`journal.replay`). Then each group's log is checked (`recovery.log`). When a shard starts,
+(`journal.replay`). Then each log is checked (`recovery.log`). When a shard starts,
 `recovery.shard` carries the decisions out; reports on a stopped node print them, so the two agree.
 
 The rule it protects: names and journals are synced before they are used. After `kill -9`, they may
@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.errors import CorruptLog
-from aegis_cluster.ids import GroupId, LogIndex
+from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.storage.files.manifest import (
     NODE_DIRS,
     PARTITIONS_DIR,
@@ -27,7 +27,7 @@ from aegis_cluster.storage.files.manifest import (
 )
 from aegis_cluster.storage.files.marker import Marker, marker_path, read_marker
 from aegis_cluster.storage.files.snapshot import read_snapshot, snapshot_path
-from aegis_cluster.storage.journal.checkpoint import CheckpointSlots, CheckpointState, GroupState
+from aegis_cluster.storage.journal.checkpoint import CheckpointSlots, CheckpointState, LogState
 from aegis_cluster.storage.journal.journal import (
     JOURNAL_NAMES,
     FoundRound,
@@ -35,7 +35,7 @@ from aegis_cluster.storage.journal.journal import (
     round_bytes,
     scan_journal,
 )
-from aegis_cluster.storage.journal.replay import GroupReplay, choose_rounds, replay
+from aegis_cluster.storage.journal.replay import LogReplay, choose_rounds, replay
 from aegis_cluster.storage.layout import shard_dir
 from aegis_cluster.storage.log.segment import LogPlace
 from aegis_cluster.storage.recovery.log import LogRecovery
@@ -56,19 +56,19 @@ class Trouble(NamedTuple):
 
 
 @dataclass(slots=True)
-class GroupFiles:
-    """The place of one group's log, and the group's data in its shard's files."""
+class LogFiles:
+    """The place of one log, and the log's data in its shard's files."""
 
     entry: ManifestEntry
     place: LogPlace
-    state: GroupState | None = None
-    """The group's state in the last checkpoint."""
-    journal: GroupReplay = field(default_factory=GroupReplay)
+    state: LogState | None = None
+    """The log's state in the last checkpoint."""
+    journal: LogReplay = field(default_factory=LogReplay)
     ceiling: LogIndex | None = None
     """After a failed sync, the last index that can be trusted."""
     troubles: tuple[Trouble, ...] = ()
     snapshot: Snapshot | None = None
-    """The group's snapshot, which `decide` reads."""
+    """The log's snapshot, which `decide` reads."""
 
     def decide(self, *, proves_all: bool = False) -> LogRecovery:
         """Judge the log.
@@ -78,7 +78,7 @@ class GroupFiles:
         directory = self.place.directory
         troubles = [*self.troubles]
         try:
-            self.snapshot = read_snapshot(self.place.disk, directory, self.entry.group)
+            self.snapshot = read_snapshot(self.place.disk, directory, self.entry.log_id)
         except CorruptLog as error:
             troubles.append(Trouble(snapshot_path(directory), 0, str(error)))
         if self.snapshot is not None and not self.snapshot.installed:
@@ -93,7 +93,7 @@ class GroupFiles:
             # Only a log without its first frames needs its snapshot.
             if log.damage is None and (trouble in self.troubles or log.begin.index > 0):
                 index = LogIndex(log.point.index + 1)
-                log.damage = Damage(self.entry.group, index, *trouble)
+                log.damage = Damage(self.entry.log_id, index, *trouble)
         return log
 
     def _walk(self, ceiling: LogIndex | None, *, proves_all: bool) -> LogRecovery:
@@ -136,7 +136,7 @@ class ShardFiles:
         self.troubles: list[Trouble] = []
         """If there are any, all logs of this shard count as damaged."""
         self.removing: list[ManifestEntry] = []
-        """Groups whose removal has begun."""
+        """Logs whose removal has begun."""
         self.strays: list[str] = []
         """Log directories without a manifest."""
         self.journal_ends: dict[str, int] = {}
@@ -149,7 +149,7 @@ class ShardFiles:
         disk.sync_dir(self.directory)
         self.slots = CheckpointSlots(disk, self.directory)
         found = self.slots.load()
-        self._states = {state.group: state for state in found.groups} if found else {}
+        self._states = {state.log_id: state for state in found.logs} if found else {}
         self.entries, self._unreadable = self._read_manifests()
         if found is None and self.entries:
             reason = "; ".join(["no checkpoint can be read", *self.slots.errors])
@@ -165,33 +165,35 @@ class ShardFiles:
             self.troubles.append(Trouble(file, position, reason))
         self._replays = replay(self.rounds, self.checkpoint)
 
-    def _read_manifests(self) -> tuple[list[ManifestEntry], dict[GroupId, str]]:
-        """Return the groups of this shard, and the reason for each manifest that cannot be read."""
+    def _read_manifests(self) -> tuple[list[ManifestEntry], dict[LogId, str]]:
+        """Return the logs of this shard, and the reason for each manifest that cannot be read."""
         listed, bad = list_manifest(self.disk, self.node_dir)
-        unreadable = {group: reason for group, reason in bad.items() if self._is_mine(group)}
-        entries = {entry.group: entry for entry in listed if self._is_mine(entry.group)}
+        unreadable = {log_id: reason for log_id, reason in bad.items() if self._is_mine(log_id)}
+        entries = {entry.log_id: entry for entry in listed if self._is_mine(entry.log_id)}
         for name in self.disk.list_dir(f"{self.node_dir}/{PARTITIONS_DIR}"):
             guessed = entry_from_directory(name)
-            if guessed is None or not self._is_mine(guessed.group) or guessed.group in entries:
+            if guessed is None or not self._is_mine(guessed.log_id) or guessed.log_id in entries:
                 continue
-            # A removed group loses its directory before its manifest, so a group in the checkpoint
+            # A removed log loses its directory before its manifest, so a log in the checkpoint
             # was not removed.
-            if guessed.group in self._states:
-                unreadable.setdefault(guessed.group, "it is missing")
-            if guessed.group in unreadable:
-                entries[guessed.group] = guessed
+            if guessed.log_id in self._states:
+                unreadable.setdefault(guessed.log_id, "it is missing")
+            if guessed.log_id in unreadable:
+                entries[guessed.log_id] = guessed
             else:
                 self.strays.append(name)
         for name in self.disk.list_dir(f"{self.node_dir}/{REMOVED_DIR}"):
             guessed = entry_from_directory(name)
-            if guessed is not None and self._is_mine(guessed.group):
-                entries[guessed.group] = entries.get(guessed.group, guessed)._replace(removing=True)
+            if guessed is not None and self._is_mine(guessed.log_id):
+                entries[guessed.log_id] = entries.get(guessed.log_id, guessed)._replace(
+                    removing=True
+                )
         self.removing = [entry for entry in entries.values() if entry.removing]
-        kept = [entries[group] for group in sorted(entries) if not entries[group].removing]
+        kept = [entries[log_id] for log_id in sorted(entries) if not entries[log_id].removing]
         return kept, unreadable
 
-    def _is_mine(self, group: GroupId) -> bool:
-        return group % self._shards == self.shard
+    def _is_mine(self, log_id: LogId) -> bool:
+        return log_id % self._shards == self.shard
 
     def _read_marker(self) -> Marker | None:
         """Return the marker of a failed disk. If it cannot be read, all logs count as damaged."""
@@ -217,24 +219,24 @@ class ShardFiles:
                 self.troubles.append(Trouble(path, 0, "the journal is missing"))
         return found
 
-    def group(self, entry: ManifestEntry) -> GroupFiles:
-        """Return everything that is needed to judge a group."""
-        group = entry.group
-        state, journal = self._states.get(group), self._replays.get(group, GroupReplay())
+    def files_of(self, entry: ManifestEntry) -> LogFiles:
+        """Return everything that is needed to judge a log."""
+        log_id = entry.log_id
+        state, journal = self._states.get(log_id), self._replays.get(log_id, LogReplay())
         if state is not None and journal.reset is None:
             watermark = state.last.watermark
             if watermark > state.durable.index:
                 journal.durable = max(journal.durable, watermark)
         if self.marker is not None:
-            journal.durable = self.marker.durable.get(group, journal.durable)
+            journal.durable = self.marker.durable.get(log_id, journal.durable)
         troubles = [*self.troubles]
-        if group in self._unreadable:
-            path = manifest_path(self.node_dir, group)
-            troubles.insert(0, Trouble(path, 0, self._unreadable[group]))
+        if log_id in self._unreadable:
+            path = manifest_path(self.node_dir, log_id)
+            troubles.insert(0, Trouble(path, 0, self._unreadable[log_id]))
         directory = partition_dir(self.node_dir, entry)
-        return GroupFiles(
+        return LogFiles(
             entry,
-            LogPlace(group, self.disk, directory, self._limits, self._handles),
+            LogPlace(log_id, self.disk, directory, self._limits, self._handles),
             state,
             journal,
             None if self.marker is None else journal.durable,

@@ -1,4 +1,4 @@
-"""Restores one group's segments to the state in checkpoint and journal.
+"""Restores one log's segments to the state in checkpoint and journal.
 
 The idea: frames that the checkpoint covers are trusted and found with the sparse index; only later
 ones are scanned. There, the journal's frames replace those in the segment, other frames are checked
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.errors import CorruptLog, CorruptRecord
 from aegis_cluster.ids import NO_INDEX, LogIndex
-from aegis_cluster.storage.journal.replay import GroupReplay, contiguous
+from aegis_cluster.storage.journal.replay import LogReplay, contiguous
 from aegis_cluster.storage.log.landmarks import Landmarks
 from aegis_cluster.storage.log.scan import FrameScanner, Place, entry_place, segment_start
 from aegis_cluster.storage.log.segment import (
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from aegis_cluster.storage.files.disk import File
-    from aegis_cluster.storage.journal.checkpoint import GroupState
+    from aegis_cluster.storage.journal.checkpoint import LogState
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.log.sparse_index import SparseIndex
 
@@ -64,13 +64,13 @@ class Patch(NamedTuple):
 
 
 class LogRecovery:
-    """The recovery of one group's log. `run` decides and `apply` changes files."""
+    """The recovery of one log. `run` decides and `apply` changes files."""
 
     def __init__(
         self,
         files: LogPlace,
-        state: GroupState | None,
-        journal: GroupReplay,
+        state: LogState | None,
+        journal: LogReplay,
         ceiling: LogIndex | None = None,
         *,
         proves_all: bool = False,
@@ -78,7 +78,7 @@ class LogRecovery:
         """ceiling: after a failed sync, the last index that can be trusted. proves_all: check every
         frame, including those that the checkpoint covers.
         """
-        self.group = files.group
+        self.log_id = files.log_id
         self._files = files
         self._state = state
         self._journal = journal
@@ -168,7 +168,7 @@ class LogRecovery:
             )
         except CorruptLog:
             return None
-        fits = header.group == self._files.group and header.base_index == base
+        fits = header.log_id == self._files.log_id and header.base_index == base
         return header if fits else None
 
     def _known_header(self, base: LogIndex) -> SegmentHeader | None:
@@ -182,10 +182,10 @@ class LogRecovery:
         file = self._files.disk.open(self._path(base))
         begin = Place(HEADER_BYTES, self.point, NO_TIME)
         try:
-            found = FrameScanner(self._files.group, file, begin, file.size()).next()
+            found = FrameScanner(self._files.log_id, file, begin, file.size()).next()
         except CorruptRecord:
             return None
-        return None if found is None else SegmentHeader(self._files.group, self.point)
+        return None if found is None else SegmentHeader(self._files.log_id, self.point)
 
     def _walk(self) -> None:
         if self._state is not None and self._journal.reset is None:
@@ -259,7 +259,7 @@ class LogRecovery:
         return header is not None and header.before == self.point
 
     def _scanner(self, segment: Segment, place: Place, size: int) -> FrameScanner:
-        return FrameScanner(self._files.group, segment.file, place, size)
+        return FrameScanner(self._files.log_id, segment.file, place, size)
 
     def _step(self, segment: Segment, scanner: FrameScanner, index: LogIndex, size: int) -> None:
         """Check one frame, from the journal if it has it, else from the segment.
@@ -297,7 +297,7 @@ class LogRecovery:
     def _check_known(self, frame: memoryview, place: Place) -> FrameMeta:
         """Check that a frame of the journal continues the log."""
         try:
-            check_frame(self._files.group, frame, previous_chain=self.point.chain)
+            check_frame(self._files.log_id, frame, previous_chain=self.point.chain)
             return read_meta(frame, self.point.offset)
         except CorruptRecord as error:
             raise Stop("journal", place.position, str(error)) from error
@@ -381,7 +381,7 @@ class LogRecovery:
         if self.end_index < self._journal.durable:
             self.appended = ()
             index = LogIndex(self.point.index + 1)
-            self.damage = Damage(self._files.group, index, stop.file, stop.position, stop.reason)
+            self.damage = Damage(self._files.log_id, index, stop.file, stop.position, stop.reason)
         else:
             kept = {segment.base_index for segment in self.segments}
             self.extra += [segment_name(base) for base in self._bases if base not in kept]
@@ -393,7 +393,7 @@ class LogRecovery:
             try:
                 if not self._wanted(LogIndex(point.index + 1)):
                     return run[:count]
-                check_frame(self._files.group, frame, previous_chain=point.chain)
+                check_frame(self._files.log_id, frame, previous_chain=point.chain)
                 point = read_meta(frame, point.offset).after
             except CorruptRecord:
                 return run[:count]
@@ -497,7 +497,7 @@ class LogRecovery:
 
 
 def _trusted_index(
-    state: GroupState | None, journal: GroupReplay, ceiling: LogIndex | None
+    state: LogState | None, journal: LogReplay, ceiling: LogIndex | None
 ) -> LogIndex:
     """Return the last index that was durable at the checkpoint and can still be trusted.
 
@@ -516,8 +516,8 @@ def _trusted_index(
     return min(bounds)
 
 
-def salvage_frames(files: LogPlace, journal: GroupReplay) -> None:
-    """Save the journal's frames of a damaged group, because the journal will be overwritten."""
+def salvage_frames(files: LogPlace, journal: LogReplay) -> None:
+    """Save the journal's frames of a damaged log, because the journal will be overwritten."""
     if not journal.frames or not files.disk.exists(files.directory):
         return
     first = min(journal.frames)

@@ -1,6 +1,6 @@
 """Repairs a shard's files after a restart, as `judge` has decided.
 
-The idea: each group's log is restored to the state in checkpoint and journal, everything is synced,
+The idea: each log is restored to the state in checkpoint and journal, everything is synced,
 and a new checkpoint completes the recovery. After a crash before that, recovery simply runs again.
 
 The rule it protects: a change to a segment must not survive without the journal round that requires
@@ -25,7 +25,7 @@ from aegis_cluster.storage.files.manifest import (
 )
 from aegis_cluster.storage.files.marker import marker_path
 from aegis_cluster.storage.files.reserve import NO_ROOM
-from aegis_cluster.storage.journal.checkpoint import GroupState, LastSegment
+from aegis_cluster.storage.journal.checkpoint import LastSegment, LogState
 from aegis_cluster.storage.journal.journal import JOURNAL_NAMES, Journal
 from aegis_cluster.storage.log.partition_log import PartitionLog
 from aegis_cluster.storage.recovery.log import salvage_frames
@@ -34,9 +34,9 @@ from aegis_cluster.storage.types import LOG_BEGIN, HardState, LogPoint, Snapshot
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk, File
     from aegis_cluster.storage.files.reserve import Reserve
-    from aegis_cluster.storage.journal.replay import GroupReplay
+    from aegis_cluster.storage.journal.replay import LogReplay
     from aegis_cluster.storage.log.tail_cache import TailCache
-    from aegis_cluster.storage.recovery.judge import GroupFiles, ShardFiles
+    from aegis_cluster.storage.recovery.judge import LogFiles, ShardFiles
     from aegis_cluster.storage.types import StoreLimits
 
 SHORT_JOURNAL: Final = 8
@@ -44,32 +44,32 @@ SHORT_JOURNAL: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
-class RecoveredGroup:
-    """One group after recovery."""
+class RecoveredLog:
+    """One log after recovery."""
 
     entry: ManifestEntry
     log: PartitionLog
     hard_state: HardState
     snapshot: Snapshot | None
-    frozen: GroupState | None = None
-    """The group's state for later checkpoints while its log is damaged."""
+    frozen: LogState | None = None
+    """The log's state for later checkpoints while it is damaged."""
 
 
-def recover_shard(shard: ShardFiles, cache: TailCache) -> list[RecoveredGroup]:
+def recover_shard(shard: ShardFiles, cache: TailCache) -> list[RecoveredLog]:
     """Repair all logs of a shard. The caller must then write a checkpoint."""
     for entry in shard.removing:
         finish_removal(shard.disk, shard.node_dir, entry)
     for name in shard.strays:
         quarantine(shard.disk, shard.node_dir, name)
     index_files: list[File] = []
-    groups = [_recover_group(shard.group(one), cache, index_files) for one in shard.entries]
-    _sync(shard.disk, groups, index_files)
+    logs = [_recover_log(shard.files_of(one), cache, index_files) for one in shard.entries]
+    _sync(shard.disk, logs, index_files)
     if shard.troubles:
         _set_aside_journals(shard.disk, shard.directory)
-    return groups
+    return logs
 
 
-def _recover_group(found: GroupFiles, cache: TailCache, index_files: list[File]) -> RecoveredGroup:
+def _recover_log(found: LogFiles, cache: TailCache, index_files: list[File]) -> RecoveredLog:
     decided = found.decide()
     place, state, journal, snapshot = found.place, found.state, found.journal, found.snapshot
     log = PartitionLog(place, cache)
@@ -81,16 +81,16 @@ def _recover_group(found: GroupFiles, cache: TailCache, index_files: list[File])
     if snapshot is not None and log.damage is None:
         log.commit_index = max(log.commit_index, snapshot.at)
     hard_state = _at_least(journal.hard_state, log.last_term)
-    return RecoveredGroup(
+    return RecoveredLog(
         found.entry, log, hard_state, snapshot, _frozen(log, hard_state, state, journal)
     )
 
 
-def _sync(disk: Disk, groups: list[RecoveredGroup], index_files: list[File]) -> None:
-    for group in groups:
-        if group.log.damage is None:
-            sync_log(disk, group.log)
-            group.log.durable_index = group.log.last_index
+def _sync(disk: Disk, logs: list[RecoveredLog], index_files: list[File]) -> None:
+    for recovered in logs:
+        if recovered.log.damage is None:
+            sync_log(disk, recovered.log)
+            recovered.log.durable_index = recovered.log.last_index
     for file in index_files:
         file.fdatasync()
 
@@ -110,25 +110,25 @@ def _at_least(state: HardState, term: Term) -> HardState:
 
 
 def _frozen(
-    log: PartitionLog, hard_state: HardState, state: GroupState | None, journal: GroupReplay
-) -> GroupState | None:
-    """Return the state of a damaged group for later checkpoints: what was durable before."""
+    log: PartitionLog, hard_state: HardState, state: LogState | None, journal: LogReplay
+) -> LogState | None:
+    """Return the state of a damaged log for later checkpoints: what was durable before."""
     damage = log.damage
     if damage is None:
         return None
-    old = state or GroupState(log.group, hard_state, LOG_BEGIN, LogIndex(1), NO_INDEX)
+    old = state or LogState(log.log_id, hard_state, LOG_BEGIN, LogIndex(1), NO_INDEX)
     last = old.last._replace(watermark=max(journal.durable, damage.index))
     return old._replace(hard_state=hard_state, last=last, damage=damage)
 
 
-def group_state(log: PartitionLog, hard_state: HardState) -> GroupState:
-    """Return the state of a healthy group for a checkpoint: what its segments contain."""
+def log_state(log: PartitionLog, hard_state: HardState) -> LogState:
+    """Return the state of a healthy log for a checkpoint: what its segments contain."""
     durable: LogPoint = log.written
     last = LastSegment(durable.index)
     if log.segments:
         last = last._replace(base_index=log.segments[-1].base_index, size=log.segments[-1].end)
-    return GroupState(
-        log.group,
+    return LogState(
+        log.log_id,
         hard_state,
         durable,
         log.first_index,
@@ -202,14 +202,14 @@ def remove_marker(disk: Disk, directory: str) -> None:
 def quarantine(disk: Disk, node_dir: str, name: str) -> None:
     """Move a directory without a manifest to `quarantine/`, where nothing is ever deleted."""
     number = f"{len(disk.list_dir(f'{node_dir}/{QUARANTINE_DIR}')):06}-"
-    end = name[len(number) - FILE_NAME_BYTES_MAX :]  # keeps partition and group
+    end = name[len(number) - FILE_NAME_BYTES_MAX :]  # keeps partition and log
     disk.rename(f"{node_dir}/{PARTITIONS_DIR}/{name}", f"{node_dir}/{QUARANTINE_DIR}/{number}{end}")
     disk.sync_dir(f"{node_dir}/{QUARANTINE_DIR}")
     disk.sync_dir(f"{node_dir}/{PARTITIONS_DIR}")
 
 
 def move_to_removed(disk: Disk, node_dir: str, entry: ManifestEntry) -> None:
-    """Move the log's directory out of `partitions/`, which marks its group as removed."""
+    """Move the log's directory out of `partitions/`, which marks it as removed."""
     source, target = partition_dir(node_dir, entry), removed_dir(node_dir, entry)
     if disk.exists(source):
         disk.rename(source, target)
@@ -218,18 +218,18 @@ def move_to_removed(disk: Disk, node_dir: str, entry: ManifestEntry) -> None:
 
 
 def removed_dir(node_dir: str, entry: ManifestEntry) -> str:
-    """Return the directory of a removed group's log until it is deleted."""
+    """Return the directory of a removed log until it is deleted."""
     return f"{node_dir}/{REMOVED_DIR}/{entry.directory_name}"
 
 
 def finish_removal(disk: Disk, node_dir: str, entry: ManifestEntry) -> None:
-    """Delete a removed group's files, then its manifest, and last the directory that marks it."""
+    """Delete a removed log's files, then its manifest, and last the directory that marks it."""
     if disk.exists(partition_dir(node_dir, entry)):  # older releases mark the manifest first
         move_to_removed(disk, node_dir, entry)
     target = removed_dir(node_dir, entry)
     if disk.exists(target):
         empty_dir(disk, target)
-    path = manifest_path(node_dir, entry.group)
+    path = manifest_path(node_dir, entry.log_id)
     if disk.exists(path):
         disk.remove(path)
         disk.sync_dir(path.rpartition("/")[0])

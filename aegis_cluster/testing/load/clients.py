@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.metadata import Metadata
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.client.topics import TopicConfig
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.testing.simulator.programs import Programs
     from aegis_cluster.testing.simulator.scheduler import Scheduler
     from aegis_cluster.testing.verdicts.history import History
@@ -51,16 +51,16 @@ REQUEST_S: Final = 2.0
 
 @dataclass(slots=True)
 class Topic:
-    """The groups of a topic, and the nodes that hold the replicas of each."""
+    """The logs of a topic, and the nodes that hold the replicas of each."""
 
     name: str
-    groups: list[GroupId] = field(default_factory=list)
+    log_ids: list[LogId] = field(default_factory=list)
     replicas: list[list[int]] = field(default_factory=list)
 
     def take(self, metadata: Metadata) -> None:
-        """Take the groups and replicas from a client's metadata."""
+        """Take the logs and replicas from a client's metadata."""
         info = metadata.topic(self.name)
-        self.groups = [one.group for one in info.partitions]
+        self.log_ids = [one.log_id for one in info.partitions]
         self.replicas = [[member.node for member in one.replicas] for one in info.partitions]
 
 
@@ -144,7 +144,7 @@ class Producer(Client):
         self._deadline_s = deadline_s
         self._values = itertools.count()
         self._orders: asyncio.Queue[tuple[Write, float]] = asyncio.Queue()
-        self._keys = keys_for(len(self._topic.groups))
+        self._keys = keys_for(len(self._topic.log_ids))
 
     def publish(self, partition: int, count: int, size: int = 0) -> Write:
         """Write `count` records as one batch."""
@@ -198,7 +198,7 @@ class Reader(Client):
 
     def __init__(self, **rest: Any) -> None:
         super().__init__(**rest)
-        self.positions = [0 for _ in self._topic.groups]
+        self.positions = [0 for _ in self._topic.log_ids]
 
     async def work(self, engine: StreamingEngine) -> None:
         config = SubscribeConfig(start=Offset.at(0), isolation="read_uncommitted")

@@ -65,7 +65,7 @@ class Mover(Client):
         self._aborted = aborted
         self._record = record
         self._numbers = numbers
-        self._keys = {name: keys_for(len(topic.groups)) for name, topic in topics.items()}
+        self._keys = {name: keys_for(len(topic.log_ids)) for name, topic in topics.items()}
         """By topic: one key for each partition."""
         self._lists: defaultdict[int, list[tuple[int, bytes]]] = defaultdict(list)
         """The offsets and values that were read from accounts, by partition."""

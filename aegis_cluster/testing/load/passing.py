@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
 
 PASSING: Final = "passing"
 """The topic's name."""
@@ -37,8 +37,8 @@ KEYS: Final = keys_for(PARTITIONS)
 class PassingTopic(Client):
     """Adds a sentence to `problems` for each broken promise."""
 
-    def __init__(self, *, deleted: set[GroupId], **rest: Any) -> None:
-        """deleted: this set gets the groups of each deleted topic. The `topic` argument is kept up
+    def __init__(self, *, deleted: set[LogId], **rest: Any) -> None:
+        """deleted: this set gets the logs of each deleted topic. The `topic` argument is kept up
         to date, and has no partitions while the topic does not exist."""
         self.problems: list[str] = []
         self.made = 0
@@ -74,12 +74,12 @@ class PassingTopic(Client):
             self.problems.append(f"topic {self.made} could not be made: {error}")
             raise
         self._topic.take(engine.cluster.metadata)
-        if self._deleted.intersection(self._topic.groups):
+        if self._deleted.intersection(self._topic.log_ids):
             self.problems.append(f"topic {self.made} has partitions of one that was deleted")
 
     async def _delete(self, engine: StreamingEngine) -> None:
-        self._deleted.update(self._topic.groups)
-        self._topic.groups, self._topic.replicas = [], []
+        self._deleted.update(self._topic.log_ids)
+        self._topic.log_ids, self._topic.replicas = [], []
         try:
             await engine.delete_topic(PASSING, timeout=CALL_S)
         except AegisError as error:

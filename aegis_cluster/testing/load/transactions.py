@@ -144,7 +144,7 @@ class TransactionRun:
         return [
             TopicPartition(topic, number)
             for topic in topics
-            for number in range(len(self.topics[topic].groups))
+            for number in range(len(self.topics[topic].log_ids))
         ]
 
     def begin(self) -> None:

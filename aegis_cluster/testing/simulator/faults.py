@@ -138,7 +138,7 @@ class Adversary:
         self._some_node().reshard(self._rng.randint(1, SHARDS_MAX))
 
     def _wipe(self) -> None:
-        """Delete the directory of a node, if a majority of each group keeps its data without it."""
+        """Delete the directory of a node, if a majority of each log keeps its data without it."""
         node = self._some_node()
         if self._operations.survives_loss_of(node):
             self.acts.append(f"{self._scheduler.now_us} node {node.number} is wiped")

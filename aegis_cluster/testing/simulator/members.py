@@ -1,4 +1,4 @@
-"""Compares the membership that each replica of a group uses with the committed one.
+"""Compares the membership that each replica of a log uses with the committed one.
 
 The idea: two majorities overlap only if all replicas count the same voters. So at the last index
 that a replica has applied, its membership must be the one that was committed for that index,
@@ -28,7 +28,7 @@ def members_named(membership: Membership) -> str:
 
 
 class Members:
-    """The committed memberships of one group."""
+    """The committed memberships of one log."""
 
     def __init__(self) -> None:
         self._steps: list[tuple[LogIndex, Membership]] = []

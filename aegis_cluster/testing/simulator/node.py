@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from aegis_cluster import versions
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import Corruption, StorageFailed
-from aegis_cluster.ids import GroupId, Member, NodeId
+from aegis_cluster.ids import LogId, Member, NodeId
 from aegis_cluster.storage.node_dir import prepare_node_dir
 from aegis_cluster.testing.simulator.disk import SimulatedCrash, SimulatedDisk
 from aegis_cluster.testing.simulator.machine import Machine, new_disk
@@ -72,15 +72,15 @@ class SimulatedNode(Machine):
             if process.shard is not None:
                 yield process.shard
 
-    def partitions(self) -> Iterator[tuple[GroupId, Partition]]:
+    def partitions(self) -> Iterator[tuple[LogId, Partition]]:
         """All replicas that are open on this node."""
         for shard in self.running():
             yield from shard.manager.partitions.items()
 
-    def partition(self, group: GroupId) -> Partition | None:
-        """This node's replica of a group, if it is open now."""
+    def partition(self, log_id: LogId) -> Partition | None:
+        """This node's replica of a log, if it is open now."""
         for number, partition in self.partitions():
-            if number == group:
+            if number == log_id:
                 return partition
         return None
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.reconcile.members import wanted_members
 from aegis_cluster.cluster.controller import place_replicas
-from aegis_cluster.ids import METADATA_GROUP, NodeId, is_internal_topic
+from aegis_cluster.ids import METADATA_LOG, NodeId, is_internal_topic
 
 if TYPE_CHECKING:
     import random
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.shard import Shard
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.testing.load.clients import Topic
     from aegis_cluster.testing.simulator.node import SimulatedNode
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -50,50 +50,50 @@ class Operations:
         return self._known
 
     @property
-    def groups(self) -> list[GroupId]:
-        """The metadata group and the groups of all topics."""
-        found = [placed.group for info in self._topics().values() for placed in info.partitions]
-        return [METADATA_GROUP, *sorted(found)]
+    def log_ids(self) -> list[LogId]:
+        """The metadata log and the logs of all topics."""
+        found = [placed.log_id for info in self._topics().values() for placed in info.partitions]
+        return [METADATA_LOG, *sorted(found)]
 
     def coordinators(self) -> list[Partition]:
         """The leaders of all partitions of internal topics, which coordinate groups and
         transactions."""
         internal = [info for name, info in self._topics().items() if is_internal_topic(name)]
-        leaders = [self.leader(placed.group) for info in internal for placed in info.partitions]
+        leaders = [self.leader(placed.log_id) for info in internal for placed in info.partitions]
         return [leader for leader in leaders if leader is not None]
 
     def coordinating_nodes(self) -> list[SimulatedNode]:
         """The nodes of these leaders; a node is listed once for each partition that it leads."""
         return [self._nodes[one.replica.me.node - 1] for one in self.coordinators()]
 
-    def leader(self, group: GroupId) -> Partition | None:
+    def leader(self, log_id: LogId) -> Partition | None:
         """The serving leader with the newest term."""
-        found = [p for node in self._nodes if (p := node.partition(group)) is not None]
+        found = [p for node in self._nodes if (p := node.partition(log_id)) is not None]
         serving = [partition for partition in found if partition.serving]
         return max(serving, key=lambda partition: partition.replica.term, default=None)
 
     def controller(self) -> Shard | None:
-        """The shard that leads the metadata group."""
-        leader = self.leader(METADATA_GROUP)
+        """The shard that leads the metadata log."""
+        leader = self.leader(METADATA_LOG)
         for node in self._nodes:
             for shard in node.running():
-                if shard.manager.partitions.get(METADATA_GROUP) is leader is not None:
+                if shard.manager.partitions.get(METADATA_LOG) is leader is not None:
                     return shard
         return None
 
     def is_whole(self) -> bool:
-        """Whether every group has exactly its wanted members, and all of them are intact."""
+        """Whether every log has exactly its wanted members, and all of them are intact."""
         controller = self.controller()
         return controller is not None and all(
-            self._is_whole(group, controller) for group in self.groups
+            self._is_whole(log_id, controller) for log_id in self.log_ids
         )
 
     def survives_loss_of(self, node: SimulatedNode) -> bool:
-        """Whether the cluster is whole, and every group of this node has enough voters without it.
+        """Whether the cluster is whole, and every log of this node has enough voters without it.
 
         A change of voters must be committed, since only the leader may know it before.
         """
-        replicas = [leader.replica for group in self.groups if (leader := self.leader(group))]
+        replicas = [leader.replica for log_id in self.log_ids if (leader := self.leader(log_id))]
         return self.is_whole() and all(
             one.membership_at(one.commit_index) == one.membership
             and len(one.membership.voters) >= WIPE_VOTERS_MIN
@@ -101,8 +101,8 @@ class Operations:
             if node.member in one.membership.voters
         )
 
-    def _is_whole(self, group: GroupId, controller: Shard) -> bool:
-        leader = self.leader(group)
+    def _is_whole(self, log_id: LogId, controller: Shard) -> bool:
+        leader = self.leader(log_id)
         if leader is None:
             return False
         membership = leader.replica.membership
@@ -110,12 +110,12 @@ class Operations:
         return (
             not membership.learners
             and set(membership.voters) == set(wanted)
-            and all(self._is_well(group, number) for number in membership.voters)
+            and all(self._is_well(log_id, number) for number in membership.voters)
         )
 
-    def _is_well(self, group: GroupId, voter: Any) -> bool:
+    def _is_well(self, log_id: LogId, voter: Any) -> bool:
         node = self._nodes[voter.node - 1]
-        partition = node.partition(group)
+        partition = node.partition(log_id)
         return (
             node.member == voter
             and partition is not None
@@ -123,20 +123,20 @@ class Operations:
             and not partition.replica.damaged
         )
 
-    def members(self, group: GroupId) -> list[Partition]:
+    def members(self, log_id: LogId) -> list[Partition]:
         """The open replicas of the present members; a move may leave others."""
-        leader = self.leader(group)
+        leader = self.leader(log_id)
         if leader is None:
             return []
         members = leader.replica.membership.members
-        found = [node.partition(group) for node in self._nodes if node.member in members]
+        found = [node.partition(log_id) for node in self._nodes if node.member in members]
         return [partition for partition in found if partition is not None]
 
     def move_one(self, rng: random.Random) -> str:
         """Ask to add, remove or move one replica; return what was asked for."""
         controller = self.controller()
-        partition = rng.randrange(len(self._topic.groups))
-        found = controller and controller.table.partition_of(self._topic.groups[partition])
+        partition = rng.randrange(len(self._topic.log_ids))
+        found = controller and controller.table.partition_of(self._topic.log_ids[partition])
         if controller is None or not found:
             return "nobody to ask"
         nodes = [member.node for member in found[1].replicas]

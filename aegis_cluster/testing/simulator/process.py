@@ -279,7 +279,7 @@ class SimulatedProcess:
         """
         directory, _, name = path.partition(f"/{PARTITIONS_DIR}/")[2].partition("/")
         entry, base = entry_from_directory(directory), parse_segment_name(name)
-        partition = self._running.manager.partitions.get(entry.group) if entry else None
+        partition = self._running.manager.partitions.get(entry.log_id) if entry else None
         if partition is None or base is None:
             return False
         return base <= partition.log.durable_index == partition.log.last_index

@@ -16,7 +16,7 @@ import msgspec
 from aegis_cluster.broker.replica.partition import JOINING
 from aegis_cluster.broker.replica.replicas import INTERRUPTED, LEFT
 from aegis_cluster.errors import AegisError
-from aegis_cluster.ids import GroupId, LogIndex
+from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.storage.log.landmarks import read_log_start
 from aegis_cluster.testing.simulator.members import Members
 from aegis_cluster.testing.simulator.tables import aborted_in, table_of
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 READ_BYTES = 1 << 20
 
 
-class _Group:
-    """The frames that one group has committed, and the position of each."""
+class _Log:
+    """The frames that one log has committed, and the position of each."""
 
     def __init__(self) -> None:
         self.retention_ms: int | None = None
@@ -55,7 +55,7 @@ class _Group:
         """The highest log start that a committed LOG_START frame has set."""
         self.born_ms: dict[tuple[int, int], int] = {}
         """(index, term) -> the real time at which the leader created the frame, for uncommitted
-        frames of groups whose records expire."""
+        frames of logs whose records expire."""
         self.young: deque[tuple[int, int]] = deque()
         """(last offset, creation time) of the frames that hold records and are not deleted."""
         self.time_ms = 0
@@ -113,31 +113,31 @@ class ReplicaWatch:
     def __init__(self, real_ms: Callable[[], int]) -> None:
         """real_ms: a clock that is never wrong."""
         self.violations: list[str] = []
-        self.compacted: set[GroupId] = set()
-        """The groups whose frames may have lost records; only for lookups."""
-        self.tables: set[GroupId] = set()
+        self.compacted: set[LogId] = set()
+        """The logs whose frames may have lost records; only for lookups."""
+        self.tables: set[LogId] = set()
         """Those of them that keep the last value of each key for ever; only for lookups."""
-        self.deleted: set[GroupId] = set()
-        """The deleted groups, which are not checked. A node that starts with an older table may
+        self.deleted: set[LogId] = set()
+        """The deleted logs, which are not checked. A node that starts with an older table may
         create an empty replica of one, until it learns of the deletion again. Only for lookups."""
         self.elections = 0
         self._real_ms = real_ms
-        self._groups: defaultdict[GroupId, _Group] = defaultdict(_Group)
-        self._promises: dict[tuple[Member, GroupId], tuple[int, int, object]] = {}
-        """(member, group) -> the start of the process at the last check, the term and the vote."""
-        self._kept: dict[tuple[Member, GroupId], tuple[int, int]] = {}
-        """(member, group) -> the start of the process at the last check, the last index that was
+        self._logs: defaultdict[LogId, _Log] = defaultdict(_Log)
+        self._promises: dict[tuple[Member, LogId], tuple[int, int, object]] = {}
+        """(member, log) -> the start of the process at the last check, the term and the vote."""
+        self._kept: dict[tuple[Member, LogId], tuple[int, int]] = {}
+        """(member, log) -> the start of the process at the last check, the last index that was
         applied and durable."""
-        self._states: dict[tuple[int, int], dict[GroupId, tuple[object, ...]]] = {}
-        """(node, start of the process) -> the state of each group at the last check."""
-        self._applied: dict[tuple[int, int, GroupId], tuple[Partition, int | None]] = {}
-        self._commits: dict[tuple[Member, GroupId, int], int] = {}
-        """(member, group, term that it leads) -> the commit index at the last check."""
+        self._states: dict[tuple[int, int], dict[LogId, tuple[object, ...]]] = {}
+        """(node, start of the process) -> the state of each log at the last check."""
+        self._applied: dict[tuple[int, int, LogId], tuple[Partition, int | None]] = {}
+        self._commits: dict[tuple[Member, LogId, int], int] = {}
+        """(member, log, term that it leads) -> the commit index at the last check."""
 
-    def expire(self, groups: Iterable[GroupId], retention_ms: int | None) -> None:
-        """Set the retention time of these groups; None, the default, for no limit."""
-        for group in groups:
-            self._groups[group].retention_ms = retention_ms
+    def expire(self, log_ids: Iterable[LogId], retention_ms: int | None) -> None:
+        """Set the retention time of these logs; None, the default, for no limit."""
+        for log_id in log_ids:
+            self._logs[log_id].retention_ms = retention_ms
 
     def look(self, node: SimulatedNode, process: SimulatedProcess) -> None:
         """Check everything that the last turn of a process may have changed."""
@@ -151,52 +151,52 @@ class ReplicaWatch:
         if process.shard is None:
             return
         states = self._states.setdefault((node.number, process.boot), {})
-        for group, partition in process.shard.manager.partitions.items():
+        for log_id, partition in process.shard.manager.partitions.items():
             state = _state_of(partition)
-            if states.get(group) == state or group in self.deleted:
+            if states.get(log_id) == state or log_id in self.deleted:
                 continue
-            states[group] = state
-            self._check_damage(node, group, partition)
-            self._check_promise(node, process.boot, group, partition)
-            self._check_kept(node, process.boot, group, partition)
-            self._check_term(node, group, partition)
+            states[log_id] = state
+            self._check_damage(node, log_id, partition)
+            self._check_promise(node, process.boot, log_id, partition)
+            self._check_kept(node, process.boot, log_id, partition)
+            self._check_term(node, log_id, partition)
             if partition.leads:
-                self._note_births(group, partition)
-                self._check_leader(node, group, partition)
-                self._check_rules_of_leading(node, group, partition)
-            self._note_kind(process.shard, group)
-            key = (node.number, process.boot, group)
+                self._note_births(log_id, partition)
+                self._check_leader(node, log_id, partition)
+                self._check_rules_of_leading(node, log_id, partition)
+            self._note_kind(process.shard, log_id)
+            key = (node.number, process.boot, log_id)
             # A rebuilt replica is opened again, and applies its log from the beginning.
             opened, before = self._applied.get(key, (partition, None))
             before = before if opened is partition else None
             if before != partition.applied:
-                self._check_applied(node, group, partition, before)
-                self._check_log_start(node, group, partition)
-                for what in self._groups[group].broken:
-                    self._violated(group, what)
-                self._groups[group].broken.clear()
+                self._check_applied(node, log_id, partition, before)
+                self._check_log_start(node, log_id, partition)
+                for what in self._logs[log_id].broken:
+                    self._violated(log_id, what)
+                self._logs[log_id].broken.clear()
                 self._applied[key] = (partition, partition.applied)
-            self._check_members(node, group, partition)
+            self._check_members(node, log_id, partition)
 
-    def _check_members(self, node: SimulatedNode, group: GroupId, partition: Partition) -> None:
+    def _check_members(self, node: SimulatedNode, log_id: LogId, partition: Partition) -> None:
         """Check that all replicas count the same voters, since majorities might not overlap
         otherwise."""
-        known = self._groups[group]
+        known = self._logs[log_id]
         if partition.replica.damaged or partition.applied > known.last:
             return
         for what in known.members.wrong(partition):
-            self._violated(group, f"node {node.number} {what}")
+            self._violated(log_id, f"node {node.number} {what}")
 
-    def _note_kind(self, shard: Shard, group: GroupId) -> None:
-        found = shard.table.partition_of(group)
+    def _note_kind(self, shard: Shard, log_id: LogId) -> None:
+        found = shard.table.partition_of(log_id)
         if found is not None and (found[0].settings.compacts or found[0].settings.holds_events):
-            self.compacted.add(group)
+            self.compacted.add(log_id)
             if found[0].settings.compacts and not found[0].settings.deletes:
-                self.tables.add(group)
+                self.tables.add(log_id)
 
-    def _note_births(self, group: GroupId, partition: Partition) -> None:
+    def _note_births(self, log_id: LogId, partition: Partition) -> None:
         """Note the creation time of the frames that this leader has created in its last turn."""
-        known, log = self._groups[group], partition.replica.log
+        known, log = self._logs[log_id], partition.replica.log
         term, index = partition.replica.term, log.last_index
         if known.retention_ms is None:
             return
@@ -206,111 +206,111 @@ class ReplicaWatch:
             known.born_ms[index, term] = self._real_ms()
             index = LogIndex(index - 1)
 
-    def _check_damage(self, node: SimulatedNode, group: GroupId, partition: Partition) -> None:
+    def _check_damage(self, node: SimulatedNode, log_id: LogId, partition: Partition) -> None:
         """Check that a replica is rebuilt only if its disk has damaged something."""
         is_damaged = partition.damage not in (None, LEFT, INTERRUPTED, JOINING)
         if is_damaged and not node.keeps_settled:
-            self._violated(group, f"node {node.number} has no damage, and says: {partition.damage}")
+            self._violated(
+                log_id, f"node {node.number} has no damage, and says: {partition.damage}"
+            )
 
     def _check_promise(
-        self, node: SimulatedNode, now: int, group: GroupId, partition: Partition
+        self, node: SimulatedNode, now: int, log_id: LogId, partition: Partition
     ) -> None:
         """Check that a restart keeps the durable term and vote (Raft §5.2)."""
         replica = partition.replica
-        key = (node.member, group)
+        key = (node.member, log_id)
         boot, term, vote = self._promises.get(key, (now, 0, None))
         if boot != now and not node.keeps_settled:
             if replica.term < term:
-                self._violated(group, f"node {node.number} forgot its term {term}")
+                self._violated(log_id, f"node {node.number} forgot its term {term}")
             elif replica.term == term and vote not in (None, replica.vote):
-                self._violated(group, f"node {node.number} forgot its vote in term {term}")
+                self._violated(log_id, f"node {node.number} forgot its vote in term {term}")
         if replica._hard_state_durable:
             self._promises[key] = (now, replica.term, replica.vote)
 
     def _check_kept(
-        self, node: SimulatedNode, now: int, group: GroupId, partition: Partition
+        self, node: SimulatedNode, now: int, log_id: LogId, partition: Partition
     ) -> None:
         """Check that a restart keeps all applied, durable entries, unless the replica reports
         damage."""
         replica = partition.replica
-        key = (node.member, group)
+        key = (node.member, log_id)
         boot, kept = self._kept.get(key, (now, 0))
         last = replica.log.last_index
         if boot != now and not replica.damaged and last < kept:
-            self._violated(group, f"node {node.number} had {kept} durable, and now ends at {last}")
+            self._violated(log_id, f"node {node.number} had {kept} durable, and now ends at {last}")
         self._kept[key] = (now, min(partition.applied, replica.durable_index))
 
-    def _check_term(self, node: SimulatedNode, group: GroupId, partition: Partition) -> None:
+    def _check_term(self, node: SimulatedNode, log_id: LogId, partition: Partition) -> None:
         """Check that only campaigns raise the term; pre-votes do not (Raft thesis §9.6)."""
-        replica, campaigns = partition.replica, self._groups[group].campaigns
+        replica, campaigns = partition.replica, self._logs[log_id].campaigns
         if replica.term in campaigns or replica.term == 0:
             return
         if replica.vote == replica.me:
             campaigns.add(replica.term)
         elif not node.keeps_settled:
             campaigns.add(replica.term)  # report it only once
-            self._violated(group, f"node {node.number} has term {replica.term}, nobody's campaign")
+            self._violated(log_id, f"node {node.number} has term {replica.term}, nobody's campaign")
 
     def _check_rules_of_leading(
-        self, node: SimulatedNode, group: GroupId, partition: Partition
+        self, node: SimulatedNode, log_id: LogId, partition: Partition
     ) -> None:
         """Check that a leader commits entries and changes members only after an entry of its own
         term is committed (Raft §5.4.2, and the bug in single-server changes found in 2015)."""
         replica, log = partition.replica, partition.replica.log
-        place = (node.member, group, replica.term)
+        place = (node.member, log_id, replica.term)
         before = self._commits.setdefault(place, replica.commit_index)
         commit, change = replica.commit_index, replica.membership_index
         own_is_committed = commit >= log.first_index and log.term_at(commit) == replica.term
         if commit > before and not own_is_committed:
-            self._violated(group, f"node {node.number} committed {commit} of an older term")
+            self._violated(log_id, f"node {node.number} committed {commit} of an older term")
         if change > commit and log.term_at(change) == replica.term and not own_is_committed:
-            self._violated(group, f"node {node.number} changes members before its no-op")
+            self._violated(log_id, f"node {node.number} changes members before its no-op")
         self._commits[place] = commit
 
-    def _check_log_start(self, node: SimulatedNode, group: GroupId, partition: Partition) -> None:
+    def _check_log_start(self, node: SimulatedNode, log_id: LogId, partition: Partition) -> None:
         """Check that no log starts later than a leader has decided."""
         if partition.replica.damaged:
             return
-        start, decided = partition.log_start_offset, self._groups[group].log_start
+        start, decided = partition.log_start_offset, self._logs[log_id].log_start
         if start > decided and not partition.is_internal:
-            self._violated(group, f"node {node.number} begins at offset {start}, not {decided}")
+            self._violated(log_id, f"node {node.number} begins at offset {start}, not {decided}")
 
-    def _check_leader(self, node: SimulatedNode, group: GroupId, partition: Partition) -> None:
-        known = self._groups[group]
+    def _check_leader(self, node: SimulatedNode, log_id: LogId, partition: Partition) -> None:
+        known = self._logs[log_id]
         term = partition.replica.term
         leader = known.leaders.get(term)
         if leader is None:
             known.leaders[term] = node.number
             self.elections += 1
-            self._check_completeness(node, group, partition)
+            self._check_completeness(node, log_id, partition)
         elif leader != node.number:
-            self._violated(group, f"nodes {leader} and {node.number} both lead term {term}")
+            self._violated(log_id, f"nodes {leader} and {node.number} both lead term {term}")
 
-    def _check_completeness(
-        self, node: SimulatedNode, group: GroupId, partition: Partition
-    ) -> None:
+    def _check_completeness(self, node: SimulatedNode, log_id: LogId, partition: Partition) -> None:
         """Check that a leader has every entry that was committed in an earlier term (Raft §5.4)."""
-        known, log = self._groups[group], partition.replica.log
+        known, log = self._logs[log_id], partition.replica.log
         last = known.last
         if not last or known.terms[last] >= partition.replica.term:
             return
         if log.last_index < last:
-            self._violated(group, f"node {node.number} leads and lacks the committed index {last}")
+            self._violated(log_id, f"node {node.number} leads and lacks the committed index {last}")
         elif last >= log.first_index and log.term_at(LogIndex(last)) != known.terms[last]:
-            self._violated(group, f"node {node.number} leads with another index {last}")
+            self._violated(log_id, f"node {node.number} leads with another index {last}")
 
     def _check_applied(
-        self, node: SimulatedNode, group: GroupId, partition: Partition, before: int | None
+        self, node: SimulatedNode, log_id: LogId, partition: Partition, before: int | None
     ) -> None:
-        known = self._groups[group]
+        known = self._logs[log_id]
         first = max(1 + (before or 0), partition.log.first_index)
         if before is not None and partition.applied < before:
-            self._violated(group, f"node {node.number} took back what it had applied")
+            self._violated(log_id, f"node {node.number} took back what it had applied")
         for index, frames in _read(partition, first, partition.applied):
-            self._compare(node, group, known, index, frames)
+            self._compare(node, log_id, known, index, frames)
 
     def _compare(
-        self, node: SimulatedNode, group: GroupId, known: _Group, first: int, frames: bytes
+        self, node: SimulatedNode, log_id: LogId, known: _Log, first: int, frames: bytes
     ) -> None:
         """Compare applied frames with those that others have applied at the same indexes."""
         if first > known.last + 1:
@@ -318,19 +318,19 @@ class ReplicaWatch:
         if first > known.last:
             known.extend(frames)
             return
-        if group in self.compacted:
-            self._compare_links(node, group, known, frames)
+        if log_id in self.compacted:
+            self._compare_links(node, log_id, known, frames)
             return
         both = known.slice(first, known.last)
         if not (frames.startswith(both) or both.startswith(frames)):
             if node.keeps_settled and _is_rotten(frames, both):
                 return  # its disk has damaged them since then
-            self._violated(group, f"node {node.number} applied other bytes from index {first} on")
+            self._violated(log_id, f"node {node.number} applied other bytes from index {first} on")
         elif len(frames) > len(both):
             known.extend(frames[len(both) :])
 
     def _compare_links(
-        self, node: SimulatedNode, group: GroupId, known: _Group, frames: bytes
+        self, node: SimulatedNode, log_id: LogId, known: _Log, frames: bytes
     ) -> None:
         """Compare the chain links of frames, which stay the same when compaction removes
         records."""
@@ -338,15 +338,15 @@ class ReplicaWatch:
             if header.index > known.last:
                 known.extend(frames[position : position + header.size])
             elif known.links[header.index] != (header.term, header.chain):
-                self._violated(group, f"node {node.number} applied another index {header.index}")
+                self._violated(log_id, f"node {node.number} applied another index {header.index}")
 
-    def check_tables(self, nodes: Iterable[SimulatedNode], group: GroupId) -> list[str]:
+    def check_tables(self, nodes: Iterable[SimulatedNode], log_id: LogId) -> list[str]:
         """Check that compaction has left the last value of each key on every replica, and no
         other."""
-        known, wrong = self._groups[group], []
+        known, wrong = self._logs[log_id], []
         committed = [bytes(known.data)]
-        for node in nodes if group in self.tables else ():
-            partition = node.partition(group)
+        for node in nodes if log_id in self.tables else ():
+            partition = node.partition(log_id)
             if partition is None or not partition.stands or node.keeps_settled:
                 continue  # a disk that damages data may hide the end of a log
             if partition.applied != known.last or partition.log_start_offset:
@@ -359,16 +359,16 @@ class ReplicaWatch:
                 wrong.append(f"compaction: node {node.number} is wrong about {differences[0]}")
         return wrong
 
-    def _violated(self, group: GroupId, what: str) -> None:
-        self.violations.append(f"state machine safety: group {group}: {what}")
+    def _violated(self, log_id: LogId, what: str) -> None:
+        self.violations.append(f"state machine safety: log {log_id}: {what}")
 
-    def applied(self, group: GroupId) -> int:
+    def applied(self, log_id: LogId) -> int:
         """The last index that any replica is known to have applied."""
-        return self._groups[group].last
+        return self._logs[log_id].last
 
 
 def _state_of(partition: Partition) -> tuple[object, ...]:
-    """Everything that is checked. In most turns, it stays the same for most groups."""
+    """Everything that is checked. In most turns, it stays the same for most logs."""
     replica = partition.replica
     return (
         replica.term,
@@ -404,13 +404,13 @@ def _read(partition: Partition, first: int, last: int) -> Iterator[tuple[int, by
 
 
 def whole_logs(
-    nodes: Iterable[SimulatedNode], group: GroupId, *, compacted: bool = False
+    nodes: Iterable[SimulatedNode], log_id: LogId, *, compacted: bool = False
 ) -> dict[str, list[tuple[int, int, bytes]]]:
     """(index, term, frame) of all entries of every replica, uncommitted ones included. For
-    compacted groups, the link of the chain replaces the frame."""
+    compacted logs, the link of the chain replaces the frame."""
     found: dict[str, list[tuple[int, int, bytes]]] = {}
     for node in nodes:
-        partition = node.partition(group)
+        partition = node.partition(log_id)
         if partition is None or partition.replica.damaged:
             continue
         frames: list[tuple[int, int, bytes]] = []
@@ -442,20 +442,20 @@ def folded(partition: Partition) -> tuple[object, ...]:
     return table, producers.open_transactions, producers._aborted, states
 
 
-def check_folds(nodes: Iterable[SimulatedNode], group: GroupId) -> list[str]:
+def check_folds(nodes: Iterable[SimulatedNode], log_id: LogId) -> list[str]:
     """Check that replicas with the same applied index have built the same state, with or without
     snapshots."""
     known: dict[int, tuple[int, object]] = {}
     found: list[str] = []
     for node in nodes:
-        partition = node.partition(group)
+        partition = node.partition(log_id)
         if partition is None or partition.replica.damaged:
             continue
         state = folded(partition)
         other, theirs = known.setdefault(partition.applied, (node.number, state))
         if theirs != state:
             found.append(
-                f"state machine safety: group {group}: nodes {other} and {node.number} folded"
+                f"state machine safety: log {log_id}: nodes {other} and {node.number} folded"
                 f" different states from the same log"
             )
     return found

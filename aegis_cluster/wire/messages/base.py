@@ -16,7 +16,7 @@ import msgspec
 from msgspec import UNSET, Meta
 from msgspec.structs import astuple
 
-from aegis_cluster.ids import GroupId, TopicPartition
+from aegis_cluster.ids import LogId, TopicPartition
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, KAFKA_NAME_BYTES_MAX, TOPIC_NAME_CHARS_MAX
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.partitioner import partition_for
@@ -28,8 +28,8 @@ R = TypeVar("R", bound="Message")
 ProducerEpoch = Annotated[int, Meta(ge=0, le=2**15 - 1)]
 Turn = Annotated[int, Meta(ge=0, le=2**31 - 1)]
 """The number of a transaction within an epoch that its producer keeps; see `wire.markers`."""
-Log = Annotated[GroupId, Meta(ge=0, le=NUMBER_MAX)]
-"""The Raft group of a partition."""
+Log = Annotated[LogId, Meta(ge=0, le=NUMBER_MAX)]
+"""The Raft log of a partition."""
 Text = Annotated[str, Meta(max_length=TEXT_BYTES_MAX)]
 Token = Annotated[str, Meta(max_length=64)]
 """Chosen by the sender for one call, so that a repeat of the call is recognised."""

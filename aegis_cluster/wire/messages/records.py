@@ -271,7 +271,7 @@ class FetchResult(Message):
 class FetchItem(Message):
     """A partition to read from this offset on."""
 
-    group: Log
+    log_id: Log
     offset: Annotated[RecordOffset, Meta(ge=0, le=NUMBER_MAX)]
     bytes_max: Annotated[int, Meta(ge=0, le=FETCH_BYTES_MAX)]
 
@@ -293,7 +293,7 @@ class Fetch(Request[Results]):
 class Batch(Message):
     """The partition for a batch. The batch itself is the raw part of the same position."""
 
-    group: Log
+    log_id: Log
     topic: Text = ""
     partition: Number = 0
 

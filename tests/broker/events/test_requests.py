@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster.broker.events.stream_index import Span
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
     from aegis_cluster.storage.log.partition_log import PartitionLog
 
 STORE = TopicSettings(kind="eventstore")
@@ -45,8 +45,8 @@ class Store:
     def __init__(self, nodes: int = 3, **options: Any) -> None:
         self.cluster = Cluster(nodes, **options)
         info = self.cluster.topic("events", replicas=nodes, settings=STORE)
-        self.group = info.partitions[0].group
-        self.client = self.of(self.cluster.elect(self.group))
+        self.log_id = info.partitions[0].log_id
+        self.client = self.of(self.cluster.elect(self.log_id))
         self._number = 0
 
     def of(self, host: Host) -> Client:
@@ -59,7 +59,7 @@ class Store:
         values = [b"%d" % (self._number + n) for n in range(count)]
         self._number += count
         client = client or self.client
-        return client.send(Api.EVENT_APPEND, [[[self.group, rows]]], [batch(*values)])
+        return client.send(Api.EVENT_APPEND, [[[self.log_id, rows]]], [batch(*values)])
 
     def outcome(self, number: int, client: Client | None = None) -> Any:
         client = client or self.client
@@ -84,7 +84,7 @@ class Store:
         client: Client | None = None,
     ) -> tuple[int, list[bytes | None], int | None]:
         """Returns the last version, the values as answered, and the version to continue at."""
-        fields = [self.group, stream, start, limit, backwards, bytes_max]
+        fields = [self.log_id, stream, start, limit, backwards, bytes_max]
         reply = (client or self.client).ask(Api.EVENT_READ, fields)
         if reply.code:
             raise error_from_reply(reply.code, reply.fields)
@@ -124,7 +124,7 @@ def test_a_repeated_append_gets_the_same_answer_from_the_next_leader() -> None:
     store = Store()
     assert store.append(["a", NO_STREAM, ids(1, 2)]) == [[0, 1]]
     store.cluster.kill(store.client.host)
-    store.client = store.of(store.cluster.elect(store.group))
+    store.client = store.of(store.cluster.elect(store.log_id))
     assert store.append(["a", NO_STREAM, ids(1, 2)]) == [[0, 1]]
     assert store.append(["a", 1, ids(3)]) == [[2, 2]]
     assert store.read("a")[0] == 2
@@ -137,7 +137,7 @@ def test_an_isolated_leader_gives_no_answer_that_rests_on_lost_events() -> None:
     mine, refused = store.send(["a", NO_STREAM, ids(1)]), store.send(["a", NO_STREAM, ids(2)])
     others = [host for host in store.cluster.hosts.values() if host is not leader]
     store.cluster.until(
-        lambda: any(host.partition(store.group).serving for host in others), "another leader"
+        lambda: any(host.partition(store.log_id).serving for host in others), "another leader"
     )
     store.cluster.heal()
     assert isinstance(store.outcome(mine), OutcomeUnknown)
@@ -152,7 +152,7 @@ def test_every_replica_has_the_stream_index_and_rebuilds_a_lost_one() -> None:
     index.close()  # the index was in memory
     assert store.read("s0")[0] == 6
     store.cluster.kill(store.client.host)
-    store.client = store.of(store.cluster.elect(store.group))
+    store.client = store.of(store.cluster.elect(store.log_id))
     last, values, _ = store.read("s1")
     assert (last, values) == (6, [b"%d" % n for n in range(1, 20, 3)])
 
@@ -163,10 +163,10 @@ def test_a_snapshot_keeps_streams_and_event_ids(monkeypatch: pytest.MonkeyPatch)
     for number in range(30):
         store.append(["a", number - 1, ids(number)])
     host = store.client.host
-    store.cluster.until(lambda: host.partition(store.group).snapshot_index >= 20, "a snapshot")
+    store.cluster.until(lambda: host.partition(store.log_id).snapshot_index >= 20, "a snapshot")
     store.cluster.kill(host)
     host.start()
-    store.client = store.of(store.cluster.elect(store.group))
+    store.client = store.of(store.cluster.elect(store.log_id))
     assert store.append(["a", 28, ids(99)]).actual == 29
     assert store.append(["a", 28, ids(29)]) == [[29, 29]]  # a repeat gets the first answer
     assert store.read("a")[0] == 29
@@ -177,24 +177,24 @@ def test_an_index_survives_a_restart_from_a_snapshot(
 ) -> None:
     """At first the index is ahead of the applied state. Even so, a long log is not read again."""
     monkeypatch.setattr(partition_module, "TOPIC_SNAPSHOT_FRAMES", 20)
-    forgotten: list[GroupId] = []
+    forgotten: list[LogId] = []
 
     class Index(StreamIndex):
-        def forget(self, group: GroupId) -> None:
-            forgotten.append(group)
-            super().forget(group)
+        def forget(self, log_id: LogId) -> None:
+            forgotten.append(log_id)
+            super().forget(log_id)
 
     store = Store(nodes=1)
     host = store.client.host
     host.alive.events._indexer._index = Index(str(tmp_path / "streams.sqlite"))
     for number in range(30):
         store.append(["a", number - 1, ids(number)])
-    store.cluster.until(lambda: host.partition(store.group).snapshot_index >= 20, "a snapshot")
+    store.cluster.until(lambda: host.partition(store.log_id).snapshot_index >= 20, "a snapshot")
     assert store.read("a")[0] == 29
     store.cluster.kill(host)
     host.start()
     host.alive.events._indexer._index = Index(str(tmp_path / "streams.sqlite"))
-    store.client = store.of(store.cluster.elect(store.group))
+    store.client = store.of(store.cluster.elect(store.log_id))
     assert store.read("a") == (29, [b"%d" % number for number in range(30)], None)
     assert not forgotten
     host.alive.events._indexer._index.close()
@@ -242,7 +242,7 @@ def test_a_wrong_clock_hides_no_event(monkeypatch: pytest.MonkeyPatch) -> None:
         store.cluster.tick(50)
         assert store.read("a") == (1, [b"0", b"1"], None)
     store.cluster.kill(store.client.host)
-    store.client = store.of(store.cluster.elect(store.group))
+    store.client = store.of(store.cluster.elect(store.log_id))
     assert store.read("a") == (1, [b"0", b"1"], None)
     store.cluster.now_ms += 1_800_000
     assert store.read("a") == (1, [], None)
@@ -286,7 +286,7 @@ def test_events_that_were_being_indexed_when_the_index_was_dropped_are_indexed_a
         connection.execute("UPDATE spans SET frame = frame - 1")
     jobs: deque[Any] = deque()
     monkeypatch.setattr(indexing, "_read_later", lambda *job: jobs.append(job))
-    fields = [store.group, "a", None, None, True, 1 << 20]
+    fields = [store.log_id, "a", None, None, True, 1 << 20]
     numbers = [store.client.send(Api.EVENT_READ, fields) for _ in range(2)]
     store.cluster.settle()
     store.append(["a", 4, ids(5)])
@@ -309,9 +309,9 @@ def test_without_a_reader_many_appends_are_indexed_together(
     store.read("a")
     added, add = [], StreamIndex.add
 
-    def counting(self: StreamIndex, group: GroupId, spans: list[Span], *, upto: int) -> None:
+    def counting(self: StreamIndex, log_id: LogId, spans: list[Span], *, upto: int) -> None:
         added.append(len(spans))
-        add(self, group, spans, upto=upto)
+        add(self, log_id, spans, upto=upto)
 
     monkeypatch.setattr(StreamIndex, "add", counting)
     for number in range(1, 1 + indexer.INDEX_EVERY_TICKS):
@@ -334,7 +334,7 @@ def test_a_long_backlog_is_indexed_with_a_piece_in_every_tick(
     store.cluster.tick(indexer.INDEX_EVERY_TICKS + 10)
     host = store.client.host
     index = host.alive.events._indexer._index
-    assert index.progress(store.group) == host.partition(store.group).applied
+    assert index.progress(store.log_id) == host.partition(store.log_id).applied
 
 
 def test_reads_are_refused_when_too_many_wait_for_a_damaged_index(
@@ -346,7 +346,7 @@ def test_reads_are_refused_when_too_many_wait_for_a_damaged_index(
     with store.client.host.alive.events._indexer._index._guarded() as connection:
         connection.execute("DELETE FROM spans")
     monkeypatch.setattr(indexer, "EVENT_READS_WAITING_MAX", 1)
-    fields = [store.group, "a", None, None, False, 1 << 20]
+    fields = [store.log_id, "a", None, None, False, 1 << 20]
     numbers = [store.client.send(Api.EVENT_READ, fields) for _ in range(2)]
     store.cluster.until(lambda: all(map(store.client.reply, numbers)), "answers")
     replies = [one for one in store.client.replies if one.correlation in numbers]
@@ -358,14 +358,14 @@ def test_reads_are_refused_when_too_many_wait_for_a_damaged_index(
 
 def test_event_stores_and_plain_topics_refuse_each_others_batches() -> None:
     store = Store(nodes=1)
-    plain = store.cluster.topic("plain", replicas=1).partitions[0].group
+    plain = store.cluster.topic("plain", replicas=1).partitions[0].log_id
     fields = [[[plain, [["a", ANY, ids(1), None]]]]]
     reply = store.client.ask(Api.EVENT_APPEND, fields, [batch(b"x")])
     assert isinstance(_error(reply.fields[0][0]), InvalidTopic)
-    fields = [[[store.group, [["a", ANY, ids(1, 2), None]]]]]
+    fields = [[[store.log_id, [["a", ANY, ids(1, 2), None]]]]]
     reply = store.client.ask(Api.EVENT_APPEND, fields, [batch(b"x")])
     assert isinstance(_error(reply.fields[0][0]), InvalidBatch)
-    number = store.client.produce(store.group, batch(b"x"))
+    number = store.client.produce(store.log_id, batch(b"x"))
     store.cluster.settle()
     assert isinstance(store.client.outcome(number), InvalidTopic)
 
@@ -385,7 +385,7 @@ def test_event_stores_and_plain_topics_refuse_each_others_batches() -> None:
 )
 def test_malformed_appends_break_the_protocol(row: Any) -> None:
     store = Store(nodes=1)
-    error = store.client.refusal(Api.EVENT_APPEND, [[[store.group, [row]]]], [batch(b"x")])
+    error = store.client.refusal(Api.EVENT_APPEND, [[[store.log_id, [row]]]], [batch(b"x")])
     assert isinstance(error, PeerViolation)
 
 

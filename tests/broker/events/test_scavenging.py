@@ -44,7 +44,7 @@ def filled() -> Store:
         first = number * 4 + 1
         assert store.append([stream, ANY, ids(*range(first, first + 4))]) is not None
     store.cluster.until(
-        lambda: all(len(host.partition(store.group).log.segments) > 2 for host in hosts(store)),
+        lambda: all(len(host.partition(store.log_id).log.segments) > 2 for host in hosts(store)),
         "segments close",
     )
     return store
@@ -54,9 +54,9 @@ def hosts(store: Store) -> list[Host]:
     return list(store.cluster.hosts.values())
 
 
-def records(host: Host, group: int) -> int:
+def records(host: Host, log_id: int) -> int:
     """Counts the records in a replica's files."""
-    log = host.partition(group).log
+    log = host.partition(log_id).log
     count, index = 0, log.first_index
     while index <= log.last_index:
         read = log.plan_read(index, log.last_index, 100_000).read()
@@ -68,7 +68,7 @@ def records(host: Host, group: int) -> int:
 
 
 def has_scavenged(store: Store, host: Host) -> bool:
-    partition = host.partition(store.group)
+    partition = host.partition(store.log_id)
     report = host.alive.compaction.report(partition)
     return report is not None and bool(report["records_dropped"])
 
@@ -76,24 +76,24 @@ def has_scavenged(store: Store, host: Host) -> bool:
 def test_every_replica_frees_the_space_of_deleted_events() -> None:
     store = filled()
     kept, short = store.read("kept"), store.read("short")
-    all_of_them = records(store.client.host, store.group)
+    all_of_them = records(store.client.host, store.log_id)
     store.append([SETTINGS_PREFIX + "old", ANY, ids(900_001), {DELETED: True}])
     store.append([SETTINGS_PREFIX + "short", ANY, ids(900_002), {MAX_COUNT: 8}])
     store.cluster.until(
         lambda: all(has_scavenged(store, host) for host in hosts(store)), "all replicas scavenge"
     )
     for host in hosts(store):
-        assert records(host, store.group) < all_of_them * 2 // 3
+        assert records(host, store.log_id) < all_of_them * 2 // 3
     # Each replica shows the same events as before, also after a restart.
     last = short[0]
     for seed, host in enumerate(hosts(store)):
         store.cluster.power_off(host, random.Random(seed))
         host.start()
         store.cluster.until(
-            lambda host=host: holds_all(host, store.cluster, store.group),  # type: ignore[misc]
+            lambda host=host: holds_all(host, store.cluster, store.log_id),  # type: ignore[misc]
             "it is back",
         )
-        lead_with(store.cluster, host, store.group)
+        lead_with(store.cluster, host, store.log_id)
         client = store.of(host)
         assert store.read("kept", client=client) == kept
         assert store.read("old", client=client)[1:] == ([], None)
@@ -116,14 +116,14 @@ def test_scavenging_starts_only_when_enough_events_are_hidden(
     def time_passes() -> bool:
         store.cluster.tick(4 * compaction.EVERY_MS // RAFT_TICK_MS)
         return any(
-            host.alive.compaction.report(host.partition(store.group)) for host in hosts(store)
+            host.alive.compaction.report(host.partition(store.log_id)) for host in hosts(store)
         )
 
     monkeypatch.setattr(scavenging, "RARELY_MS", 0)
     assert not time_passes(), "nothing is hidden"
     monkeypatch.undo()
     store.append([SETTINGS_PREFIX + "short", ANY, ids(900_002), {MAX_COUNT: APPENDS}])
-    partition = store.client.host.partition(store.group)
+    partition = store.client.host.partition(store.log_id)
     hidden = partition.state.of(EventFold).hidden_events
     share = partition.log.end_offset // hidden
     assert scavenging.SHARE_AT_ONCE < share < scavenging.SHARE_LATER
@@ -142,7 +142,7 @@ def rows(host: Host) -> int:
 
 def test_removed_events_leave_neither_frames_nor_entries_of_the_index() -> None:
     store = Store(1, limits=replace(SMALL, segment_bytes=2_000))
-    cluster, group, host = store.cluster, store.group, store.client.host
+    cluster, log_id, host = store.cluster, store.log_id, store.client.host
     finalize(cluster)
     for number in range(60):
         stream = ("old", "short", "aged")[number % 3]
@@ -154,19 +154,19 @@ def test_removed_events_leave_neither_frames_nor_entries_of_the_index() -> None:
     cluster.now_ms += 31_000
     store.append([SETTINGS_PREFIX + "old", ANY, ids(901), {DELETED: True}])
     store.append([SETTINGS_PREFIX + "short", ANY, ids(902), {MAX_COUNT: 2}])
-    host.store.roll(group)
+    host.store.roll(log_id)
     cluster.until(lambda: has_scavenged(store, host), "it scavenges")
     cluster.settle()
-    assert sum(one.end for one in host.partition(group).log.segments) < 2_000
+    assert sum(one.end for one in host.partition(log_id).log.segments) < 2_000
     assert rows(host) == 6, "two of `short`, one of `kept`, and three settings"
     for _ in range(2):  # with the index that was there, and with a new one
         assert store.read("short")[1] == shown
         assert store.read("aged")[:2] == store.read("aged", backwards=True)[:2] == (19, [])
         cluster.kill(host)
         host.start()
-        store.client = store.of(cluster.elect(group))
+        store.client = store.of(cluster.elect(log_id))
     store.append([SETTINGS_PREFIX + "short", ANY, ids(903), {MAX_COUNT: None}])
-    reply = store.client.ask(Api.EVENT_READ, [group, "short", None, None, False, 1 << 20])
+    reply = store.client.ask(Api.EVENT_READ, [log_id, "short", None, None, False, 1 << 20])
     assert [record.value for record in records_of(reply.parts[0])][-2:] == shown
     assert store.append(["old", ANY, ids(1)]) == [[0, 0]], "the id of a removed event is known"
     assert store.append(["aged", 19, ids(904)]) == [[20, 20]]
@@ -179,8 +179,8 @@ def test_events_that_retention_deletes_leave_the_index() -> None:
     for number in range(40):
         store.append(["stream", ANY, ids(number + 1)])
     store.read("stream")
-    host.partition(store.group).set_log_start(39)
-    log = host.partition(store.group).log
+    host.partition(store.log_id).set_log_start(39)
+    log = host.partition(store.log_id).log
     store.cluster.until(lambda: log.first_index > 30, "segments are deleted")
     store.append(["stream", ANY, ids(100)])
     assert len(store.read("stream")[1]) == rows(host) < 12

@@ -42,19 +42,19 @@ class TransactionalStore(Store):
     def prepare(self, *streams: Sequence[Any]) -> Any:
         """Appends within the producer's transaction. Returns the versions, or the error."""
         rows = [[*row, *[None] * (4 - len(row))] for row in streams]
-        batch = self.producer.batch(self.group, b"prepared")
+        batch = self.producer.batch(self.log_id, b"prepared")
         return self.outcome(self.send_prepared(rows, batch))
 
     def send_prepared(self, rows: list[Any], batch: bytes) -> int:
-        return self.client.send(Api.EVENT_APPEND, [[[self.group, rows, NAME]]], [batch])
+        return self.client.send(Api.EVENT_APPEND, [[[self.log_id, rows, NAME]]], [batch])
 
     def fail_over(self) -> None:
         self.cluster.kill(self.client.host)
-        self.client = self.of(self.cluster.elect(self.group))
+        self.client = self.of(self.cluster.elect(self.log_id))
 
     def values(self, stream: str, client: Client | None = None) -> Any:
         client = client or self.client
-        fields = [self.group, stream, None, None, False, 1 << 20]
+        fields = [self.log_id, stream, None, None, False, 1 << 20]
         reply = client.ask(Api.EVENT_READ, fields)
         return error_from_reply(reply.code, reply.fields) if reply.code else self.read(stream)[1]
 
@@ -85,11 +85,11 @@ def test_the_next_leader_holds_the_streams_of_a_prepared_transaction(*, committe
 
 def test_a_repeated_transactional_append_gets_the_same_answer() -> None:
     store = TransactionalStore()
-    rows, batch = [["a", NO_STREAM, ids(1), None]], store.producer.batch(store.group, b"once")
+    rows, batch = [["a", NO_STREAM, ids(1), None]], store.producer.batch(store.log_id, b"once")
     assert store.outcome(store.send_prepared(rows, batch)) == [[0, 0]]
     store.fail_over()
     assert store.outcome(store.send_prepared(rows, batch)) == [[0, 0]]
-    more = store.producer.batch(store.group, b"more")
+    more = store.producer.batch(store.log_id, b"more")
     assert isinstance(store.outcome(store.send_prepared(rows, more)), InvalidBatch)
     assert store.producer.end() == (True, "")
     store.until_free("a")
@@ -117,8 +117,8 @@ def test_a_dead_client_holds_its_streams_until_the_transaction_times_out() -> No
 
 def test_a_transactional_append_without_a_transactional_id_is_refused() -> None:
     store = TransactionalStore()
-    batch = store.producer.batch(store.group, b"x")
+    batch = store.producer.batch(store.log_id, b"x")
     number = store.client.send(
-        Api.EVENT_APPEND, [[[store.group, [["a", ANY, ids(1), None]]]]], [batch]
+        Api.EVENT_APPEND, [[[store.log_id, [["a", ANY, ids(1), None]]]]], [batch]
     )
     assert isinstance(store.outcome(number), InvalidBatch)

@@ -23,7 +23,7 @@ from aegis_cluster.broker.groups.decisions import Topic, Topics
 from aegis_cluster.broker.groups.handover import Seen
 from aegis_cluster.broker.groups.table import Group, GroupTable
 from aegis_cluster.errors import MemberFenced, MemberInUse
-from aegis_cluster.ids import GroupId, ProducerId, RecordOffset, TopicPartition
+from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.wire.messages import groups as messages
 from aegis_cluster.wire.messages.groups import Beat, places_from, places_to
 
@@ -41,7 +41,7 @@ def beat_of(name: str, seen: Seen, *, session: str = "s", topics: tuple[str, ...
 
 
 def commit_of(name: str, session: str, epoch: int, places: Places) -> messages.CommitOffsets:
-    positions = tuple(messages.Position(*place, GroupId(1), 5) for place in places)
+    positions = tuple(messages.Position(*place, LogId(1), 5) for place in places)
     return messages.CommitOffsets("g", name, session, epoch, 1, positions)
 
 
@@ -64,10 +64,9 @@ class Coordinator:
     def known(self) -> Topics:
         """The topics in this node's metadata."""
         known = {
-            name: Topic(GroupId(self.logs.get(name, 1)), count)
-            for name, count in self.topics.items()
+            name: Topic(LogId(self.logs.get(name, 1)), count) for name, count in self.topics.items()
         }
-        return Topics(known, GroupId(self.next_log))
+        return Topics(known, LogId(self.next_log))
 
     def hear(self, beat: Beat) -> tuple[int, Places]:
         """Answers a heartbeat with the member's version and its assigned partitions."""
@@ -184,7 +183,7 @@ def test_a_late_commit_does_not_move_the_position_back() -> None:
     place = TopicPartition("orders", 0)
 
     def commit(session: str, number: int, offset: int) -> int:
-        row = Position(*place, GroupId(1), RecordOffset(offset))
+        row = Position(*place, LogId(1), RecordOffset(offset))
         table.apply(CommitOffsets("g", session, number, (row,)), 0)
         return table.positions("g")[place].offset
 
@@ -203,7 +202,7 @@ def test_a_reset_position_outlives_an_open_transaction() -> None:
     here, there = TopicPartition("orders", 0), TopicPartition("orders", 1)
 
     def rows(offset: int, *places: TopicPartition) -> Any:
-        return tuple(Position(*place, GroupId(1), RecordOffset(offset)) for place in places)
+        return tuple(Position(*place, LogId(1), RecordOffset(offset)) for place in places)
 
     table.apply(PendOffsets("g", "s", 1, ProducerId(7), 3, rows(10, here, there)), 0)
     table.apply(CommitOffsets("g", "", 0, rows(2, here)), 0)
@@ -272,8 +271,8 @@ def test_a_recreated_topic_is_revoked_and_assigned_again() -> None:
     assert kept == {other}
     assert one.hear(beat_of("a", Seen(version, everything), topics=names)) == (version, kept)
     assert one.hear(beat_of("a", Seen(version, kept), topics=names))[1] == everything
-    assert one.group.has_left(old, GroupId(1))
-    assert not one.group.has_left(old, GroupId(50))
+    assert one.group.has_left(old, LogId(1))
+    assert not one.group.has_left(old, LogId(50))
     assert one.group.is_later(old), "a recreated topic is read from its beginning"
 
 

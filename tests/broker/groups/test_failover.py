@@ -16,7 +16,7 @@ from tests.broker.harness import Client, Cluster, Host
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from aegis_cluster.ids import GroupId
+    from aegis_cluster.ids import LogId
 
 TIMEOUT_MS = 5_000
 TICK_MS = 50
@@ -35,13 +35,13 @@ class Group:
         self.topics = ["t"]
 
     @property
-    def raft_group(self) -> GroupId:
+    def log_id(self) -> LogId:
         info = self.cluster.elect().alive.table.topics["__groups"]
-        return info.partitions[partition_for(b"g", len(info.partitions))].group
+        return info.partitions[partition_for(b"g", len(info.partitions))].log_id
 
     @property
     def coordinator(self) -> Host:
-        return self.cluster.elect(self.raft_group)
+        return self.cluster.elect(self.log_id)
 
     def client(self) -> Client:
         return Client(self.cluster, self.coordinator, listener=Listener.CONTROL)
@@ -105,7 +105,7 @@ def test_a_coordinator_failover_changes_no_assignment(cluster: Cluster) -> None:
     before = (one.epoch, one.version, one.places)
     assert sum(map(len, one.places.values())) == 4
     cluster.kill(one.coordinator)
-    cluster.elect(one.raft_group)
+    cluster.elect(one.log_id)
     one.beat()
     assert (one.epoch, one.version, one.places) == before
 
@@ -126,7 +126,7 @@ def test_a_new_coordinator_gives_every_member_a_full_session(cluster: Cluster) -
     one.beat()
     cluster.tick(TIMEOUT_MS // TICK_MS // 2)
     cluster.kill(one.coordinator)
-    cluster.elect(one.raft_group)
+    cluster.elect(one.log_id)
     cluster.tick(TIMEOUT_MS // TICK_MS // 2 + 20)
     assert len(one.members()) == 1
     cluster.tick(TIMEOUT_MS // TICK_MS)
@@ -161,9 +161,9 @@ def test_a_member_that_dies_during_a_failed_leadership_transfer_is_removed(
     client = one.client()
     one.beat(client)
     coordinator = one.coordinator
-    partition = coordinator.partition(one.raft_group)
+    partition = coordinator.partition(one.log_id)
     term = partition.replica.term
-    away = cluster.followers(one.raft_group)[0]
+    away = cluster.followers(one.log_id)[0]
     cluster.cut.add(frozenset((coordinator.key.node, away.key.node)))
     partition.step_aside(cluster.member(away.key.node))
     coordinator.alive.client_gone(Listener.CONTROL, client.origin)
@@ -181,14 +181,14 @@ def test_a_coordinator_that_does_not_know_a_topic_keeps_its_positions(
     one = Group(cluster)
     controller = cluster.elect()
     near, far = (host for host in cluster.alive if host is not controller)
-    cluster.hand_over(one.raft_group, near)
+    cluster.hand_over(one.log_id, near)
     cluster.cut.add(frozenset((controller.key.node, far.key.node)))
     (placed,) = cluster.topic("late").partitions
-    one.commit("late", placed.group, 5)
-    cluster.hand_over(one.raft_group, far)
+    one.commit("late", placed.log_id, 5)
+    cluster.hand_over(one.log_id, far)
     assert "late" not in far.alive.table.topics
     assert one.position("late") == 5
-    one.commit("late", placed.group, 6)
+    one.commit("late", placed.log_id, 6)
     assert one.position("late") == 6
     cluster.heal()
     cluster.until(lambda: "late" in far.alive.table.topics, "news of the topic")
@@ -205,14 +205,14 @@ def test_a_coordinator_that_does_not_know_a_topic_leaves_it_assigned(
     one.topics = ["t", "late"]
     controller = cluster.elect()
     near, far = (host for host in cluster.alive if host is not controller)
-    cluster.hand_over(one.raft_group, near)
+    cluster.hand_over(one.log_id, near)
     cluster.cut.add(frozenset((controller.key.node, far.key.node)))
     cluster.topic("late")
     cluster.until(lambda: "late" in near.alive.table.topics, "news of the topic")
     one.beat()
     before = (one.epoch, one.version, one.places)
     assert one.places["late"] == [0]
-    cluster.hand_over(one.raft_group, far)
+    cluster.hand_over(one.log_id, far)
     assert "late" not in far.alive.table.topics
     one.beat()
     assert (one.epoch, one.version, one.places) == before

@@ -22,7 +22,7 @@ def tables(world):
     found = []
     for (shard,) in (node.running() for node in world.nodes):
         placed = shard.env.table.topics["__groups"].partitions
-        log = placed[partition_for(b"g", len(placed))].group
+        log = placed[partition_for(b"g", len(placed))].log_id
         found.append(shard.env.partitions[log].state.fold.table)
     return found
 

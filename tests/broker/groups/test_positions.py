@@ -8,12 +8,12 @@ from hypothesis import strategies as st
 from aegis_cluster.broker.groups.commands import CommitOffsets, Position
 from aegis_cluster.broker.groups.positions import pack, unpack
 from aegis_cluster.broker.groups.table import GroupTable
-from aegis_cluster.ids import GroupId, RecordOffset, TopicPartition
+from aegis_cluster.ids import LogId, RecordOffset, TopicPartition
 
 PLACES = st.builds(TopicPartition, st.sampled_from(["orders", "refunds", "ä"]), st.integers(0, 9))
 COMMITS = st.builds(
     lambda group, session, number, place, offset: CommitOffsets(
-        group, session, number, (Position(*place, GroupId(7), RecordOffset(offset)),)
+        group, session, number, (Position(*place, LogId(7), RecordOffset(offset)),)
     ),
     st.sampled_from(["g", "h"]),
     st.sampled_from(["", "s", "t"]),
@@ -51,7 +51,7 @@ def test_a_group_table_keeps_its_positions_over_snapshots_and_restarts(
 def test_a_snapshot_holds_the_positions_at_its_capture() -> None:
     def commit(offset: int) -> CommitOffsets:
         place = TopicPartition("orders", 0)
-        return CommitOffsets("g", "", 0, (Position(*place, GroupId(7), RecordOffset(offset)),))
+        return CommitOffsets("g", "", 0, (Position(*place, LogId(7), RecordOffset(offset)),))
 
     table = GroupTable()
     table.apply(commit(1), 1)

@@ -49,7 +49,7 @@ def at_epoch(epoch: int) -> Change:
 
 
 def commit(group: Group, host: str, epoch: int, offset: int, member: str = "m") -> None:
-    log = group.coordinator.alive.table.topics["t"].partitions[0].group
+    log = group.coordinator.alive.table.topics["t"].partitions[0].log_id
     ask(
         group, CommitHosted("g", host, member, epoch, offset, (NotedPosition("t", 0, log, offset),))
     )
@@ -86,7 +86,7 @@ def test_guests_keep_our_members_out_until_their_host_has_been_silent_for_a_sess
     ask(group, KeepRoster("g", "a", "a", 1, None))
     group.cluster.tick(ticks - 20)
     group.cluster.kill(group.coordinator)
-    group.cluster.elect(group.raft_group)
+    group.cluster.elect(group.log_id)
     group.cluster.tick(ticks - 20)
     with pytest.raises(MemberInUse):
         ask(group, Beat("g", "ours", "s", False, ("t",), TIMEOUT_MS, "here", 0, {}))

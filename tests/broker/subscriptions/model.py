@@ -10,7 +10,7 @@ from aegis_cluster.broker.subscriptions.commands import Create, Key, Rules
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold
 from aegis_cluster.errors import AegisError, NotLeader, OutcomeUnknown
-from aegis_cluster.ids import GroupId, LogIndex, ProducerId
+from aegis_cluster.ids import LogId, LogIndex, ProducerId
 from aegis_cluster.wire.markers import Marker
 from aegis_cluster.wire.messages import subscriptions as messages
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 KEY: Final = Key("orders", "billing")
-LOG: Final = GroupId(7)
+LOG: Final = LogId(7)
 TOKEN: Final = "token"
 PRODUCER: Final = ProducerId(5)
 
@@ -192,7 +192,7 @@ class Model:
             consumers_are_dead=consumers_are_dead,
         )
 
-    def _logs_of(self, topic: str) -> dict[GroupId, int]:
+    def _logs_of(self, topic: str) -> dict[LogId, int]:
         return {LOG: 0} if topic == KEY.topic else {}
 
     def fail_over(self, *, consumers_are_dead: bool = False) -> None:

@@ -19,7 +19,7 @@ from aegis_cluster.broker.transactions.table import (
     TransactionTable,
 )
 from aegis_cluster.errors import NoOpenTransaction, ProducerFenced, TransactionAborted
-from aegis_cluster.ids import GroupId, ProducerId, RecordOffset, TopicPartition
+from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.limits import TRANSACTIONAL_ID_EXPIRY_MS
 from aegis_cluster.wire.messages.transactions import BeginProducer, Identity
 
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.transactions.commands import TransactionCommand
     from aegis_cluster.broker.transactions.table import Outcome
 
-ONE = Participant("t", 0, GroupId(5))
-TWO = Participant("t", 1, GroupId(6))
+ONE = Participant("t", 0, LogId(5))
+TWO = Participant("t", 1, LogId(6))
 TIMEOUT_MS = 10_000
 NOBODY = Identity(ProducerId(0), 0)
 
@@ -243,9 +243,9 @@ def test_a_snapshot_of_the_table_holds_all_transactions() -> None:
 PLACE = TopicPartition("t", 0)
 
 
-def pend(offset: int, *, epoch: int = 3, number: int = 1, group: str = "g") -> PendOffsets:
-    positions = (Position(*PLACE, GroupId(5), RecordOffset(offset)),)
-    return PendOffsets(group, "s", number, ProducerId(7), epoch, positions)
+def pend(offset: int, *, epoch: int = 3, number: int = 1, log_id: str = "g") -> PendOffsets:
+    positions = (Position(*PLACE, LogId(5), RecordOffset(offset)),)
+    return PendOffsets(log_id, "s", number, ProducerId(7), epoch, positions)
 
 
 def table_with(*commands: PendOffsets | CommitOffsets) -> GroupTable:
@@ -264,7 +264,7 @@ def table_with(*commands: PendOffsets | CommitOffsets) -> GroupTable:
 
 @pytest.mark.parametrize("committed", [True, False])
 def test_transactional_offsets_are_applied_by_their_own_marker(committed: bool) -> None:
-    before = CommitOffsets("g", "", 0, (Position(*PLACE, GroupId(5), RecordOffset(2)),))
+    before = CommitOffsets("g", "", 0, (Position(*PLACE, LogId(5), RecordOffset(2)),))
     table = table_with(before, pend(9, number=2), pend(4, number=1))
     assert table.positions("g")[PLACE].offset == 2
     assert table.pending_places("g") == {PLACE}
@@ -283,7 +283,7 @@ def test_an_older_transaction_moves_no_position() -> None:
 
 
 def test_a_deleted_group_loses_its_pending_positions() -> None:
-    table = table_with(pend(9), pend(5, group="h"))
+    table = table_with(pend(9), pend(5, log_id="h"))
     table.apply(DropGroup("g"), 1)
     table.end_transaction(ProducerId(7), 3, 2, committed=True)
     assert [name for name in "gh" if table.positions(name)] == ["h"]

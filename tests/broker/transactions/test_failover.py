@@ -37,7 +37,7 @@ from tests.broker.harness import WALL_MS, Client, Cluster, Host
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from aegis_cluster.ids import GroupId, LogIndex
+    from aegis_cluster.ids import LogId, LogIndex
 
 TIMEOUT_MS = 4_000
 TICK_MS = 50
@@ -56,7 +56,7 @@ class Producer:
     # ---- finding the nodes
 
     @property
-    def log(self) -> GroupId:
+    def log(self) -> LogId:
         return place(self.cluster, "__transactions", NAME)
 
     @property
@@ -87,9 +87,9 @@ class Producer:
         answer = self.ask(Api.TRANSACTION_JOIN, *self.identity, list(places), 0)
         return answer if isinstance(answer, AegisError) else None
 
-    def batch(self, group: int, value: bytes) -> bytes:
-        sequence = self.sequences.get(group, 0)
-        self.sequences[group] = sequence + 1
+    def batch(self, log_id: int, value: bytes) -> bytes:
+        sequence = self.sequences.get(log_id, 0)
+        self.sequences[log_id] = sequence + 1
         number, epoch = self.identity
         return encode_batch(
             [(WALL_MS, None, value, [])],
@@ -99,12 +99,12 @@ class Producer:
             attributes=TRANSACTIONAL_BIT,
         )
 
-    def write(self, group: int, value: bytes) -> tuple[int, int] | AegisError:
-        return self.produce(group, self.batch(group, value))
+    def write(self, log_id: int, value: bytes) -> tuple[int, int] | AegisError:
+        return self.produce(log_id, self.batch(log_id, value))
 
-    def produce(self, group: int, data: bytes) -> tuple[int, int] | AegisError:
-        client = Client(self.cluster, self.cluster.elect(group), Listener.DATA)
-        fields = [[[group, "t", 0]], Acks.QUORUM, self.name]
+    def produce(self, log_id: int, data: bytes) -> tuple[int, int] | AegisError:
+        client = Client(self.cluster, self.cluster.elect(log_id), Listener.DATA)
+        fields = [[[log_id, "t", 0]], Acks.QUORUM, self.name]
         number = client.send(Api.PRODUCE, fields, [data])
         self.cluster.until(lambda: client.reply(number) is not None, "an acknowledgement")
         outcome = client.outcome(number)
@@ -133,15 +133,15 @@ class Producer:
         return found
 
 
-def place(cluster: Cluster, topic: str, name: str) -> GroupId:
+def place(cluster: Cluster, topic: str, name: str) -> LogId:
     info = cluster.elect().alive.table.topics[topic]
-    return info.partitions[partition_for(name.encode(), len(info.partitions))].group
+    return info.partitions[partition_for(name.encode(), len(info.partitions))].log_id
 
 
-def visible(cluster: Cluster, group: int) -> list[bytes | None]:
+def visible(cluster: Cluster, log_id: int) -> list[bytes | None]:
     """Returns the values that the leader shows to readers of committed records."""
-    client = Client(cluster, cluster.elect(group), Listener.DATA)
-    reply = client.ask(Api.FETCH, [0, [[group, 0, 1 << 20]], Isolation.COMMITTED])
+    client = Client(cluster, cluster.elect(log_id), Listener.DATA)
+    reply = client.ask(Api.FETCH, [0, [[log_id, 0, 1 << 20]], Isolation.COMMITTED])
     (result,) = reply.fields[0]
     data, aborted = bytes(reply.parts[0]), result[4]
     found: list[bytes | None] = []
@@ -181,8 +181,8 @@ def test_a_transaction_can_span_the_shards_of_one_node() -> None:
     until_seen(cluster, b"in")
 
 
-def logs(cluster: Cluster) -> list[GroupId]:
-    return [one.group for one in cluster.elect().alive.table.topics["t"].partitions]
+def logs(cluster: Cluster) -> list[LogId]:
+    return [one.log_id for one in cluster.elect().alive.table.topics["t"].partitions]
 
 
 def opened(cluster: Cluster) -> Producer:
@@ -190,15 +190,15 @@ def opened(cluster: Cluster) -> Producer:
     producer = Producer(cluster)
     producer.begin()
     assert producer.join(["t", 0], ["t", 1]) is None
-    for group in logs(cluster):
-        assert isinstance(producer.write(group, b"in"), tuple)
-        assert visible(cluster, group) == []
+    for log_id in logs(cluster):
+        assert isinstance(producer.write(log_id, b"in"), tuple)
+        assert visible(cluster, log_id) == []
     return producer
 
 
 def until_seen(cluster: Cluster, *values: bytes) -> None:
     cluster.until(
-        lambda: all(visible(cluster, group) == list(values) for group in logs(cluster)),
+        lambda: all(visible(cluster, log_id) == list(values) for log_id in logs(cluster)),
         f"{values} in both partitions",
     )
 
@@ -211,8 +211,8 @@ def test_both_partitions_show_a_transaction_together_or_not_at_all(cluster: Clus
     producer.write(logs(cluster)[0], b"out")
     assert producer.end(committed=False) == (False, "by its producer")
     until_seen(cluster, b"in")
-    for group in logs(cluster):
-        fold = cluster.elect(group).partition(group).state.producers
+    for log_id in logs(cluster):
+        fold = cluster.elect(log_id).partition(log_id).state.producers
         assert fold.open_transactions == {}
 
 
@@ -267,8 +267,8 @@ def test_an_undecided_transaction_is_aborted_after_its_timeout(cluster: Cluster)
     cluster.tick(TIMEOUT_MS // TICK_MS - 40)
     assert producer.phase is Phase.OPEN
     cluster.until(lambda: producer.phase is Phase.IDLE, "its time-out")
-    for group in logs(cluster):
-        assert isinstance(producer.write(group, b"late"), ProducerFenced)
+    for log_id in logs(cluster):
+        assert isinstance(producer.write(log_id, b"late"), ProducerFenced)
     assert isinstance(producer.join(["t", 0]), TransactionAborted)
     assert producer.end() == (False, "it was open for longer than its time-out")
     assert producer.join(["t", 0]) is None, "the producer can continue"
@@ -311,10 +311,10 @@ def test_a_new_coordinator_with_a_fast_clock_aborts_no_transaction_early(cluster
 
 def test_an_open_transaction_survives_the_death_of_a_partition_leader(cluster: Cluster) -> None:
     producer = opened(cluster)
-    for group in logs(cluster)[:1]:
-        cluster.kill(cluster.elect(group))
-    for group in logs(cluster):
-        assert visible(cluster, group) == []
+    for log_id in logs(cluster)[:1]:
+        cluster.kill(cluster.elect(log_id))
+    for log_id in logs(cluster):
+        assert visible(cluster, log_id) == []
     assert producer.end() == (True, "")
     until_seen(cluster, b"in")
 
@@ -324,7 +324,7 @@ def test_a_decided_transaction_ends_despite_a_failed_leadership_transfer(cluster
     producer = opened(cluster)
     coordinator, log = producer.coordinator, producer.log
     partition = coordinator.partition(log)
-    leads_data = {cluster.elect(group).key.node for group in logs(cluster)}
+    leads_data = {cluster.elect(log_id).key.node for log_id in logs(cluster)}
     away = next(
         host
         for host in cluster.alive
@@ -404,8 +404,8 @@ def test_a_partition_refuses_transactional_batches_unknown_to_the_coordinator(
     assert producer.end() == (True, "")
     cluster.until(lambda: visible(cluster, one) == [b"in"], "what was committed")
     assert visible(cluster, two) == []
-    for group in (one, two):
-        assert cluster.elect(group).partition(group).state.producers.open_transactions == {}
+    for log_id in (one, two):
+        assert cluster.elect(log_id).partition(log_id).state.producers.open_transactions == {}
 
 
 def test_a_coordinator_with_old_metadata_does_not_take_a_new_topic_for_deleted(
@@ -420,13 +420,13 @@ def test_a_coordinator_with_old_metadata_does_not_take_a_new_topic_for_deleted(
     cluster.cut.add(frozenset((controller.key.node, far.key.node)))
     (placed,) = cluster.topic("late").partitions
     assert producer.join(["late", 0]) is None
-    assert isinstance(producer.write(placed.group, b"in"), tuple)
+    assert isinstance(producer.write(placed.log_id, b"in"), tuple)
     cluster.hand_over(log, far)
     assert "late" not in far.alive.table.topics
     client, number = producer.send_end()
     cluster.until(lambda: client.reply(number) is not None, "the decision")
     cluster.heal()
-    cluster.until(lambda: visible(cluster, placed.group) == [b"in"], "its marker")
+    cluster.until(lambda: visible(cluster, placed.log_id) == [b"in"], "its marker")
     cluster.until(lambda: producer.phase is Phase.IDLE, "its end")
 
 
@@ -435,16 +435,16 @@ def test_a_batch_is_refused_when_its_topic_is_deleted_during_the_coordinator_che
 ) -> None:
     producer = Producer(cluster)
     producer.begin()
-    group = logs(cluster)[0]
-    leader = cluster.elect(group)
+    log_id = logs(cluster)[0]
+    leader = cluster.elect(log_id)
     asked: list[Callable[[AegisError | None], None]] = []
     admission = leader.alive.admission
     monkeypatch.setattr(admission, "_ask", lambda *_: asked.append(_[-1]))
     client = Client(cluster, leader, Listener.DATA)
-    fields = [[[group, "t", 0]], Acks.QUORUM, NAME]
-    number = client.send(Api.PRODUCE, fields, [producer.batch(group, b"in")])
+    fields = [[[log_id, "t", 0]], Acks.QUORUM, NAME]
+    number = client.send(Api.PRODUCE, fields, [producer.batch(log_id, b"in")])
     assert Client(cluster, cluster.elect()).ask(Api.DELETE_TOPIC, ["t"]).code == 0
-    cluster.until(lambda: group not in leader.alive.manager.partitions, "the topic's end")
+    cluster.until(lambda: log_id not in leader.alive.manager.partitions, "the topic's end")
     asked[0](None)
     cluster.tick(5)
     assert isinstance(client.outcome(number), NotLeader)
@@ -454,17 +454,17 @@ def test_a_batch_is_refused_when_its_topic_is_deleted_during_the_coordinator_che
 def test_late_packets_of_an_earlier_transaction_change_nothing(cluster: Cluster) -> None:
     """A produce, a join and an end request arrive again after a later transaction has begun."""
     producer = opened(cluster)
-    group = logs(cluster)[0]
-    late, old = producer.batch(group, b"late"), producer.identity
+    log_id = logs(cluster)[0]
+    late, old = producer.batch(log_id, b"late"), producer.identity
     producer.end()
     producer.join(["t", 0])
-    assert isinstance(producer.write(group, b"second"), tuple)
-    assert isinstance(producer.produce(group, late), ProducerFenced)
+    assert isinstance(producer.write(log_id, b"second"), tuple)
+    assert isinstance(producer.produce(log_id, late), ProducerFenced)
     assert producer.ask(Api.TRANSACTION_END, *old, False) == [True, "", *producer.identity]
     assert isinstance(producer.ask(Api.TRANSACTION_JOIN, *old, [["t", 1]], 0), NoOpenTransaction)
     assert producer.phase is Phase.OPEN
     assert producer.end() == (True, "")
-    cluster.until(lambda: visible(cluster, group) == [b"in", b"second"], "both")
+    cluster.until(lambda: visible(cluster, log_id) == [b"in", b"second"], "both")
 
 
 # ---- checks, each of which must fail with its planted mistake
@@ -475,22 +475,22 @@ def check_markers_follow_the_decision(cluster: Cluster) -> None:
     producer = opened(cluster)
     coordinator = producer.coordinator
     before = {
-        group: cluster.elect(group).partition(group).log.end_offset for group in logs(cluster)
+        log_id: cluster.elect(log_id).partition(log_id).log.end_offset for log_id in logs(cluster)
     }
     held = [host for host in cluster.alive if host is not coordinator]
     for host in held:
         host.hold_syncs = True
     producer.send_end()
     cluster.settle()
-    ends = {group: max(end_offsets(cluster, group)) for group in before}
+    ends = {log_id: max(end_offsets(cluster, log_id)) for log_id in before}
     for host in held:
         host.hold_syncs = False
     assert ends == before, "a marker was written before the decision was durable"
 
 
-def end_offsets(cluster: Cluster, group: int) -> Iterator[int]:
+def end_offsets(cluster: Cluster, log_id: int) -> Iterator[int]:
     for host in cluster.alive:
-        yield host.partition(group).log.end_offset
+        yield host.partition(log_id).log.end_offset
 
 
 def check_every_read_stops_at_open_transactions(cluster: Cluster) -> None:
@@ -499,13 +499,13 @@ def check_every_read_stops_at_open_transactions(cluster: Cluster) -> None:
 
 def check_fences_outlive_their_leader(cluster: Cluster) -> None:
     producer = opened(cluster)
-    group = logs(cluster)[0]
+    log_id = logs(cluster)[0]
     old = producer.identity
     assert producer.end() == (True, "")
     until_seen(cluster, b"in")
-    cluster.kill(cluster.elect(group))
+    cluster.kill(cluster.elect(log_id))
     producer.identity, producer.sequences = old, {}
-    assert isinstance(producer.write(group, b"again"), ProducerFenced), "a fence was lost"
+    assert isinstance(producer.write(log_id, b"again"), ProducerFenced), "a fence was lost"
 
 
 def check_positions_are_fenced(cluster: Cluster) -> None:

@@ -53,7 +53,7 @@ def cluster():
 
 @pytest.fixture
 def logs(cluster):
-    return [one.group for one in cluster.elect().alive.table.topics["t"].partitions]
+    return [one.log_id for one in cluster.elect().alive.table.topics["t"].partitions]
 
 
 @pytest.fixture

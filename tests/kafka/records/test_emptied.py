@@ -30,7 +30,7 @@ def keep(broker, wire):
         for slot, frame in list(enumerate(frames))[-batches:]:
             stored = bytes(frame_payload(frame, decode_header(frame)))
             kept = [one for one in decode_batch(stored) if one.offset in offsets]
-            frames[slot] = rewrite_frame(partition.group, frame, with_records(stored, kept))
+            frames[slot] = rewrite_frame(partition.log_id, frame, with_records(stored, kept))
 
     return write
 

@@ -38,7 +38,9 @@ def test_a_run_without_faults_exercises_every_checked_operation() -> None:
     assert len(record.takeovers) > 3
     assert run.repeated_requests > 0
     for node in simulation.nodes:
-        logs = [one.log for group, one in node.partitions() if group in simulation.watch.compacted]
+        logs = [
+            one.log for log_id, one in node.partitions() if log_id in simulation.watch.compacted
+        ]
         assert any(segment.header.compactions for log in logs for segment in log.segments)
 
 
