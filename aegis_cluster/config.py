@@ -113,10 +113,10 @@ def _path(value: object) -> Path:
 
 def _from_home(path: str) -> str:
     """Replaces `~` by the home directory. Raises `ValueError` for an unknown user."""
-    found = os.path.expanduser(path)
-    if found.startswith("~"):
+    expanded = os.path.expanduser(path)
+    if expanded.startswith("~"):
         raise ValueError(path)
-    return found
+    return expanded
 
 
 PATH: Final = Kind('a path, in quotes; "~" is the home directory', _path)
@@ -198,10 +198,10 @@ def _with_paths_of(file: Path, written: dict[str, _Written]) -> dict[str, _Writt
     """Resolve the paths in a file relative to that file."""
     kinds = _kinds(StreamingConfig, "streaming")
     return {
-        key: found._replace(value=file.parent / _checked(found, PATH))
+        key: setting._replace(value=file.parent / _checked(setting, PATH))
         if kinds.get(key) is PATH
-        else found
-        for key, found in written.items()
+        else setting
+        for key, setting in written.items()
     }
 
 
@@ -351,22 +351,22 @@ def _host_port(value: object, port_min: int = 1) -> HostPort:
 def _served_at(value: object, port_min: int = 1) -> HostPort:
     """An address for clients of other protocols. Some of them try `localhost` as ::1 first, and
     wait there."""
-    found = _host_port(value, port_min)
-    return found._replace(host="127.0.0.1") if found.host == "localhost" else found
+    address = _host_port(value, port_min)
+    return address._replace(host="127.0.0.1") if address.host == "localhost" else address
 
 
 def _served_here(value: object) -> HostPort:
-    found = _served_at(value, port_min=0)
-    if not is_loopback(found.host):
+    address = _served_at(value, port_min=0)
+    if not is_loopback(address.host):
         raise ValueError(value)
-    return found
+    return address
 
 
 def _reached_at(value: object) -> HostPort:
-    found = _served_at(value)
-    if is_wildcard(found.host):
+    address = _served_at(value)
+    if is_wildcard(address.host):
         raise ValueError(value)
-    return found
+    return address
 
 
 def _address(value: object) -> NodeAddress:
@@ -376,10 +376,10 @@ def _address(value: object) -> NodeAddress:
 def _addresses(value: object) -> tuple[NodeAddress, ...]:
     if not isinstance(value, list):
         raise TypeError(value)
-    found = tuple(_address(item) for item in value)
-    if not found or len(set(found)) != len(found):
+    addresses = tuple(_address(item) for item in value)
+    if not addresses or len(set(addresses)) != len(addresses):
         raise ValueError(value)
-    return found
+    return addresses
 
 
 def _node_name(value: object) -> str:
@@ -665,7 +665,7 @@ class _Written(NamedTuple):
     """A value as it was written, with its source."""
 
     value: object
-    place: str
+    source: str
     """A file's path, "environment" or "arguments"."""
     key: str
     """The key as it is written there."""
@@ -693,13 +693,13 @@ def _flatten(content: Mapping[str, object], prefix: str) -> Iterator[tuple[str, 
 def _written_in_environment(environ: Mapping[str, str]) -> dict[str, _Written]:
     """`AEGIS_STREAMING__CONSUMER__MAX_POLL_RECORDS` is `streaming.consumer.max_poll_records`."""
     kinds = _kinds(StreamingConfig, "streaming")
-    found = {}
+    written = {}
     for name, text in environ.items():
         if name.startswith(ENVIRONMENT_PREFIX):
             key = name.removeprefix("AEGIS_").replace("__", ".").lower()
             value = kinds[key].from_text(text) if key in kinds else text
-            found[key] = _Written(value, "environment", name)
-    return found
+            written[key] = _Written(value, "environment", name)
+    return written
 
 
 def _key(item: Field[Any]) -> str:
@@ -708,20 +708,20 @@ def _key(item: Field[Any]) -> str:
 
 def _kinds(of: type[Any], prefix: str) -> dict[str, Kind]:
     """Every dotted key of a table and of the tables in it."""
-    found: dict[str, Kind] = {}
+    kinds: dict[str, Kind] = {}
     for item in fields(of):
         if inner := item.metadata.get("table"):
-            found |= _kinds(inner, f"{prefix}.{item.name}")
+            kinds |= _kinds(inner, f"{prefix}.{item.name}")
         else:
-            found[f"{prefix}.{_key(item)}"] = item.metadata["kind"]
-    return found
+            kinds[f"{prefix}.{_key(item)}"] = item.metadata["kind"]
+    return kinds
 
 
 def _build(of: type[Table], prefix: str, written: Mapping[str, _Written]) -> Table:
     kinds = _kinds(of, prefix)
-    for key, found in written.items():
+    for key, given in written.items():
         if key not in kinds:
-            raise _unknown(found, key, kinds)
+            raise _unknown(given, key, kinds)
     return _fill(of, prefix, written)
 
 
@@ -735,11 +735,11 @@ def _fill(of: type[Table], prefix: str, written: Mapping[str, _Written]) -> Tabl
         elif key in written:
             values[item.name] = _checked(written[key], item.metadata["kind"])
         elif item.default is MISSING:
-            place = next(iter(written.values())).place if written else "the file"
+            source = next(iter(written.values())).source if written else "the file"
             allowed = item.metadata["kind"].allowed
             raise ConfigError(
-                f"{place}: `{key}` is missing; allowed: {allowed}",
-                file=place, key=key, allowed=allowed,
+                f"{source}: `{key}` is missing; allowed: {allowed}",
+                file=source, key=key, allowed=allowed,
             )  # fmt: skip
     return of(**values)
 
@@ -755,8 +755,8 @@ def _checked(written: _Written, kind: Kind) -> Any:
 
 def _refusal(written: _Written, allowed: str) -> ConfigError:
     return ConfigError(
-        f"{written.place}: `{written.key}` is {shown(written.value)}; allowed: {allowed}",
-        file=written.place,
+        f"{written.source}: `{written.key}` is {shown(written.value)}; allowed: {allowed}",
+        file=written.source,
         key=written.key,
         value=written.value,
         allowed=allowed,
@@ -768,9 +768,9 @@ def _unknown(written: _Written, key: str, kinds: Mapping[str, Kind]) -> ConfigEr
     guess = f" (did you mean `{close[0]}`?)" if close else ""
     allowed = ", ".join(f"`{name}`" for name in kinds)
     return ConfigError(
-        f"{written.place}: `{written.key}` = {shown(written.value)} is not a setting{guess}; "
+        f"{written.source}: `{written.key}` = {shown(written.value)} is not a setting{guess}; "
         f"allowed: {allowed}",
-        file=written.place,
+        file=written.source,
         key=written.key,
         value=written.value,
         allowed=list(kinds),

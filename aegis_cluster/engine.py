@@ -337,7 +337,7 @@ class StreamingEngine(EarlierCalls):
             ends.push_async_callback(self._close_node)
             ends.push_async_callback(self.session.close)
             ends.push_async_exit(partial(self._close_producers, until))
-            await _each(one.close() for one in self.session.users)
+            await _each(user.close() for user in self.session.users)
 
     async def _close_producers(
         self, until: float, kind: type[BaseException] | None, *_: object
@@ -480,12 +480,12 @@ class StreamingEngine(EarlierCalls):
         from aegis_cluster.client.message import PartitionOffsets
         from aegis_cluster.client.read.offsets import list_offsets
 
-        found = await list_offsets(self.cluster, arguments.name(topic), self.deadline(timeout))
+        bounds = await list_offsets(self.cluster, arguments.name(topic), self.deadline(timeout))
         return {
             partition: PartitionOffsets(
                 offsets.log_start, offsets.high_watermark, offsets.last_stable_offset
             )
-            for partition, offsets in found.items()
+            for partition, offsets in bounds.items()
         }
 
     async def stats(self, *, timeout: Timeout = None) -> EngineStats:
@@ -515,9 +515,9 @@ class StreamingEngine(EarlierCalls):
         """Continue at the committed positions of this transactional producer."""
         from aegis_cluster.client.read.subscriber import Subscriber
 
-        for one in self.session.users:
-            if isinstance(one, Subscriber):
-                one._go_back_for(owner)
+        for user in self.session.users:
+            if isinstance(user, Subscriber):
+                user._go_back_for(owner)
 
     # ---- publishing
 

@@ -77,7 +77,7 @@ VIEW_TABLE: Final = Format("snapshots of the cluster view", {1: 1})
 # --- contents of logs -----------------------------------------------------------------------------
 
 FRAMES: Final = Format("frames of a log", {1: 1})
-METADATA_COMMANDS: Final = Format("commands in `__cluster`", {one: one for one in RELEASES})
+METADATA_COMMANDS: Final = Format("commands in `__cluster`", {n: n for n in RELEASES})
 """A command has the version of the first release that knows it, so older ones refuse it with a
 clear reason. Each release has at least one of its own: the one that finalizes a cluster at it."""
 GROUP_COMMANDS: Final = Format("commands in `__groups`", {1: 1})
@@ -245,7 +245,7 @@ def may_write(addition: Addition, finalized: int) -> bool:
 
 def needed_for(addition: str, otherwise: int) -> int:
     """The release that first writes an addition, which is given as its `str`."""
-    return next((one.since for one in ADDITIONS if str(one) == addition), otherwise)
+    return next((known.since for known in ADDITIONS if str(known) == addition), otherwise)
 
 
 def too_old(node: str, program: str) -> UnsupportedVersion:

@@ -63,10 +63,10 @@ def engine(value: T, taker: str, otherwise: str = "") -> T:
 def name(value: str, what: str = "topic") -> str:
     """Return `value` if it can be the name of a topic or group. Raises `Misuse` if it is not text
     that UTF-8 can encode."""
-    found: str = instance(value, str, what, "give its name, as text")
-    if not is_unicode(found):
-        raise Misuse(f"{what} is {found!r}; half a surrogate pair cannot be part of a name.")
-    return str.__str__(found)  # also of a subclass, such as a `StrEnum`
+    text: str = instance(value, str, what, "give its name, as text")
+    if not is_unicode(text):
+        raise Misuse(f"{what} is {text!r}; half a surrogate pair cannot be part of a name.")
+    return str.__str__(text)  # also of a subclass, such as a `StrEnum`
 
 
 def is_unicode(text: str) -> bool:

@@ -15,14 +15,14 @@ from aegis_cluster.ids import TopicPartition
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    Places = frozenset[TopicPartition]
+    Partitions = frozenset[TopicPartition]
 
 
 def assign(
     subscriptions: Mapping[str, frozenset[str]],
     partitions: Mapping[str, int],
-    previous: Mapping[str, Places],
-) -> dict[str, Places]:
+    previous: Mapping[str, Partitions],
+) -> dict[str, Partitions]:
     """Return the partitions of every member.
 
     subscriptions: the topics of each member.
@@ -35,7 +35,7 @@ def assign(
         return {}
     held = _kept(subscriptions, partitions, previous)
     followed = set().union(*subscriptions.values())
-    taken = {place for places in held.values() for place in places}
+    taken = {partition for partitions in held.values() for partition in partitions}
     free = [
         TopicPartition(topic, number)
         for topic in sorted(followed)
@@ -47,24 +47,24 @@ def assign(
     else:
         _fill_one_by_one(held, free, subscriptions)
         _even_out(held, subscriptions)
-    return {name: frozenset(places) for name, places in held.items()}
+    return {name: frozenset(partitions) for name, partitions in held.items()}
 
 
 def _kept(
     subscriptions: Mapping[str, frozenset[str]],
     partitions: Mapping[str, int],
-    previous: Mapping[str, Places],
+    previous: Mapping[str, Partitions],
 ) -> dict[str, list[TopicPartition]]:
     """Return the partitions that each member has and may keep, in order and without duplicates."""
     taken: set[TopicPartition] = set()
     held: dict[str, list[TopicPartition]] = {}
     for name in sorted(subscriptions):
         mine = [
-            place
-            for place in sorted(previous.get(name, ()))
-            if place.topic in subscriptions[name]
-            and place.partition < partitions.get(place.topic, 0)
-            and place not in taken
+            partition
+            for partition in sorted(previous.get(name, ()))
+            if partition.topic in subscriptions[name]
+            and partition.partition < partitions.get(partition.topic, 0)
+            and partition not in taken
         ]
         taken.update(mine)
         held[name] = mine
@@ -79,7 +79,7 @@ def _fill_evenly(held: dict[str, list[TopicPartition]], free: list[TopicPartitio
     total = len(free) + sum(map(len, held.values()))
     share, extra = divmod(total, len(held))
     names = sorted(held, key=lambda name: (-len(held[name]), name))
-    quota = {name: share + (place < extra) for place, name in enumerate(names)}
+    quota = {name: share + (index < extra) for index, name in enumerate(names)}
     spare = list(free)
     for name in names:
         spare.extend(held[name][quota[name] :])
@@ -95,10 +95,10 @@ def _fill_one_by_one(
     free: Iterable[TopicPartition],
     subscriptions: Mapping[str, frozenset[str]],
 ) -> None:
-    for place in free:
-        able = [name for name in held if place.topic in subscriptions[name]]
+    for partition in free:
+        able = [name for name in held if partition.topic in subscriptions[name]]
         least = min(able, key=lambda name: (len(held[name]), name))
-        held[least].append(place)
+        held[least].append(partition)
 
 
 def _even_out(
@@ -113,12 +113,12 @@ def _even_out(
         moved = False
         for name in sorted(held, key=lambda name: (-len(held[name]), name)):
             fewest = min(map(len, held.values()))
-            for place in list(held[name]):
+            for partition in list(held[name]):
                 if len(held[name]) - fewest < 2:
                     break
-                able = [other for other in held if place.topic in subscriptions[other]]
+                able = [other for other in held if partition.topic in subscriptions[other]]
                 least = min(able, key=lambda other: (len(held[other]), other))
                 if len(held[name]) - len(held[least]) >= 2:
-                    held[name].remove(place)
-                    held[least].append(place)
+                    held[name].remove(partition)
+                    held[least].append(partition)
                     moved = True

@@ -7,11 +7,11 @@ import sys
 import traceback
 from typing import Final
 
-_KEPT: Final = "_aegis_place"
+_KEPT: Final = "_aegis_line"
 _NOT_USERS: Final = frozenset({"aegis_cluster", *sys.stdlib_module_names})
 
 
-def place_of(error: BaseException) -> str:
+def line_of(error: BaseException) -> str:
     """Return a place such as " (shop.py, line 7, in price)" for the end of a message, or "".
 
     It is the innermost line of the user's own files, or else the call of an installed library.
@@ -23,7 +23,7 @@ def place_of(error: BaseException) -> str:
     ]
     if not frames:
         return str(getattr(error, _KEPT, ""))
-    own = [one for one in frames if f"-packages{os.sep}" not in one[0].co_filename]
+    own = [frame for frame in frames if f"-packages{os.sep}" not in frame[0].co_filename]
     code, line = own[-1] if own else frames[0]
     try:
         file = code.co_filename.removeprefix(os.getcwd() + os.sep)
@@ -32,6 +32,6 @@ def place_of(error: BaseException) -> str:
     return f" ({file}, line {line}, in {code.co_name})"
 
 
-def keep_place(error: BaseException, copy: BaseException) -> None:
+def keep_line(error: BaseException, copy: BaseException) -> None:
     """Store the place of an error in what is pickled for it, because that loses the traceback."""
-    vars(copy)[_KEPT] = place_of(error)
+    vars(copy)[_KEPT] = line_of(error)

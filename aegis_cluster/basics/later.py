@@ -10,10 +10,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 
-def later(package: str, places: Mapping[str, str]) -> tuple[list[str], Callable[[str], Any]]:
+def later(package: str, homes: Mapping[str, str]) -> tuple[list[str], Callable[[str], Any]]:
     """Return the `__all__` and the `__getattr__` of a package. places: by module, the names that
     programs import from the package."""
-    modules = {name: module for module, names in places.items() for name in names.split()}
+    modules = {name: module for module, names in homes.items() for name in names.split()}
 
     def find(name: str) -> Any:
         if name not in modules:

@@ -61,9 +61,9 @@ class Options:
     def __post_init__(self) -> None:
         """Raises `ConfigError` for the first option that is not allowed."""
         for item in fields(self):  # type: ignore[arg-type]  # subclasses are dataclasses
-            found = self._plain(item.name)
-            if item.metadata["kind"].is_kept and found is not None:
-                object.__setattr__(self, item.name, found)
+            plain = self._plain(item.name)
+            if item.metadata["kind"].is_kept and plain is not None:
+                object.__setattr__(self, item.name, plain)
 
     def _plain(self, name: str, default: Any = None) -> Any:
         """The parsed value of an option, in bytes, milliseconds, …; `default` for None."""
@@ -173,7 +173,7 @@ def one_of(*choices: str) -> Kind:
 
 def member(kind: type[Enum]) -> Kind:
     """A member of an enumeration, or its value as text."""
-    words = " or ".join(f'"{one.value}"' for one in kind)
+    words = " or ".join(f'"{choice.value}"' for choice in kind)
     return Kind(f"{words}, or {kind.__name__}.…", kind, is_kept=True)
 
 

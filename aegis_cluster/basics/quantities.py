@@ -69,9 +69,9 @@ def parse_duration(value: object) -> int:
     if isinstance(value, timedelta):
         length_ms, rest = divmod(value, timedelta(milliseconds=1))
         return _checked(None if rest or length_ms < 0 else length_ms, value, DURATION_ALLOWED)
-    if isinstance(value, str) and (found := _MONTHS_OR_MINUTES.fullmatch(value)):
+    if isinstance(value, str) and (match := _MONTHS_OR_MINUTES.fullmatch(value)):
         raise TwoReadings(
-            f'{shown(value)} may be minutes or months; write "{found[1]}min", or the months in days'
+            f'{shown(value)} may be minutes or months; write "{match[1]}min", or the months in days'
         )
     total, longer, at = 0, _QUANTITY_MAX, 0
     text = value if isinstance(value, str) else ""

@@ -71,9 +71,9 @@ def json_instead(value: Any) -> str:
     kind = type(value)
     if is_dataclass(kind) and not kind.__module__.startswith("aegis_cluster."):
         return "give dataclasses.asdict(…) of it"
-    found = _BY_NAME.get(kind.__name__) or many_instead(value) or _way(value, _RECORDS | _OTHERS)
-    if found is not None:
-        return found
+    advice = _BY_NAME.get(kind.__name__) or many_instead(value) or _way(value, _RECORDS | _OTHERS)
+    if advice is not None:
+        return advice
     if isinstance(value, Enum):
         return "give its .value"
     if isinstance(value, _BUFFERS):

@@ -126,7 +126,7 @@ async def _timed(database: Captured, count: int) -> float:
 async def _latencies(cdc: CDCEngine, server: PostgresServer) -> list[float]:
     """Seconds from before each commit until a subscriber has the change."""
     connection = server.connect()
-    found = []
+    latencies = []
     async with cdc, cdc.subscribe("wide", CDCConfig(snapshot=False)) as changes:
         for number in range(COMMITS + 10):
             begun = time.perf_counter()
@@ -135,9 +135,9 @@ async def _latencies(cdc: CDCEngine, server: PostgresServer) -> list[float]:
                 if change.key == {"id": ROWS + number + 1}:
                     break
             if number >= 10:
-                found.append(time.perf_counter() - begun)
+                latencies.append(time.perf_counter() - begun)
     connection.close()
-    return found
+    return latencies
 
 
 def _execute(connection: Any, number: int) -> None:

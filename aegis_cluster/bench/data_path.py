@@ -66,7 +66,7 @@ def sample_of(clock: Clock, records: int, figures: dict[str, float], **extra: fl
 async def check_count(stage: Stage, topic: str, acknowledged: int) -> None:
     """Read the topic back. Raises `WrongCount` unless it holds what was acknowledged."""
     offsets = await stage.engine.offsets(topic)
-    ends = {partition: one.high_watermark for partition, one in offsets.items()}
+    ends = {partition: bounds.high_watermark for partition, bounds in offsets.items()}
     if sum(ends.values()) != acknowledged:
         raise WrongCount(f"{acknowledged} records acknowledged, {sum(ends.values())} stored.")
     read = 0
@@ -202,18 +202,18 @@ async def _round_robin(stage: Stage, partitions: int, seconds: float) -> Sample:
         messages = [Message(key=key, payload=value) for key in keys]
         for start in range(0, partitions, WINDOW):
             first = messages[start : start + WINDOW]
-            await asyncio.gather(*(stage.engine.publish(topic, one) for one in first))
+            await asyncio.gather(*(stage.engine.publish(topic, payload) for payload in first))
         syncs = -await stage.syncs()
         with Clock(stage) as clock:
             end = time.perf_counter() + seconds
 
-            async def publish(place: int) -> None:
+            async def publish(index: int) -> None:
                 while (before := time.perf_counter()) < end:
-                    await stage.engine.publish(topic, messages[place % partitions])
+                    await stage.engine.publish(topic, messages[index % partitions])
                     took.append(time.perf_counter() - before)
-                    place += WINDOW
+                    index += WINDOW
 
-            await asyncio.gather(*(publish(place) for place in range(WINDOW)))
+            await asyncio.gather(*(publish(index) for index in range(WINDOW)))
         syncs += await stage.syncs()
         await check_count(stage, topic, len(took) + partitions)
     rate = len(took) / clock.seconds
@@ -223,13 +223,13 @@ async def _round_robin(stage: Stage, partitions: int, seconds: float) -> Sample:
 
 def keys_of(partitions: int) -> list[str]:
     """One key for each partition, in their order."""
-    found: dict[int, str] = {}
+    keys: dict[int, str] = {}
     number = 0
-    while len(found) < partitions:
+    while len(keys) < partitions:
         key = f"key-{number}"
-        found.setdefault(partition_for(key.encode(), partitions), key)
+        keys.setdefault(partition_for(key.encode(), partitions), key)
         number += 1
-    return [found[partition] for partition in range(partitions)]
+    return [keys[partition] for partition in range(partitions)]
 
 
 def latencies(took: list[float]) -> dict[str, float]:

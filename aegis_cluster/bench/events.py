@@ -89,10 +89,10 @@ async def _load(store: EventStore, streams: int, seconds: float) -> list[float]:
     rng, took = random.Random(SEED), []
     end = time.perf_counter() + seconds
     while (begin := time.perf_counter()) < end:
-        found = await store.load(_name(rng.randrange(streams)))
+        events = await store.load(_name(rng.randrange(streams)))
         took.append(time.perf_counter() - begin)
-        if len(found) != PER_APPEND * APPENDS_PER_STREAM:
-            raise WrongCount(f"A stream of 10 events was loaded with {len(found)}.")
+        if len(events) != PER_APPEND * APPENDS_PER_STREAM:
+            raise WrongCount(f"A stream of 10 events was loaded with {len(events)}.")
     return took
 
 

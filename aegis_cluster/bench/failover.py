@@ -47,19 +47,19 @@ async def pause_leader(stage: Stage, trials: int = 5) -> list[float]:
 async def stop_node(stage: Stage, trials: int = 5) -> list[float]:
     """The longest time without an acknowledgement while a leader's node is restarted gracefully,
     one for each partition and trial."""
-    found = []
+    pauses = []
     async with writing(stage) as writers:
         for _ in range(trials):
             leaders = await leaders_when_in_sync(stage, writers.topic)
             since = time.perf_counter()
             await asyncio.to_thread(stage.cluster.restart, leaders[0])
             await writers.go_on(since)
-            found += [writers.pause(partition, since) for partition in writers.acknowledged]
-    return found
+            pauses += [writers.pause(partition, since) for partition in writers.acknowledged]
+    return pauses
 
 
 async def _blows(stage: Stage, trials: int, blow: str) -> list[float]:
-    found = []
+    pauses = []
     async with writing(stage) as writers:
         for _ in range(trials):
             leaders = await leaders_when_in_sync(stage, writers.topic)
@@ -75,8 +75,8 @@ async def _blows(stage: Stage, trials: int, blow: str) -> list[float]:
                 else:
                     await asyncio.to_thread(stage.cluster.restart, victim)
             led = [partition for partition, leader in leaders.items() if leader == victim]
-            found.append(max(writers.pause(partition, since) for partition in led))
-    return found
+            pauses.append(max(writers.pause(partition, since) for partition in led))
+    return pauses
 
 
 def process_group(stage: Stage, name: str) -> int:
@@ -137,17 +137,16 @@ async def leaders_when_in_sync(stage: Stage, topic: str) -> dict[int, str]:
         while True:
             with contextlib.suppress(AegisError):
                 view = await asyncio.to_thread(stage.probe, bootstrap_of(stage.nodes), _ASK_S)
-                found = _leaders_when_whole(view, topic)
-                if found:
-                    return found
+                leaders = _leaders_when_whole(view, topic)
+                if leaders:
+                    return leaders
             await asyncio.sleep(_POLL_S)
 
 
 def _leaders_when_whole(view: dict[str, Any], topic: str) -> dict[int, str]:
     """The leader of each partition; empty unless all nodes are alive and all replicas in sync."""
-    partitions = [p for one in view["topics"] if one["name"] == topic for p in one["partitions"]]
+    partitions = [p for each in view["topics"] if each["name"] == topic for p in each["partitions"]]
     whole = all(node["alive"] for node in view["nodes"]) and all(
-        one["leader"] is not None and set(one["in_sync"]) == set(one["replicas"])
-        for one in partitions
+        p["leader"] is not None and set(p["in_sync"]) == set(p["replicas"]) for p in partitions
     )
-    return {one["partition"]: one["leader"] for one in partitions} if whole else {}
+    return {p["partition"]: p["leader"] for p in partitions} if whole else {}

@@ -154,7 +154,7 @@ def figures_of(
     limits = limits | in_turns
     extra = _medians([sample.extra for sample in samples])
     extra |= {f"{name} in turns, {durability}": value for name, value in in_turns.items()}
-    found = []
+    figures = []
     for goal in scenario.goals[durability]:
         values = [sample.figures[goal.unit] for sample in samples]
         median = statistics.median(values)
@@ -176,5 +176,5 @@ def figures_of(
             nodes_cpu_us_per_record=statistics.median(nodes),
             extra=extra,
         )
-        found.append(figure)
-    return found
+        figures.append(figure)
+    return figures

@@ -67,10 +67,10 @@ async def groups(stage: Stage, seconds: float) -> Sample:
         await _commit_all(stage.engine, topic)
     figures = {RECORDS_S: GROUPS * PARTITIONS / clock.seconds, RSS_MB: largest_shard_mb(stage)}
     start = await stage.restart()
-    found = await coordinators.list_groups(stage.engine.cluster, stage.engine.deadline(WAIT_S))
+    listings = await coordinators.list_groups(stage.engine.cluster, stage.engine.deadline(WAIT_S))
     figures[READY_S] = time.perf_counter() - start
-    if len(found) < GROUPS:
-        raise WrongCount(f"{GROUPS} groups were committed to, {len(found)} are there.")
+    if len(listings) < GROUPS:
+        raise WrongCount(f"{GROUPS} groups were committed to, {len(listings)} are there.")
     last = await stage.engine.group(_name(GROUPS - 1)).positions(timeout=WAIT_S)
     if len(last) != PARTITIONS:
         raise WrongCount(f"{PARTITIONS} positions were committed, {len(last)} are there.")
@@ -119,7 +119,7 @@ async def rebalance(stage: Stage, seconds: float) -> Sample:
                     await _until(lambda: len(first.assignment) == len(second.assignment) == half)
                     settled_s = time.perf_counter() - begin
                     await asyncio.sleep(2 * TICK_S)
-                    kept = {place.partition for place in first.assignment}
+                    kept = {assigned.partition for assigned in first.assignment}
     times = [begin, *(at for at, partition in got if partition in kept and at >= begin)]
     pause_s = max(b - a for a, b in itertools.pairwise(times))
     return sample_of(clock, PARTITIONS, {SETTLED_S: settled_s, PAUSE_S: pause_s})
@@ -150,7 +150,7 @@ async def _member(
 async def _tick(stage: Stage, topic: str) -> None:
     """Write records to every partition every `TICK_S`."""
     for number in itertools.count():
-        keys = [f"{number}-{place}" for place in range(4 * PARTITIONS)]
+        keys = [f"{number}-{index}" for index in range(4 * PARTITIONS)]
         await stage.engine.publish_many(topic, [b"tick"] * len(keys), keys=keys)
         await asyncio.sleep(TICK_S)
 
@@ -171,12 +171,12 @@ async def _acknowledged(stage: Stage, config: PersistentConfig) -> Sample:
             part = keys[start : start + len(values)]
             await stage.engine.publish_many(topic, values, keys=part)
         name = f"bench-{next(_NUMBERS)}"
-        async with stage.engine.persistent_subscription(topic, name, config) as one:
+        async with stage.engine.persistent_subscription(topic, name, config) as subscription:
             with Clock(stage) as clock:
-                await _take_all(one)
-            if any((await one.lag()).values()):
+                await _take_all(subscription)
+            if any((await subscription.lag()).values()):
                 raise WrongCount("Acknowledged messages are not settled.")
-            await one.delete()
+            await subscription.delete()
     return sample_of(clock, MESSAGES, {RECORDS_S: MESSAGES / clock.seconds})
 
 
@@ -190,8 +190,8 @@ async def _take_all(subscription: PersistentSubscription) -> None:
         if len(acks) >= ACKS_AT_ONCE or not left:
             when = asyncio.FIRST_COMPLETED if left else asyncio.ALL_COMPLETED
             done, acks = await asyncio.wait(acks, return_when=when)
-            for one in done:
-                one.result()
+            for task in done:
+                task.result()
 
 
 def acknowledging(**rules: Any) -> Run:

@@ -48,11 +48,11 @@ async def exactly_once(stage: Stage, seconds: float) -> Sample:
     async with stage.topic() as topic:
         with Clock(stage) as clock:
             for _ in range(TURNS):
-                for mode, found in rates.items():
+                for mode, measured in rates.items():
                     handled, took = await _pipeline(stage, topic, mode, seconds / TURNS / 2)
-                    found.append(handled / took)
+                    measured.append(handled / took)
                     count += handled
-    plain, once = (max(found) for found in rates.values())
+    plain, once = (max(measured) for measured in rates.values())
     figures = {RECORDS_S: once, SHARE: 100 * once / plain}
     return sample_of(clock, count, figures, at_least_once=plain)
 

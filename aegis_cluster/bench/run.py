@@ -46,8 +46,8 @@ class Plan:
         unknown = [name for name in self.only if name not in known]
         if unknown:
             raise ConfigError(f"There is no scenario {unknown[0]!r}; there are: {', '.join(known)}")
-        wanted = self.only or tuple(one.name for one in SCENARIOS if not one.apart)
-        return [one for one in SCENARIOS if one.name in wanted and durability in one.goals]
+        wanted = self.only or tuple(scenario.name for scenario in SCENARIOS if not scenario.apart)
+        return [each for each in SCENARIOS if each.name in wanted and durability in each.goals]
 
 
 @dataclass(slots=True)
@@ -88,13 +88,13 @@ async def run(
     limits = {limit.name: limit.value for limit in machine_limits}
     for durability in plan.durabilities:
         scenarios = plan.scenarios(durability)
-        together = [one for one in scenarios if not one.apart]
-        apart = [[one] for one in scenarios if one.apart]
+        together = [scenario for scenario in scenarios if not scenario.apart]
+        apart = [[scenario] for scenario in scenarios if scenario.apart]
         for number, group in enumerate(filter(None, (together, *apart))):
             tell(f"starting three nodes, durability = {durability}")
-            place = directory / f"{durability}-{number}"
-            place.mkdir()
-            async with running_stage(place, durability, plan.partitions, probe=probe) as stage:
+            folder = directory / f"{durability}-{number}"
+            folder.mkdir()
+            async with running_stage(folder, durability, plan.partitions, probe=probe) as stage:
                 for scenario in group:
                     samples = await _repeat(stage, scenario, plan, tell)
                     report.figures += figures_of(scenario, durability, samples, limits)

@@ -107,9 +107,9 @@ async def _burners() -> AsyncIterator[None]:
     try:
         yield
     finally:
-        for one in running:
-            one.kill()
-        await asyncio.gather(*(one.wait() for one in running))
+        for burner in running:
+            burner.kill()
+        await asyncio.gather(*(burner.wait() for burner in running))
 
 
 # The reports of nodes
@@ -124,17 +124,20 @@ def _led(replica: dict[str, Any]) -> bool:
 
 
 def _are_all_led(replicas: list[dict[str, Any]]) -> bool:
-    return {one["group"] for one in replicas} == {one["group"] for one in replicas if _led(one)}
+    led = {replica["group"] for replica in replicas if _led(replica)}
+    return {replica["group"] for replica in replicas} == led
 
 
 def _are_all_ready(replicas: list[dict[str, Any]]) -> bool:
     """Whether each partition has a leader, and all of its replicas hold what is committed."""
     ready = {
-        one["group"]
-        for one in replicas
-        if _led(one) and set(one["in_sync"]) == set(one["voters"]) and len(one["voters"]) == NODES
+        replica["group"]
+        for replica in replicas
+        if _led(replica)
+        and set(replica["in_sync"]) == set(replica["voters"])
+        and len(replica["voters"]) == NODES
     }
-    return {one["group"] for one in replicas} == ready
+    return {replica["group"] for replica in replicas} == ready
 
 
 async def until_ready(nodes: Collection[LocalNode]) -> None:
@@ -150,16 +153,16 @@ async def _until(
     async with asyncio.timeout(WAIT_S):
         while True:
             with contextlib.suppress(AegisError):
-                found = await asyncio.gather(*map(_status, nodes))
-                if holds([replica for one in found for replica in one["replicas"]]):
+                statuses = await asyncio.gather(*map(_status, nodes))
+                if holds([replica for status in statuses for replica in status["replicas"]]):
                     return
             await asyncio.sleep(poll_s)
 
 
 async def _terms(nodes: Collection[LocalNode]) -> dict[int, int]:
     """The newest term of each log."""
-    found: dict[int, int] = {}
+    terms: dict[int, int] = {}
     for node in nodes:
         for replica in (await _status(node))["replicas"]:
-            found[replica["group"]] = max(found.get(replica["group"], 0), replica["term"])
-    return found
+            terms[replica["group"]] = max(terms.get(replica["group"], 0), replica["term"])
+    return terms

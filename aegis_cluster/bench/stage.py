@@ -75,8 +75,8 @@ class Stage:
 
     async def syncs(self) -> int:
         """Rounds of writes that all shards have synced since they started."""
-        found = [await shard_status(one.config.endpoint, TOPIC_SECONDS) for one in self.nodes]
-        return sum(int(status["identity"].get("syncs", 0)) for status in found)
+        statuses = [await shard_status(node.config.endpoint, TOPIC_SECONDS) for node in self.nodes]
+        return sum(int(status["identity"].get("syncs", 0)) for status in statuses)
 
 
 @dataclass(slots=True)

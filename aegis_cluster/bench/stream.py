@@ -83,9 +83,9 @@ async def fill(engine: StreamingEngine, replicas: int) -> None:
         await engine.publish_many(SOURCE, records, keys=[r["customer_id"] for r in records])
 
 
-async def processed(engine: StreamingEngine, name: str, build: Build, place: Path) -> float:
+async def processed(engine: StreamingEngine, name: str, build: Build, folder: Path) -> float:
     """Records per second. Raises `WrongCount` unless all of them were processed."""
-    processor = build(StreamProcessor(engine, name, state_dir=place))
+    processor = build(StreamProcessor(engine, name, state_dir=folder))
     begin = time.perf_counter()
     async with asyncio.timeout(LIMIT_S), await processor.start() as running:
         while running.stats.processed < RECORDS:  # noqa: ASYNC110 - there is no event for it
@@ -97,7 +97,7 @@ async def processed(engine: StreamingEngine, name: str, build: Build, place: Pat
     return RECORDS / took
 
 
-async def restored(engine: StreamingEngine, place: Path) -> float:
+async def restored(engine: StreamingEngine, folder: Path) -> float:
     """Restore a state of a million keys; return keys per second."""
     topic = "bench-stream-changelog"
     await engine.create_topic(topic, TopicConfig(cleanup="compact"))
@@ -109,14 +109,14 @@ async def restored(engine: StreamingEngine, place: Path) -> float:
             async with producer.transaction() as tx:
                 values = [pack([number]) for number in numbers]
                 await tx._send_encoded(topic, Columns(0, keys, values, []))
-    store = SqliteStore(place / "restored.sqlite", "bench")
+    store = SqliteStore(folder / "restored.sqlite", "bench")
     begin = time.perf_counter()
     await restore(engine.cluster, TopicPartition(topic, 0), store, lambda _: None, LIMIT_S)
     took = time.perf_counter() - begin
-    found = len(store.scan(b"", b"\xff"))
+    count = len(store.scan(b"", b"\xff"))
     store.close()
-    if found != KEYS:
-        raise WrongCount(f"{KEYS} keys were written, {found} restored.")
+    if count != KEYS:
+        raise WrongCount(f"{KEYS} keys were written, {count} restored.")
     return KEYS / took
 
 
@@ -124,14 +124,14 @@ async def stream(stage: Stage, seconds: float) -> Sample:
     """Run everything once; `seconds` has no effect."""
     figures: dict[str, float] = {}
     with tempfile.TemporaryDirectory(prefix="aegis-bench-stream-") as name:
-        place = Path(name)
+        folder = Path(name)
         with Clock(stage) as clock:
-            async with StreamingEngine.open(place / "data") as engine:
+            async with StreamingEngine.open(folder / "data") as engine:
                 await fill(engine, 1)
-                figures[MAP] = await processed(engine, "map", filter_and_map, place)
-                figures[COUNT] = await processed(engine, "count", count_by_key, place)
-                figures[RESTORE] = await restored(engine, place)
+                figures[MAP] = await processed(engine, "map", filter_and_map, folder)
+                figures[COUNT] = await processed(engine, "count", count_by_key, folder)
+                figures[RESTORE] = await restored(engine, folder)
             await fill(stage.engine, 3)
-            figures[MAP_CLUSTER] = await processed(stage.engine, "map", filter_and_map, place)
-            figures[COUNT_CLUSTER] = await processed(stage.engine, "count", count_by_key, place)
+            figures[MAP_CLUSTER] = await processed(stage.engine, "map", filter_and_map, folder)
+            figures[COUNT_CLUSTER] = await processed(stage.engine, "count", count_by_key, folder)
     return sample_of(clock, 4 * RECORDS, figures)

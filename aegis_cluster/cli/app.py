@@ -44,7 +44,7 @@ class LazyGroup(click.Group):
     """A group whose commands are imported only when they run, so that `--help` is quick too."""
 
     def __init__(self, name: str, lazy: dict[str, tuple[str, str]], **kwargs: Any) -> None:
-        names = {one: click.Command(one) for one in lazy}  # to suggest one
+        names = {command: click.Command(command) for command in lazy}  # to suggest one
         super().__init__(name, names, **kwargs)
         self.lazy = lazy
         """By name: where the command is, and the first sentence of its help."""
@@ -186,7 +186,7 @@ def _wrong_words(error: click.UsageError) -> str:
         word = error.option_name
     if word is None or error.ctx is None:
         return error.format_message()
-    guesses = " or ".join(f"`{one}`" for one in meant(word, error.ctx))
+    guesses = " or ".join(f"`{guess}`" for guess in meant(word, error.ctx))
     return f"{error.message} Did you mean {guesses}?" if guesses else error.message
 
 

@@ -46,7 +46,7 @@ QUICK_SECONDS = 2.0
     "--only",
     multiple=True,
     metavar="SCENARIO",
-    help=f"Run only this scenario; may be repeated.  [{', '.join(one.name for one in SCENARIOS)}]",
+    help=f"Run only this scenario; may be repeated.  [{', '.join(s.name for s in SCENARIOS)}]",
 )
 @click.option(
     "--durability",
@@ -99,17 +99,17 @@ def bench(
     for name in durabilities:
         plan.scenarios(name)  # refuses unknown names before anything is started
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=directory.absolute()) as place:
+    with tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=directory.absolute()) as scratch:
         note("measuring the machine")
-        limits = measure(Path(place), min(seconds / 5, 2.0))
-        work = run(plan, limits, Path(place), probe=cluster_status, tell=note)
+        limits = measure(Path(scratch), min(seconds / 5, 2.0))
+        work = run(plan, limits, Path(scratch), probe=cluster_status, tell=note)
         report = run_until_sigterm(work)
     output.mkdir(parents=True, exist_ok=True)
     lines = table(report)
-    found = report.to_json()
-    (output / "bench.json").write_text(json.dumps(found, indent=2) + "\n", encoding="utf-8")
+    figures = report.to_json()
+    (output / "bench.json").write_text(json.dumps(figures, indent=2) + "\n", encoding="utf-8")
     (output / "bench.md").write_text("\n".join(lines) + "\n", encoding="utf-8")
-    write(*([json.dumps(found)] if as_json else lines))
+    write(*([json.dumps(figures)] if as_json else lines))
     try:
         plot(report, output / "bench.png")
     except ConfigError as error:

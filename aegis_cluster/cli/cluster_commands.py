@@ -70,7 +70,7 @@ def bring_up(wanted: Wanted, timeout_ms: int) -> list[LocalNode]:
     with interruptible():
         nodes = local_cluster().up(wanted, seconds=timeout_ms / 1000)
     configs = [node.config for node in nodes if node.config.has_keys]
-    if any(one.http or (one.kafka and not one.kafka_users) for one in configs):
+    if any(config.http or (config.kafka and not config.kafka_users) for config in configs):
         note("The keys do not guard the gateways, which ask for no login.")
     return nodes
 
@@ -78,7 +78,7 @@ def bring_up(wanted: Wanted, timeout_ms: int) -> list[LocalNode]:
 def http_urls(nodes: list[LocalNode]) -> list[str]:
     """Where these nodes serve HTTP."""
     configs = [node.config for node in nodes if node.config.http is not None]
-    return [f"http{'s' if one.tls.certificate else ''}://{one.http}" for one in configs]
+    return [f"http{'s' if config.tls.certificate else ''}://{config.http}" for config in configs]
 
 
 def _what_runs() -> str:
@@ -88,14 +88,14 @@ def _what_runs() -> str:
         return "nothing was started."
     running = [node.name for node in nodes if running_mark(node.config.data) is not None]
     stopped = [node.name for node in nodes if node.name not in running]
-    found = []
+    causes = []
     if running:
         verb, them = ("runs", "it") if len(running) == 1 else ("run", "them")
-        found.append(f"{listed(running)} still {verb} (`aegis cluster down` stops {them})")
+        causes.append(f"{listed(running)} still {verb} (`aegis cluster down` stops {them})")
     if stopped:
         verb, them = ("does", "it") if len(stopped) == 1 else ("do", "them")
-        found.append(f"{listed(stopped)} {verb} not run (`aegis cluster up` starts {them})")
-    return f"{', '.join(found)}."
+        causes.append(f"{listed(stopped)} {verb} not run (`aegis cluster up` starts {them})")
+    return f"{', '.join(causes)}."
 
 
 @cluster.command()

@@ -189,12 +189,12 @@ def cluster_meant(bootstrap: str | None) -> Here:
     try:
         return cluster_here(Path.cwd())
     except ConfigError as error:
-        places = [f"./{place.name}" for place in embedded_engines(Path.cwd())]
-        if not places or any(Path(NODES_DIRECTORY).glob("*.toml")):
+        folders = [f"./{folder.name}" for folder in embedded_engines(Path.cwd())]
+        if not folders or any(Path(NODES_DIRECTORY).glob("*.toml")):
             raise
         raise ConfigError(
-            f"There is no cluster here, but data of a program in {listed(places)}. `aegis topic"
-            f" list --bootstrap {places[0]}` shows its topics, and `aegis consume` its messages."
+            f"There is no cluster here, but data of a program in {listed(folders)}. `aegis topic"
+            f" list --bootstrap {folders[0]}` shows its topics, and `aegis consume` its messages."
         ) from error
 
 

@@ -16,7 +16,7 @@ import click
 
 from aegis_cluster.basics.printable import visible
 from aegis_cluster.cli.connection import on_cluster
-from aegis_cluster.cli.start import PLACE_HELP, both_readings, place
+from aegis_cluster.cli.start import START_HELP, both_readings, parse_start
 from aegis_cluster.cli.terminal import note, write
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
 
@@ -34,10 +34,10 @@ POLL_SECONDS: Final = 0.5
 @click.option(
     "--from",
     "start",
-    callback=place,
-    metavar="PLACE",
+    callback=parse_start,
+    metavar="POSITION",
     default="latest",
-    help=PLACE_HELP,
+    help=START_HELP,
 )
 @click.option(
     "--group",
@@ -133,10 +133,10 @@ async def _positions(engine: StreamingEngine, group: str, topic: str) -> dict[in
     from aegis_cluster.errors import GroupNotFound
 
     try:
-        found = await engine.group(group).positions()
+        positions = await engine.group(group).positions()
     except GroupNotFound:
         return {}
-    return {place.partition: offset for place, offset in found.items() if place.topic == topic}
+    return {number: offset for (name, number), offset in positions.items() if name == topic}
 
 
 async def _ends(engine: StreamingEngine, topic: str, subscriber: Subscriber) -> dict[int, int]:
@@ -148,7 +148,7 @@ async def _ends(engine: StreamingEngine, topic: str, subscriber: Subscriber) -> 
             raise OffsetOutOfRange(
                 f"{topic}/{partition} ends at offset {end}, so offset {position} cannot be read."
             )
-    return {partition: found.last_stable_offset for partition, found in offsets.items()}
+    return {partition: bounds.last_stable_offset for partition, bounds in offsets.items()}
 
 
 def _reached(subscriber: Subscriber, others: dict[int, int], ends: dict[int, int] | None) -> bool:

@@ -152,17 +152,17 @@ async def load(
       aegis event load account-123 --limit 10 --json
     """
     await engine.describe_topic(topic)  # the store would create a topic with a mistyped name
-    found = await EventStore(engine, topic).load(
+    events = await EventStore(engine, topic).load(
         stream, from_version=from_version, backwards=backwards, limit=limit
     )
     if as_json:
-        write_json([row_of(one) for one in found], ensure_ascii=False)
+        write_json([row_of(event) for event in events], ensure_ascii=False)
         return
-    for one in found:
-        data = readable(one.data)
-        text = json.dumps(shown(data), ensure_ascii=False) if data is one.data else data
-        write((str(one.version), one.event_type, text))
-    if not found and limit != 0:
+    for stored in events:
+        data = readable(stored.data)
+        text = json.dumps(shown(data), ensure_ascii=False) if data is stored.data else data
+        write((str(stored.version), stored.event_type, text))
+    if not events and limit != 0:
         where = (
             f"in the topic {topic}" if from_version is None else f"from version {from_version} on"
         )
@@ -181,11 +181,11 @@ def _load_projections(
 ) -> Projections | None:
     if context.resilient_parsing:  # a shell completes a command
         return None
-    found = load_variable(target, example="views:balances")
-    listed = list(found) if isinstance(found, list | tuple) else [found]
+    loaded = load_variable(target, example="views:balances")
+    listed = list(loaded) if isinstance(loaded, list | tuple) else [loaded]
     with users_code(target):
-        made = [one() if isinstance(one, type) else one for one in listed]
-    if not made or not all(isinstance(one, Projection) for one in made):
+        made = [given() if isinstance(given, type) else given for given in listed]
+    if not made or not all(isinstance(projection, Projection) for projection in made):
         raise click.BadParameter(f"{target} is not a Projection or a list of them")
     return Projections(target, made)
 
@@ -218,7 +218,7 @@ async def project(
     """
     store = EventStore(engine, topic)
     with users_code(f"{projections.target} on {path}"), Bars("events") as bars:
-        runners = {one.name: ProjectionRunner(store, one, path) for one in projections.listed}
+        runners = {each.name: ProjectionRunner(store, each, path) for each in projections.listed}
         applied = await _project(runners, bars, rebuild=rebuild, follow=follow)
     return applied, [f"{name}: {counted(n, 'event')} applied." for name, n in applied.items()]
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cli.records import Row
 
 FIELDS: Final = frozenset({"event_type", "type", "data", "data_as", "metadata", "event_id"})
-PLACE: Final = frozenset({"aggregate_id", "version", "timestamp", "partition", "offset"})
+POSITION_FIELDS: Final = frozenset({"aggregate_id", "version", "timestamp", "partition", "offset"})
 BASE64, ERASED_DATA = "base64", "erased"
 """Values of `data_as` for data that is not JSON: bytes, and erased data."""
 
@@ -58,19 +58,19 @@ def events_of(file: str) -> list[Event]:
 
 
 def _event(row: Row) -> Event:
-    found = row.value if isinstance(row.value, dict) else {}
-    kind = found.get("event_type", found.get("type"))
-    if not isinstance(kind, str) or found.keys() - FIELDS - PLACE:
+    fields = row.value if isinstance(row.value, dict) else {}
+    kind = fields.get("event_type", fields.get("type"))
+    if not isinstance(kind, str) or fields.keys() - FIELDS - POSITION_FIELDS:
         raise row.bad(
             "is not an event: write an object with event_type, and maybe data, metadata, event_id"
         )
-    data: Any = found.get("data")
+    data: Any = fields.get("data")
     try:
-        if found.get("data_as") == BASE64:
+        if fields.get("data_as") == BASE64:
             data = base64.b64decode(data[BASE64], validate=True)
-        elif found.get("data_as") == ERASED_DATA:
+        elif fields.get("data_as") == ERASED_DATA:
             raise row.bad("has data that was erased, so there is nothing to append")
-        return Event(kind, data, found.get("metadata"), found.get("event_id"))
+        return Event(kind, data, fields.get("metadata"), fields.get("event_id"))
     except Misuse as error:
         raise row.bad(str(error).removesuffix(".")) from error
     except (KeyError, TypeError, binascii.Error) as error:

@@ -43,7 +43,7 @@ async def group(engine: StreamingEngine, name: str, watch_ms: int) -> Found:
     Example:
       aegis explain group order-processor
     """
-    return _found(await gather.group(engine, status_now, name, watch_ms / 1000))
+    return _output(await gather.group(engine, status_now, name, watch_ms / 1000))
 
 
 @explain.command()
@@ -57,7 +57,7 @@ async def partition(name: str) -> Found:
       aegis explain partition orders/0
       aegis explain partition orders --json
     """
-    return _found(await gather.partition(status_now, name))
+    return _output(await gather.partition(status_now, name))
 
 
 @explain.command()
@@ -71,7 +71,7 @@ async def subscription(engine: StreamingEngine, name: str, watch_ms: int) -> Fou
     Example:
       aegis explain subscription orders/billing
     """
-    return _found(await gather.subscription(engine, status_now, name, watch_ms / 1000))
+    return _output(await gather.subscription(engine, status_now, name, watch_ms / 1000))
 
 
 @explain.command()
@@ -84,7 +84,7 @@ async def topic(engine: StreamingEngine, name: str) -> Found:
     Example:
       aegis explain topic orders
     """
-    return _found(await gather.topic(engine, status_now, name))
+    return _output(await gather.topic(engine, status_now, name))
 
 
 @explain.command()
@@ -97,13 +97,13 @@ async def txn(engine: StreamingEngine, name: str) -> Found:
     Example:
       aegis explain txn billing-1
     """
-    return _found(await gather.transaction(engine, status_now, name))
+    return _output(await gather.transaction(engine, status_now, name))
 
 
-def _found(found: Explanation) -> Found:
+def _output(explanation: Explanation) -> Found:
     lines = []
-    for finding in found.findings:
+    for finding in explanation.findings:
         lines.append(finding.what)
         if finding.do:
             lines.append(f"  What to do: {finding.do}")
-    return found.as_json(), lines
+    return explanation.as_json(), lines

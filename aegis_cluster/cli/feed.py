@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from aegis_cluster.cli.records import Row
 
 
-BYTES_PER_PLACE: Final = limits.PUBLISH_BYTES_MAX // limits.PUBLISH_ROWS_MAX
+BYTES_PER_SLOT: Final = limits.PUBLISH_BYTES_MAX // limits.PUBLISH_ROWS_MAX
 
 
-def _places(row: Row) -> int:
+def _slots(row: Row) -> int:
     """A large row counts as several; the largest uses the whole limit."""
-    return min(1 + row.size // BYTES_PER_PLACE, limits.PUBLISH_ROWS_MAX)
+    return min(1 + row.size // BYTES_PER_SLOT, limits.PUBLISH_ROWS_MAX)
 
 
 class RowFeed:
@@ -51,7 +51,7 @@ class RowFeed:
             ended = self._ended
             chunk = [self._rows.popleft() for _ in range(min(rows_max, len(self._rows)))]
             if chunk:
-                self._room.release(sum(map(_places, chunk)))
+                self._room.release(sum(map(_slots, chunk)))
                 yield chunk
             elif ended:
                 break
@@ -64,7 +64,7 @@ class RowFeed:
     def _read(self) -> None:
         try:
             for row in self._source:
-                for _ in range(_places(row)):
+                for _ in range(_slots(row)):
                     self._room.acquire()
                 self._rows.append(row)
                 if not self._changed.is_set():

@@ -10,7 +10,7 @@ import click
 
 from aegis_cluster.cli.connection import Found, on_cluster
 from aegis_cluster.cli.lags import LAG_S, total_lags
-from aegis_cluster.cli.start import both_readings, place_option, positions_found
+from aegis_cluster.cli.start import both_readings, positions_output, start_option
 from aegis_cluster.cli.tables import Red, amount, show
 from aegis_cluster.cli.terminal import say
 
@@ -35,13 +35,15 @@ async def list_command(engine: StreamingEngine) -> Found:
     Example:
       aegis group list --json
     """
-    found = await engine.list_groups()
+    listings = await engine.list_groups()
     limit = min(LAG_S, engine.request_timeout)
-    lags = await total_lags({one.name: engine.group(one.name).lag(timeout=limit) for one in found})
-    pairs = list(zip(found, lags, strict=True))
-    rows = [(one.name, one.state, str(one.members), amount(lag)) for one, lag in pairs]
+    lags = await total_lags(
+        {listed.name: engine.group(listed.name).lag(timeout=limit) for listed in listings}
+    )
+    pairs = list(zip(listings, lags, strict=True))
+    rows = [(listed.name, listed.state, str(listed.members), amount(lag)) for listed, lag in pairs]
     columns, empty = ("group", "state", "members", "lag"), "There are no consumer groups."
-    values = [asdict(one) | {"lag": lag} for one, lag in pairs]
+    values = [asdict(listed) | {"lag": lag} for listed, lag in pairs]
     return values, partial(show, columns, rows, empty=empty)
 
 
@@ -55,18 +57,18 @@ async def describe(engine: StreamingEngine, name: str) -> Found:
     Example:
       aegis group describe order-processor
     """
-    one = engine.group(name)
-    found, lag = await one.describe(), await one.lag()
-    return _as_json(found, lag), partial(_show, found, lag)
+    handle = engine.group(name)
+    described, lag = await handle.describe(), await handle.lag()
+    return _as_json(described, lag), partial(_show, described, lag)
 
 
 @group.command()
 @click.argument("name")
-@place_option
+@start_option
 @click.option("--topic", "topics", multiple=True, help="Only in this topic; may be repeated.")
 @on_cluster()
 async def reset(
-    engine: StreamingEngine, name: str, place: Offset, topics: tuple[str, ...]
+    engine: StreamingEngine, name: str, start: Offset, topics: tuple[str, ...]
 ) -> Found:
     """Move the committed offsets of the group NAME, which must have no members.
 
@@ -75,8 +77,8 @@ async def reset(
       aegis group reset order-processor --to earliest
       aegis group reset order-processor --to 2026-01-31T12:00:00Z --topic orders
     """
-    with both_readings(place):
-        return positions_found(await engine.group(name).reset(place, list(topics) or None))
+    with both_readings(start):
+        return positions_output(await engine.group(name).reset(start, list(topics) or None))
 
 
 @group.command()
@@ -93,22 +95,26 @@ async def delete(engine: StreamingEngine, name: str) -> Found:
     return {"deleted": name}, f"deleted {name}"
 
 
-def _as_json(found: GroupDescription, lag: dict[TopicPartition, int]) -> dict[str, Any]:
+def _as_json(described: GroupDescription, lag: dict[TopicPartition, int]) -> dict[str, Any]:
     lists = ("assigned", "revoking", "target")
     members = [
-        asdict(one) | {key: [place._asdict() for place in getattr(one, key)] for key in lists}
-        for one in found.members
+        asdict(member)
+        | {key: [partition._asdict() for partition in getattr(member, key)] for key in lists}
+        for member in described.members
     ]
     positions = [
-        {**one._asdict(), "offset": offset, "lag": lag.get(one)}
-        for one, offset in found.positions.items()
+        {**partition._asdict(), "offset": offset, "lag": lag.get(partition)}
+        for partition, offset in described.positions.items()
     ]
-    fields = {key: getattr(found, key) for key in ("name", "state", "epoch", "coordinator")}
+    fields = {key: getattr(described, key) for key in ("name", "state", "epoch", "coordinator")}
     return {**fields, "members": members, "positions": positions}
 
 
-def _show(found: GroupDescription, lag: dict[TopicPartition, int]) -> None:
-    say(f"{found.name}: {found.state}, epoch {found.epoch}, coordinator {found.coordinator}")
+def _show(described: GroupDescription, lag: dict[TopicPartition, int]) -> None:
+    say(
+        f"{described.name}: {described.state}, epoch {described.epoch},"
+        f" coordinator {described.coordinator}"
+    )
     members = [
         (
             member.member_id if member.static else member.member_id[:MEMBER_CHARS],
@@ -117,12 +123,12 @@ def _show(found: GroupDescription, lag: dict[TopicPartition, int]) -> None:
             ", ".join(map(str, member.revoking)) or "-",
             "yes" if member.connected else Red("no"),
         )
-        for member in found.members
+        for member in described.members
     ]
     show(("member", "client", "reads", "gives up", "connected"), members)
     positions = [
-        (one.topic, str(one.partition), str(offset), amount(lag.get(one)))
-        for one, offset in found.positions.items()
+        (partition.topic, str(partition.partition), str(offset), amount(lag.get(partition)))
+        for partition, offset in described.positions.items()
     ]
     show(
         ("topic", "partition", "position", "lag"),

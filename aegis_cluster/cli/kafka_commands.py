@@ -149,8 +149,8 @@ def _check_nodes_exist() -> None:
 
 
 def _served_at(nodes: list[LocalNode]) -> list[HostPort]:
-    found = [node.config.kafka_reached_at for node in nodes]
-    return [address for address in found if address is not None]
+    addresses = [node.config.kafka_reached_at for node in nodes]
+    return [address for address in addresses if address is not None]
 
 
 def _all_run() -> bool:

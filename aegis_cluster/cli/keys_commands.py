@@ -41,8 +41,8 @@ def new(name: str, out: Path) -> Found:
     """
     pair = new_pair(name)
     secret, public = write_new_pair(pair, out)
-    found = {"name": name, "public": pair.public, "key": str(secret), "pub": str(public)}
-    return found, [
+    made = {"name": name, "public": pair.public, "key": str(secret), "pub": str(public)}
+    return made, [
         f"{secret}  the secret key of {name}; keep it here",
         f"{public}  the public key; copy it to everyone who shall accept {name}",
     ]

@@ -30,9 +30,9 @@ async def total_lags(
             failures[name] = error
             return None
 
-    found = await asyncio.gather(*map(total, asked))
+    totals = await asyncio.gather(*map(total, asked))
     if failures:
-        name, error = min(failures.items(), key=lambda one: one[0])
+        name, error = min(failures.items(), key=lambda failure: failure[0])
         more = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
         note(f"The lag of {name}{more} is unknown: {error}")
-    return found
+    return totals

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from aegis_cluster.basics.blame import place_of
+from aegis_cluster.basics.blame import line_of
 from aegis_cluster.cli.app import DEBUG_VARIABLE, CommandFailed
 from aegis_cluster.errors import AegisError
 
@@ -44,12 +44,12 @@ def users_code(name: str) -> Iterator[None]:
     except (AegisError, click.ClickException):
         raise
     except Exception as error:
-        found: Exception = error
-        while isinstance(found, ExceptionGroup):
-            found = found.exceptions[0]
-        if isinstance(found, AegisError):
-            raise found from None
+        cause: Exception = error
+        while isinstance(cause, ExceptionGroup):
+            cause = cause.exceptions[0]
+        if isinstance(cause, AegisError):
+            raise cause from None
         raise CommandFailed(
-            f"{name} failed with {type(found).__name__}: {found}{place_of(found)}."
+            f"{name} failed with {type(cause).__name__}: {cause}{line_of(cause)}."
             f" {DEBUG_VARIABLE}=1 shows the traceback."
         ) from error

@@ -69,7 +69,7 @@ def inspect(what: str, directories: tuple[Path, ...], frames: bool) -> Found:
     """
     with _reading():
         targets = log_files.find(what, list(directories))
-        reports = [log_files.inspect(one, frames=frames) for one in targets]
+        reports = [log_files.inspect(target, frames=frames) for target in targets]
 
     def show() -> None:
         for report in reports:
@@ -152,9 +152,9 @@ def _single(what: str, targets: list[Target]) -> tuple[Path | None, LogFiles]:
     """The only replica that is meant, and its node's directory; a person has to choose between
     several."""
     if len(targets) > 1:
-        places = ", ".join(str(target.node_dir) for target in targets)
+        folders = ", ".join(str(target.node_dir) for target in targets)
         raise click.UsageError(
-            f"{what} has replicas in {places}; `aegis log inspect` compares. Choose one by --data"
+            f"{what} has replicas in {folders}; `aegis log inspect` compares. Choose one by --data"
         )
     node_dir, replica, _ = targets[0]
     if replica is None:
@@ -185,14 +185,14 @@ def _messages(replica: LogFiles, tally: _Tally) -> Iterator[ReceivedMessage]:
     """Every record as a message; one that cannot be decoded has its bytes as payload."""
     from aegis_cluster.wire.batch import decode_batch
 
-    for found in log_files.salvage(replica):
-        if isinstance(found, Loss):
-            tally.lost.append(found)
+    for frame in log_files.salvage(replica):
+        if isinstance(frame, Loss):
+            tally.lost.append(frame)
             continue
         try:
-            records = decode_batch(found.batch)
+            records = decode_batch(frame.batch)
         except Corruption as error:
-            tally.bad_batches.append(f"the batch at index {found.index} does not decode: {error}")
+            tally.bad_batches.append(f"the batch at index {frame.index} does not decode: {error}")
             continue
         for record in records:
             tally.records += 1
@@ -272,8 +272,8 @@ async def _publish(
 
 def _print_tally(tally: _Tally, *, as_json: bool, on_stderr: bool) -> None:
     if as_json:
-        found = asdict(tally) | {"lost": [loss._asdict() for loss in tally.lost]}
-        write_json(found, err=on_stderr)
+        counts = asdict(tally) | {"lost": [loss._asdict() for loss in tally.lost]}
+        write_json(counts, err=on_stderr)
         return
     lines = [f"saved {counted(tally.records, 'record')} of {tally.topic}/{tally.partition}"]
     if tally.undecodable:

@@ -69,24 +69,26 @@ def _partition(report: dict[str, Any]) -> None:
 
 
 def _segments(segments: list[dict[str, Any]]) -> None:
-    for one in segments:
-        index = f"index {number(one['first_index'])} to {number(one['last_index'])}"
-        offsets = _offsets(one["base_offset"], one["end_offset"])
-        terms = "terms " + (" ".join(map(str, one["terms"])) or "-")
-        counts = ", ".join(counted(one[f"{what}s"], what) for what in ("byte", "frame", "record"))
-        if one.get("compactions"):
-            counts += f", {one['rewritten']} of them compacted"
-        times = f"{_time(one['first_time_ms'])} to {_time(one['last_time_ms'])}"
-        sparse = f"sparse index {one['index']['state']} ({one['index']['entries']} entries)"
-        say(f"  {one['file']}: {counts}; {index}, {offsets}, {terms}; {times}; {sparse}")
-    for one in segments:
-        for problem in one["problems"]:
-            place = f"  {one['file']}, byte {problem['position']}, {problem['bytes']} bytes"
-            say(f"{place}: {problem['reason']}", colour="red")
-        if one["leftover_bytes"]:
-            text = f"{one['leftover_bytes']} bytes from before a truncation follow the end"
-            say(f"  {one['file']}: {text}")
-        for frame in one.get("frame_list", []):
+    for segment in segments:
+        index = f"index {number(segment['first_index'])} to {number(segment['last_index'])}"
+        offsets = _offsets(segment["base_offset"], segment["end_offset"])
+        terms = "terms " + (" ".join(map(str, segment["terms"])) or "-")
+        counts = ", ".join(
+            counted(segment[f"{what}s"], what) for what in ("byte", "frame", "record")
+        )
+        if segment.get("compactions"):
+            counts += f", {segment['rewritten']} of them compacted"
+        times = f"{_time(segment['first_time_ms'])} to {_time(segment['last_time_ms'])}"
+        sparse = f"sparse index {segment['index']['state']} ({segment['index']['entries']} entries)"
+        say(f"  {segment['file']}: {counts}; {index}, {offsets}, {terms}; {times}; {sparse}")
+    for segment in segments:
+        for problem in segment["problems"]:
+            where = f"  {segment['file']}, byte {problem['position']}, {problem['bytes']} bytes"
+            say(f"{where}: {problem['reason']}", colour="red")
+        if segment["leftover_bytes"]:
+            text = f"{segment['leftover_bytes']} bytes from before a truncation follow the end"
+            say(f"  {segment['file']}: {text}")
+        for frame in segment.get("frame_list", []):
             say("    " + "  ".join(f"{name}={value}" for name, value in frame.items()))
 
 

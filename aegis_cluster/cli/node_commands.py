@@ -109,19 +109,19 @@ def format_command(config_files: tuple[Path, ...], join: str | None) -> Found:
       aegis node format --config nodes/node-1.toml --config nodes/node-2.toml \\
           --config nodes/node-3.toml
     """
-    found = format_files(config_files, join)
+    formatted = format_files(config_files, join)
     values, lines = [], []
-    for config, one in found:
+    for config, made in formatted:
         values.append(
             {
                 "name": config.name,
-                "cluster_id": one.cluster_id,
-                "incarnation": one.incarnation,
-                "founder": bool(one.founders),
+                "cluster_id": made.cluster_id,
+                "incarnation": made.incarnation,
+                "founder": bool(made.founders),
             }
         )
-        role = "founder" if one.founders else "joins"
+        role = "founder" if made.founders else "joins"
         lines.append(
-            f"{config.name}: cluster {one.cluster_id}, incarnation {one.incarnation} ({role})"
+            f"{config.name}: cluster {made.cluster_id}, incarnation {made.incarnation} ({role})"
         )
     return values, lines

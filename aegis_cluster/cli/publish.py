@@ -168,7 +168,7 @@ def publish(
     except KeyboardInterrupt as error:
         note(f"aegis: stopped; {tally.after_failure(error)}")
         raise
-    found = {
+    summary = {
         "topic": topic,
         "records": tally.published,
         "seconds": round(tally.seconds, 3),
@@ -186,7 +186,7 @@ def publish(
         for what, (count, line) in source.remarks.items():
             note(f"{what}: {count:,}, the first {where} {line}")
 
-    return found, show
+    return summary, show
 
 
 async def _publish(
@@ -199,8 +199,8 @@ async def _publish(
 ) -> None:
     async with engine:
         # The topic must exist even if there is nothing to publish.
-        found = await engine.describe_topic(topic)
-        async for chunk in RowFeed(_messages(rows, keys, found)).chunks():
+        described = await engine.describe_topic(topic)
+        async for chunk in RowFeed(_messages(rows, keys, described)).chunks():
             tally.sending(chunk)
             tally.count(await engine.publish_many(topic, [row.value for row in chunk]))
             advance()

@@ -1,4 +1,4 @@
-"""The places at which reading can start, for `--from` and `--to`."""
+"""The positions at which reading can start, for `--from` and `--to`."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from aegis_cluster import Offset, TopicPartition
     from aegis_cluster.cli.connection import Found
 
-PLACE_HELP: Final = "earliest, latest, an offset, or a time (UTC unless it has a zone)."
+START_HELP: Final = "earliest, latest, an offset, or a time (UTC unless it has a zone)."
 
 
-def place(_context: click.Context, _option: click.Parameter, value: str) -> Offset:
+def parse_start(_context: click.Context, _option: click.Parameter, value: str) -> Offset:
     """Convert earliest, latest, an offset or a time. Raises `BadParameter`."""
     from aegis_cluster import Offset
 
@@ -40,29 +40,29 @@ def place(_context: click.Context, _option: click.Parameter, value: str) -> Offs
     return Offset.at_time(time if time.tzinfo else time.replace(tzinfo=UTC))
 
 
-place_option = click.option(
-    "--to", "place", required=True, callback=place, metavar="PLACE", help=PLACE_HELP
+start_option = click.option(
+    "--to", "start", required=True, callback=parse_start, metavar="POSITION", help=START_HELP
 )
 
 
-def positions_found(positions: Mapping[TopicPartition, int]) -> Found:
+def positions_output(positions: Mapping[TopicPartition, int]) -> Found:
     """The new positions of a group or a subscription, for `prints`."""
     rows = sorted(positions.items())
-    value = [{**place._asdict(), "offset": offset} for place, offset in rows]
-    return value, partial(write, *((str(place), str(offset)) for place, offset in rows))
+    value = [{**partition._asdict(), "offset": offset} for partition, offset in rows]
+    return value, partial(write, *((str(partition), str(offset)) for partition, offset in rows))
 
 
 @contextmanager
-def both_readings(place: Offset) -> Iterator[None]:
+def both_readings(start: Offset) -> Iterator[None]:
     """If a number is out of range but looks like a time, say how to write it as one."""
     try:
         yield
     except OffsetOutOfRange as error:
-        time = None if place.time_ms is not None else _time_meant(str(place.number))
+        time = None if start.time_ms is not None else _time_meant(str(start.number))
         if time is None:
             raise
         raise CommandFailed(
-            f"{error} If {place.number} is meant as a time, write {time}."
+            f"{error} If {start.number} is meant as a time, write {time}."
         ) from error
 
 

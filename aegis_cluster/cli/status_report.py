@@ -28,7 +28,9 @@ def print_status(
     """Print a `status`. expected: names of nodes that should be in it. with_internal: also the
     internal topics that are well. partitions: a row for each."""
     topics = [
-        one for one in view["topics"] if with_internal or trouble_of(one) or not is_internal(one)
+        topic
+        for topic in view["topics"]
+        if with_internal or trouble_of(topic) or not is_internal(topic)
     ]
     troubles = "; ".join(problems(view, expected))
     say(f"Needs attention: {troubles}." if troubles else f"All is well: {_whole(view, topics)}.")
@@ -60,9 +62,9 @@ def _controller(view: dict[str, Any]) -> str:
 def _partitions(view: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """All partitions, by name."""
     return {
-        f"{topic['name']}/{one['partition']}": one
+        f"{topic['name']}/{partition['partition']}": partition
         for topic in view["topics"]
-        for one in topic["partitions"]
+        for partition in topic["partitions"]
     }
 
 
@@ -72,7 +74,7 @@ def problems(view: dict[str, Any], expected: Sequence[str] = ()) -> Iterator[str
     known = {node["name"] for node in view["nodes"]}
     absent = [name for name in expected if name not in known]
     silent = [node["name"] for node in view["nodes"] if not node["alive"]]
-    leaderless = [name for name, one in partitions.items() if one["leader"] is None]
+    leaderless = [name for name, partition in partitions.items() if partition["leader"] is None]
     behind = list(filter(is_behind, partitions.values()))
     if silent:
         yield f"{listed(silent)} {'does' if len(silent) == 1 else 'do'} not answer"
@@ -96,13 +98,13 @@ def _whole(view: dict[str, Any], shown: list[dict[str, Any]]) -> str:
 
 def _details(nodes: list[dict[str, Any]]) -> list[str]:
     """The nodes' reports about their clocks, disks and replicas, each sentence once."""
-    found = []
+    details = []
     for node in nodes:
         if node["alive"]:
-            found.append((node["name"], clock_problem(node.get("clock_ahead_ms"))))
+            details.append((node["name"], clock_problem(node.get("clock_ahead_ms"))))
         for shard in node["shards"]:
-            found += [(node["name"], one["why"]) for one in shard.get("damaged", ())]
-    return list(dict.fromkeys(f"{name}: {why}" for name, why in found if why is not None))
+            details += [(node["name"], damage["why"]) for damage in shard.get("damaged", ())]
+    return list(dict.fromkeys(f"{name}: {why}" for name, why in details if why is not None))
 
 
 def _show_nodes(nodes: list[dict[str, Any]]) -> None:
@@ -135,8 +137,8 @@ def _show_leases(view: dict[str, Any]) -> None:
     if view.get("leases"):
         say("")
         rows = [
-            (one["name"], one["holder"], str(one["token"]), f"{one['ends_in_s']:.0f} s")
-            for one in view["leases"]
+            (lease["name"], lease["holder"], str(lease["token"]), f"{lease['ends_in_s']:.0f} s")
+            for lease in view["leases"]
         ]
         show(("lease", "holder", "token", "ends in"), rows)
 

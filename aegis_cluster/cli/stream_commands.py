@@ -46,16 +46,16 @@ def _load(
         return None
     from aegis_cluster.stream import StreamProcessor
 
-    found = load_variable(target, example="metrics:processor")
-    if not isinstance(found, StreamProcessor) and not callable(found):
-        kind = type(found).__name__
+    loaded = load_variable(target, example="metrics:processor")
+    if not isinstance(loaded, StreamProcessor) and not callable(loaded):
+        kind = type(loaded).__name__
         raise click.BadParameter(f"{target} is {kind}, not a StreamProcessor or a function")
 
     def make(engine: StreamingEngine | None) -> StreamProcessor:
-        made = found
+        made = loaded
         if not isinstance(made, StreamProcessor):
             with users_code(target):
-                made = found(engine)
+                made = loaded(engine)
         if not isinstance(made, StreamProcessor):
             raise click.BadParameter(
                 f"{target} returns {type(made).__name__}, not a StreamProcessor"

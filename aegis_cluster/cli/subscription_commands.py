@@ -14,7 +14,7 @@ from aegis_cluster.cli.connection import Found, json_option, on_cluster
 from aegis_cluster.cli.consume import as_json as message_as_json
 from aegis_cluster.cli.explain.findings import are, counted
 from aegis_cluster.cli.lags import LAG_S, total_lags
-from aegis_cluster.cli.start import both_readings, place_option, positions_found
+from aegis_cluster.cli.start import both_readings, positions_output, start_option
 from aegis_cluster.cli.tables import amount, show
 from aegis_cluster.cli.terminal import note, say, write, write_json
 from aegis_cluster.client.subscriptions.notices import limit_in_words
@@ -53,20 +53,27 @@ async def list_command(engine: StreamingEngine, topic: str | None) -> Found:
     """
     limit = min(LAG_S, engine.request_timeout)
 
-    async def lag_of(one: SubscriptionListing) -> Mapping[TopicPartition, int]:
+    async def lag_of(listing: SubscriptionListing) -> Mapping[TopicPartition, int]:
         return (
-            await engine.persistent_subscription(one.topic, one.name).describe(timeout=limit)
+            await engine.persistent_subscription(listing.topic, listing.name).describe(
+                timeout=limit
+            )
         ).lag
 
     listed = await engine.list_subscriptions(topic)
-    lags = await total_lags({f"{one.topic}/{one.name}": lag_of(one) for one in listed})
-    found: list[dict[str, Any]] = [
-        asdict(one) | {"lag": lag} for one, lag in zip(listed, lags, strict=True)
+    lags = await total_lags(
+        {f"{listing.topic}/{listing.name}": lag_of(listing) for listing in listed}
+    )
+    values: list[dict[str, Any]] = [
+        asdict(listing) | {"lag": lag} for listing, lag in zip(listed, lags, strict=True)
     ]
     counts = ("consumers", "lag", "unsettled", "parked")
-    rows = [[one["topic"], one["name"], *(amount(one[name]) for name in counts)] for one in found]
+    rows = [
+        [value["topic"], value["name"], *(amount(value[name]) for name in counts)]
+        for value in values
+    ]
     empty = f"There are no persistent subscriptions{f' of {topic}' if topic else ''}."
-    return found, partial(show, ("topic", "name", *counts), rows, empty=empty)
+    return values, partial(show, ("topic", "name", *counts), rows, empty=empty)
 
 
 @subscription.command()
@@ -80,8 +87,8 @@ async def describe(engine: StreamingEngine, topic: str, name: str) -> Found:
     Example:
       aegis subscription describe orders billing
     """
-    found = await engine.persistent_subscription(topic, name).describe()
-    return _as_json(found), partial(_show, found)
+    state = await engine.persistent_subscription(topic, name).describe()
+    return _as_json(state), partial(_show, state)
 
 
 @subscription.command()
@@ -99,22 +106,26 @@ async def parked(
     Example:
       aegis subscription parked orders billing --count 20
     """
-    one = engine.persistent_subscription(topic, name)
-    found = one._each_parked(count, lambda: engine.deadline(None))
-    await print_parked(found, as_json=as_json)
+    handle = engine.persistent_subscription(topic, name)
+    messages = handle._each_parked(count, lambda: engine.deadline(None))
+    await print_parked(messages, as_json=as_json)
 
 
-async def print_parked(found: AsyncIterator[ParkedMessage], *, as_json: bool) -> None:
+async def print_parked(messages: AsyncIterator[ParkedMessage], *, as_json: bool) -> None:
     """Print each as it comes: there may be a hundred thousand. JSON is one list."""
     count = 0
-    async for one in found:
+    async for parked in messages:
         if as_json:
-            write_json(_parked_as_json(one), before=", " if count else "[", end="")
+            write_json(_parked_as_json(parked), before=", " if count else "[", end="")
         else:
             if not count:
                 say(_PARKED_ROW.format("partition", "offset", "deliveries", "reason"))
-            say(_PARKED_ROW.format(one.partition, one.offset, one.delivery_count, one.reason))
-            text = one.message and message_as_json(one.message, is_exact=False)
+            say(
+                _PARKED_ROW.format(
+                    parked.partition, parked.offset, parked.delivery_count, parked.reason
+                )
+            )
+            text = parked.message and message_as_json(parked.message, is_exact=False)
             say(f"  {text or 'no longer kept'}")
         count += 1
     if as_json:
@@ -123,17 +134,17 @@ async def print_parked(found: AsyncIterator[ParkedMessage], *, as_json: bool) ->
         note("No message is parked.")
 
 
-def _places(
+def _parse_offsets(
     _context: click.Context, _option: click.Parameter, texts: tuple[str, ...]
 ) -> list[tuple[int, int]]:
     """Partitions and offsets, in order and each once."""
-    found = set()
+    offsets = set()
     for text in texts:
         partition, _, offset = text.partition("/")
         if not (partition.isdecimal() and offset.isdecimal()):
             raise click.BadParameter(f"{text!r} is not PARTITION/OFFSET, such as 0/1234.")
-        found.add((int(partition), int(offset)))
-    return sorted(found)
+        offsets.add((int(partition), int(offset)))
+    return sorted(offsets)
 
 
 @subscription.command()
@@ -141,15 +152,15 @@ def _places(
 @click.argument("name")
 @click.option(
     "--message",
-    "places",
+    "offsets",
     multiple=True,
-    callback=_places,
+    callback=_parse_offsets,
     metavar="PARTITION/OFFSET",
     help="Only this message; may be repeated.  [default: all]",
 )
 @on_cluster()
 async def replay(
-    engine: StreamingEngine, topic: str, name: str, places: list[tuple[int, int]]
+    engine: StreamingEngine, topic: str, name: str, offsets: list[tuple[int, int]]
 ) -> Found:
     """Deliver parked messages of the subscription NAME of TOPIC again.
 
@@ -158,24 +169,24 @@ async def replay(
       aegis subscription replay orders billing
       aegis subscription replay orders billing --message 0/1234
     """
-    one = engine.persistent_subscription(topic, name)
-    found = []
-    for partition, offset in places:
-        parked = await one._parked_at(partition, offset, engine.deadline(None))
+    handle = engine.persistent_subscription(topic, name)
+    outcomes = []
+    for partition, offset in offsets:
+        parked = await handle._parked_at(partition, offset, engine.deadline(None))
         if parked is None:
-            place = f"{partition}/{offset}"
-            raise click.ClickException(f"{place} is not parked; nothing was replayed.")
-        found.append(parked)
-    count = await (one.replay_parked(found) if found else one.replay_parked())
+            label = f"{partition}/{offset}"
+            raise click.ClickException(f"{label} is not parked; nothing was replayed.")
+        outcomes.append(parked)
+    count = await (handle.replay_parked(outcomes) if outcomes else handle.replay_parked())
     return {"replayed": count}, f"replayed {count}"
 
 
 @subscription.command()
 @click.argument("topic")
 @click.argument("name")
-@place_option
+@start_option
 @on_cluster()
-async def reset(engine: StreamingEngine, topic: str, name: str, place: Offset) -> Found:
+async def reset(engine: StreamingEngine, topic: str, name: str, start: Offset) -> Found:
     """Restart the subscription NAME of TOPIC from another place; it must have no consumers.
 
     Delivery counts start again at 0, and the list of parked messages is emptied.
@@ -185,8 +196,8 @@ async def reset(engine: StreamingEngine, topic: str, name: str, place: Offset) -
       aegis subscription reset orders billing --to earliest
       aegis subscription reset orders billing --to 2026-01-31T12:00:00Z
     """
-    with both_readings(place):
-        return positions_found(await engine.persistent_subscription(topic, name).reset(place))
+    with both_readings(start):
+        return positions_output(await engine.persistent_subscription(topic, name).reset(start))
 
 
 @subscription.command()
@@ -204,8 +215,8 @@ async def delete(engine: StreamingEngine, topic: str, name: str) -> Found:
     return {"deleted": name}, f"deleted {name}"
 
 
-def _show(found: SubscriptionDescription) -> None:
-    config = found.config
+def _show(state: SubscriptionDescription) -> None:
+    config = state.config
     turn = (
         "All messages of a key go to one consumer"
         if config.strategy == "pinned"
@@ -220,61 +231,66 @@ def _show(found: SubscriptionDescription) -> None:
         tries = f" comes again; after {config.max_deliveries} deliveries it"
         again += f"{tries if config.max_deliveries > 1 else ''} {then}."
     counts = (
-        (found.held, "with consumers"),
-        (found.delayed, "put off by nack"),
-        (found.to_bury, "on the way to the dead letters"),
-        (found.parked, "parked"),
+        (state.held, "with consumers"),
+        (state.delayed, "put off by nack"),
+        (state.to_bury, "on the way to the dead letters"),
+        (state.parked, "parked"),
     )
-    lag = sum(found.lag.values())
+    lag = sum(state.lag.values())
     some = "".join(f"; {count:,} {are(count)} {where}" for count, where in counts if count)
     say(
-        f"{found.name} of {found.topic}, coordinator {found.coordinator}",
+        f"{state.name} of {state.topic}, coordinator {state.coordinator}",
         f"{turn}{order}.",
         again,
         f"{counted(lag, 'message')} {are(lag)} not done{some}.",
     )
-    if found.lost:
-        say(f"Lost to retention: {counted(found.lost, 'message')}, {found.skipped:,} skipped.")
-    say(*(limit_in_words(name)[0] for name in found.limits), "")
+    if state.lost:
+        say(f"Lost to retention: {counted(state.lost, 'message')}, {state.skipped:,} skipped.")
+    say(*(limit_in_words(name)[0] for name in state.limits), "")
     consumers = [
-        (one.name[:8], one.client, str(one.holds), ", ".join(map(str, one.scouts)) or "-")
-        for one in found.consumers
+        (
+            consumer.name[:8],
+            consumer.client,
+            str(consumer.holds),
+            ", ".join(map(str, consumer.scouts)) or "-",
+        )
+        for consumer in state.consumers
     ]
     show(("consumer", "client", "holds", "reads ahead in"), consumers)
     rows = [
-        (str(place.partition), str(position), amount(found.lag.get(place)))
-        for place, position in found.positions.items()
+        (str(partition.partition), str(position), amount(state.lag.get(partition)))
+        for partition, position in state.positions.items()
     ]
     show(("partition", "position", "lag"), rows)
 
 
-def _as_json(found: SubscriptionDescription) -> dict[str, Any]:
-    config = found.config
+def _as_json(state: SubscriptionDescription) -> dict[str, Any]:
+    config = state.config
     counts = ("unsettled", "held", "delayed", "to_bury", "parked", "lost", "skipped", "limits")
     return {
-        "topic": found.topic,
-        "name": found.name,
+        "topic": state.topic,
+        "name": state.name,
         "ack_timeout": config.ack_timeout,
         "max_deliveries": config.max_deliveries,
         "dead_letter": config.dead_letter,
         "strategy": str(config.strategy),
         "ordered": config.ordered,
-        "coordinator": found.coordinator,
+        "coordinator": state.coordinator,
         "partitions": [
-            {"partition": place.partition, "position": at, "lag": found.lag.get(place)}
-            for place, at in found.positions.items()
+            {"partition": partition.partition, "position": at, "lag": state.lag.get(partition)}
+            for partition, at in state.positions.items()
         ],
-        **{name: getattr(found, name) for name in counts},
-        "consumers": [asdict(one) for one in found.consumers],
+        **{name: getattr(state, name) for name in counts},
+        "consumers": [asdict(consumer) for consumer in state.consumers],
     }
 
 
-def _parked_as_json(one: ParkedMessage) -> dict[str, Any]:
+def _parked_as_json(parked: ParkedMessage) -> dict[str, Any]:
     return {
-        "partition": one.partition,
-        "offset": one.offset,
-        "delivery_count": one.delivery_count,
-        "reason": one.reason,
-        "parked_at": one.parked_at.isoformat(),
-        "message": None if one.message is None else json.loads(message_as_json(one.message)),
+        "partition": parked.partition,
+        "offset": parked.offset,
+        "delivery_count": parked.delivery_count,
+        "reason": parked.reason,
+        "parked_at": parked.parked_at.isoformat(),
+        "message": None if parked.message is None else json.loads(message_as_json(parked.message)),
     }

@@ -39,20 +39,20 @@ _SIMILAR: Final = 0.7
 
 def meant(word: str, context: click.Context) -> list[str]:
     """What to type instead of a word that the command of this context does not know."""
-    options = [name for one in context.command.get_params(context) for name in one.opts]
+    options = [name for parameter in context.command.get_params(context) for name in parameter.opts]
     commands = list(getattr(context.command, "commands", ()))
     known = [*commands, *(name for name in options if name.startswith("--"))]
     same = [other for words in _SAME if word in words for other in words]
-    if found := [name for name in known if name in same]:
-        return found
+    if matches := [name for name in known if name in same]:
+        return matches
     if context.parent is None:
         inner = list(_inner_commands(context))
         for words in ([word], same):
-            if found := [f"aegis {group} {name}" for group, name in inner if name in words]:
-                return found
+            if matches := [f"aegis {group} {name}" for group, name in inner if name in words]:
+                return matches
     # Dashes would make all short options look alike.
     bare = {name.lstrip("-"): name for name in reversed(known)}
-    return [bare[one] for one in get_close_matches(word.lstrip("-"), bare, cutoff=_SIMILAR)]
+    return [bare[match] for match in get_close_matches(word.lstrip("-"), bare, cutoff=_SIMILAR)]
 
 
 def _inner_commands(context: click.Context) -> Iterator[tuple[str, str]]:

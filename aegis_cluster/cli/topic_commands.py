@@ -114,7 +114,7 @@ async def list_command(engine: StreamingEngine, with_internal: bool) -> Found:
     if click.get_current_context().params["as_json"]:
         return names, []
     topics = await _reported(engine)
-    shown = [one for one in topics if with_internal or not is_internal(one)]
+    shown = [topic for topic in topics if with_internal or not is_internal(topic)]
 
     def show() -> None:
         show_topics(shown, empty="There are no topics; `aegis topic create NAME` creates one.")
@@ -143,16 +143,16 @@ async def describe(engine: StreamingEngine, name: str) -> Found:
     # exists; this answer can.
     settings = (await engine.describe_topic(name)).settings
     topics = (await status_now())["topics"]
-    found = next((one for one in topics if one["name"] == name), None)
-    if found is None:
+    described = next((topic for topic in topics if topic["name"] == name), None)
+    if described is None:
         raise NotReady(f"The nodes have not reported yet where {name} is; try again in a moment.")
 
     def show() -> None:
         words = ", ".join(f"{key} {value}" for key, value in settings_in_words(settings).items())
         say(f"{name}: {words}", "")
-        show_partitions([found], with_names=False)
+        show_partitions([described], with_names=False)
 
-    return {**found, "settings": asdict(settings)}, show
+    return {**described, "settings": asdict(settings)}, show
 
 
 @topic.command()

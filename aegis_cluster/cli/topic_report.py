@@ -49,10 +49,10 @@ def is_behind(partition: Partition) -> bool:
 
 def trouble_of(topic: Topic) -> str:
     """What is wrong with the partitions of a topic; empty if nothing is."""
-    leaderless = sum(one["leader"] is None for one in topic["partitions"])
+    leaderless = sum(partition["leader"] is None for partition in topic["partitions"])
     behind = sum(map(is_behind, topic["partitions"]))
-    found = ((leaderless, "without leader"), (behind, "out of sync"))
-    return ", ".join(f"{count} {what}" for count, what in found if count)
+    counts = ((leaderless, "without leader"), (behind, "out of sync"))
+    return ", ".join(f"{count} {what}" for count, what in counts if count)
 
 
 def note_hidden(count: int) -> None:
@@ -67,7 +67,7 @@ def show_topics(topics: Sequence[Topic], *, empty: str = "") -> None:
         (
             topic["name"],
             str(len(topic["partitions"])),
-            str(max((len(one["replicas"]) for one in topic["partitions"]), default=0)),
+            str(max((len(partition["replicas"]) for partition in topic["partitions"]), default=0)),
             _messages(topic),
             size(_total(topic, "bytes")),
             Red(trouble_of(topic)) or "in sync",
@@ -79,7 +79,7 @@ def show_topics(topics: Sequence[Topic], *, empty: str = "") -> None:
 
 def _total(topic: Topic, field: str) -> int | None:
     """The sum over all partitions; None if one has not reported."""
-    values = [one.get(field) for one in topic["partitions"]]
+    values = [partition.get(field) for partition in topic["partitions"]]
     return None if None in values else sum(values)
 
 
@@ -96,15 +96,17 @@ def show_partitions(topics: Sequence[Topic], *, with_names: bool = True) -> None
     """Print a row for each partition. with_names: with that of its topic."""
     rows = []
     for topic in topics:
-        for one in topic["partitions"]:
-            held = f"{len(one['in_sync'])} of {len(one['replicas'])}"
+        for partition in topic["partitions"]:
+            held = f"{len(partition['in_sync'])} of {len(partition['replicas'])}"
             row = (
-                f"{topic['name']}/{one['partition']}" if with_names else str(one["partition"]),
-                one["leader"] or Red("none"),
-                " ".join(sorted(name or "?" for name in one["replicas"])),
-                Red(held) if one["leader"] is None or is_behind(one) else held,
-                offsets(one["log_start"], one["high_watermark"]),
-                size(one.get("bytes")),
+                f"{topic['name']}/{partition['partition']}"
+                if with_names
+                else str(partition["partition"]),
+                partition["leader"] or Red("none"),
+                " ".join(sorted(name or "?" for name in partition["replicas"])),
+                Red(held) if partition["leader"] is None or is_behind(partition) else held,
+                offsets(partition["log_start"], partition["high_watermark"]),
+                size(partition.get("bytes")),
             )
             rows.append(row)
     show(("partition", "leader", "replicas", "in sync", "offsets", "size"), rows)

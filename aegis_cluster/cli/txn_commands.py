@@ -34,16 +34,28 @@ async def list_command(engine: StreamingEngine, only_open: bool) -> Found:
       aegis txn list
       aegis txn list --open --json
     """
-    found = await engine.list_transactions()
+    transactions = await engine.list_transactions()
     if only_open:
-        found = [one for one in found if one.state != "idle"]
+        transactions = [transaction for transaction in transactions if transaction.state != "idle"]
     rows = []
-    for one in found:
-        since = seconds(round(one.open_seconds * 1000)) if one.state != "idle" else "-"
-        rows.append((one.transactional_id, one.state, since, str(one.partitions), one.client))
+    for transaction in transactions:
+        since = (
+            seconds(round(transaction.open_seconds * 1000)) if transaction.state != "idle" else "-"
+        )
+        rows.append(
+            (
+                transaction.transactional_id,
+                transaction.state,
+                since,
+                str(transaction.partitions),
+                transaction.client,
+            )
+        )
     columns = ("transactional id", "state", "open for", "partitions", "client")
     empty = "No transaction is open." if only_open else "There are no transactional ids."
-    return [asdict(one) for one in found], partial(show, columns, rows, empty=empty)
+    return [asdict(transaction) for transaction in transactions], partial(
+        show, columns, rows, empty=empty
+    )
 
 
 @txn.command()
@@ -56,8 +68,8 @@ async def describe(engine: StreamingEngine, transactional_id: str) -> Found:
     Example:
       aegis txn describe billing-1
     """
-    found = await engine.describe_transaction(transactional_id)
-    return asdict(found), partial(_show, found)
+    described = await engine.describe_transaction(transactional_id)
+    return asdict(described), partial(_show, described)
 
 
 @txn.command()
@@ -74,25 +86,25 @@ async def abort(engine: StreamingEngine, transactional_id: str) -> Found:
       aegis txn abort billing-1
     """
     await engine.abort_transaction(transactional_id)
-    found = {"transactional_id": transactional_id, "aborted": True}
-    return found, f"The transaction of {transactional_id} is aborted."
+    result = {"transactional_id": transactional_id, "aborted": True}
+    return result, f"The transaction of {transactional_id} is aborted."
 
 
-def _show(found: TransactionDescription) -> None:
+def _show(described: TransactionDescription) -> None:
     say(
-        f"{found.transactional_id}: {found.state}, producer {found.producer_id}, epoch"
-        f" {found.epoch}, client {found.client}, coordinator node {found.coordinator}"
+        f"{described.transactional_id}: {described.state}, producer {described.producer_id}, epoch"
+        f" {described.epoch}, client {described.client}, coordinator node {described.coordinator}"
     )
-    if found.partitions:
+    if described.partitions:
         say(
-            f"open for {seconds(round(found.open_seconds * 1000))} of at most"
-            f" {seconds(round(found.timeout_seconds * 1000))}, with"
-            f" {', '.join(map(str, found.partitions))}"
+            f"open for {seconds(round(described.open_seconds * 1000))} of at most"
+            f" {seconds(round(described.timeout_seconds * 1000))}, with"
+            f" {', '.join(map(str, described.partitions))}"
         )
-    if found.waiting:
-        say(f"decided, but not yet applied in {', '.join(map(str, found.waiting))}")
+    if described.waiting:
+        say(f"decided, but not yet applied in {', '.join(map(str, described.waiting))}")
     rows = []
-    for one in found.outcomes:
-        how = "committed" if one.committed else "aborted"
-        rows.append((one.decided_at.isoformat(timespec="milliseconds"), how, one.reason))
+    for outcome in described.outcomes:
+        how = "committed" if outcome.committed else "aborted"
+        rows.append((outcome.decided_at.isoformat(timespec="milliseconds"), how, outcome.reason))
     show(("ended", "how", "why"), rows)

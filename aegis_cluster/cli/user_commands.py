@@ -104,6 +104,6 @@ async def list_command(engine: StreamingEngine) -> Found:
     Example:
       aegis user list
     """
-    found = await engine.cluster.users(None, engine.deadline(None))
+    users = await engine.cluster.users(None, engine.deadline(None))
     empty = functools.partial(note, "There are no users; `aegis user add NAME` adds one.")
-    return [{"user": one.name} for one in found], [one.name for one in found] or empty
+    return [{"user": user.name} for user in users], [user.name for user in users] or empty

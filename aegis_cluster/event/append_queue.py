@@ -134,7 +134,7 @@ class AppendQueue:
         """Give up the appends whose deadlines have passed."""
         shard, earliest = self._shards[address], math.inf
         now = max(self._cluster.now(), shard.alarm_at)  # a timer may be a little early
-        sent = [item for one in shard.in_flight for group in one.groups for item in group]
+        sent = [item for request in shard.in_flight for group in request.groups for item in group]
         for item in sent + shard.waiting:
             if item.future.done():
                 continue
@@ -157,8 +157,8 @@ class AppendQueue:
         """Send what waits for a shard, unless it has enough to do."""
         shard = self._shards[address]
         shard.is_due = False
-        shard.in_flight = [one for one in shard.in_flight if not one.is_over]
-        in_flight = [group for one in shard.in_flight for group in one.groups]
+        shard.in_flight = [request for request in shard.in_flight if not request.is_over]
+        in_flight = [group for request in shard.in_flight for group in request.groups]
         if shard.is_connecting or sum(map(len, in_flight)) >= IN_FLIGHT:
             return
         shared = [group for group in in_flight if len(group) > 1]
@@ -219,7 +219,7 @@ class AppendQueue:
     ) -> None:
         """Give each append its result, or the error of the whole request."""
         shard, again = self._shards[address], []
-        shard.in_flight = [one for one in shard.in_flight if one is not request]
+        shard.in_flight = [other for other in shard.in_flight if other is not request]
         for slot, group in enumerate(request.groups):
             if isinstance(outcome, AegisError):
                 _fail(group, outcome)
@@ -272,7 +272,7 @@ def grouped(waiting: Sequence[Item], held: set[str]) -> tuple[list[list[Item]], 
 
 
 def _fits(group: list[Item], item: Item) -> bool:
-    size = item.size + sum([one.size for one in group])
+    size = item.size + sum([other.size for other in group])
     return len(group) < SHARED_APPENDS and size <= SHARED_BYTES
 
 
@@ -313,22 +313,26 @@ def _requests(groups: list[list[Item]]) -> Iterator[list[list[Item]]]:
 
 def _names_bytes(item: Item) -> int:
     """The most bytes that the names and ids of an append take. A character has up to four."""
-    return sum([NAME_BYTES + 4 * len(one.stream) + len(one.ids) for one in item.append.streams])
+    return sum([NAME_BYTES + 4 * len(part.stream) + len(part.ids) for part in item.append.streams])
 
 
-def _settle(group: list[Item], found: Appended) -> None:
+def _settle(group: list[Item], appended: Appended) -> None:
     """Give each append its part of the result."""
-    for place, item in enumerate(group):
+    for index, item in enumerate(group):
         if item.future.done():
             continue
         if len(group) > 1:
-            some = slice(place, place + 1)
+            some = slice(index, index + 1)
             own = Appended(
-                found.code, found.offsets[some], found.time_ms, found.versions[some], found.known
+                appended.code,
+                appended.offsets[some],
+                appended.time_ms,
+                appended.versions[some],
+                appended.known,
             )
             item.future.set_result(own)
         else:
-            item.future.set_result(found)
+            item.future.set_result(appended)
 
 
 def _fail(group: list[Item], error: AegisError) -> None:

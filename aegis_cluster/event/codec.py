@@ -198,12 +198,12 @@ def events_of(
     placed = decode_annotation(batch.annotation)
     offsets, times, values, headers = batch.offsets, batch.timestamps, batch.values, batch.headers
     offset = batch.base_offset
-    for one in placed:
-        count = one.count
-        if wanted is None or wanted(one.stream):
+    for span in placed:
+        count = span.count
+        if wanted is None or wanted(span.stream):
             # The batch may begin in the middle of an append, because reading started there.
             row = bisect_left(offsets, offset)
-            stream, first = one.stream, one.first - offset
+            stream, first = span.stream, span.first - offset
             while row < len(offsets) and (at := offsets[row]) < offset + count:
                 events.append(
                     _made(
@@ -217,7 +217,7 @@ def events_of(
 
 
 def _json(data: bytes) -> dict[str, Any]:
-    found = json.loads(data)
-    if not isinstance(found, dict):
+    value = json.loads(data)
+    if not isinstance(value, dict):
         raise TypeError("its metadata is not a mapping")
-    return found
+    return value

@@ -176,7 +176,7 @@ class EventConsumer:
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) or is_passing(error):
                 unreadable = None
-            self.subscription._put_back(one for one in messages if one is not unreadable)
+            self.subscription._put_back(other for other in messages if other is not unreadable)
             if not is_passing(error):
                 raise
             await asyncio.sleep(AGAIN_S)

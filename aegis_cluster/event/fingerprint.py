@@ -35,7 +35,7 @@ def _parts(value: Any, seen: list[Any], depth: int) -> Iterator[str]:
     yield type(value).__qualname__
     if isinstance(value, _PLAIN):
         yield repr(value)
-    elif depth < _DEEP and not any(value is one for one in seen):
+    elif depth < _DEEP and not any(value is outer for outer in seen):
         seen.append(value)
         for part in _inside(value):
             yield from _parts(part, seen, depth + 1)
@@ -70,5 +70,5 @@ def _used(function: FunctionType) -> dict[str, Any]:
     waiting, names = [function.__code__], set[str]()
     for code in waiting:
         names.update(code.co_names)
-        waiting += [one for one in code.co_consts if isinstance(one, CodeType)]
+        waiting += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
     return {name: function.__globals__[name] for name in names & function.__globals__.keys()}

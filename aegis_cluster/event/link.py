@@ -56,7 +56,7 @@ READ_BYTES: Final = 1 * MIB
 """The size of the frames in one reply."""
 
 
-class Placed(NamedTuple):
+class Written(NamedTuple):
     """The result of an append. streams: for each stream, the first and last version, and the offset
     of the first event. known: whether all events were stored before."""
 
@@ -90,7 +90,7 @@ class EventLink:
         deadline: float,
         *,
         transactional_id: str | None = None,
-    ) -> Placed:
+    ) -> Written:
         """Append events to streams of one partition, all of them or none.
 
         rows: see `StreamAppend`. records: one for each event, or their batch. size: about that of
@@ -99,11 +99,11 @@ class EventLink:
         `OutcomeUnknown`.
         """
 
-        async def ask(leader: ShardAddress, log: LogId, until: float) -> Placed:
+        async def ask(leader: ShardAddress, log: LogId, until: float) -> Written:
             append = Append(log, tuple(starmap(StreamAppend, rows)), transactional_id)
-            found = await self._appends.submit(leader, append, records, size, until)
-            streams = zip(found.versions, found.offsets, strict=True)
-            return Placed([(*versions, offset) for versions, offset in streams], found.known)
+            appended = await self._appends.submit(leader, append, records, size, until)
+            streams = zip(appended.versions, appended.offsets, strict=True)
+            return Written([(*versions, offset) for versions, offset in streams], appended.known)
 
         return await self._ask_leader(partition, ask, deadline, is_question=False)
 
@@ -141,8 +141,8 @@ class EventLink:
             leader: ShardAddress, log: LogId, until: float
         ) -> tuple[list[RecordColumns], int]:
             item = FetchItem(log, RecordOffset(offset), bytes_max)
-            found, frames = await fetch_once(self._cluster, leader, item, until, wait_ms=wait_ms)
-            return _batches(frames, offset, found)
+            fetched, frames = await fetch_once(self._cluster, leader, item, until, wait_ms=wait_ms)
+            return _batches(frames, offset, fetched)
 
         with suppress(OffsetOutOfRange):
             while True:
@@ -201,10 +201,10 @@ def _page_from(
     if backwards:
         records.sort(reverse=True, key=_version)
         high = head.last if start is None else start
-        records = [one for one in records if head.before <= one[0] <= high]
+        records = [numbered for numbered in records if head.before <= numbered[0] <= high]
     else:
         low = max(head.before, start or 0)
-        records = [one for one in records if one[0] >= low]
+        records = [numbered for numbered in records if numbered[0] >= low]
         if limit and following is None and not head.deleted and low + limit <= head.last:
             following = low + limit  # some of the requested events may be too old or deleted
     if limit is not None and len(records) >= limit:
@@ -214,7 +214,7 @@ def _page_from(
 
 def _batches(frames: bytes, offset: int, result: FetchResult) -> tuple[list[RecordColumns], int]:
     """The visible batches in these frames from an offset on, and the offset after the frames."""
-    found, start = [], offset
+    batches, start = [], offset
     for position, header in iter_frames(frames):
         if header.kind is not FrameKind.DATA:
             continue
@@ -229,25 +229,25 @@ def _batches(frames: bytes, offset: int, result: FetchResult) -> tuple[list[Reco
         batch.annotation = bytes(frame_annotation(frames, header, position))
         batch.base_offset = described.base_offset
         if len(batch) and batch.last_offset >= start:
-            found.append(batch)
-    return found, offset
+            batches.append(batch)
+    return batches, offset
 
 
-def _version(one: tuple[int, Record]) -> int:
-    return one[0]
+def _version(numbered: tuple[int, Record]) -> int:
+    return numbered[0]
 
 
 def _by_offset(frames: bytes) -> tuple[dict[int, Record], set[int]]:
     """The records in these frames, and the offsets of records that were hidden and then removed."""
-    found: dict[int, Record] = {}
+    by_offset: dict[int, Record] = {}
     scavenged: set[int] = set()
     for position, header in iter_frames(frames):
         if header.kind is FrameKind.DATA:
             payload = frame_payload(frames, header, position)
             records = decode_columns(payload).records()
-            found.update((record.offset, record) for record in records)
+            by_offset.update((record.offset, record) for record in records)
             if header.is_rewritten:
                 batch = batch_header(payload)
                 first = batch.base_offset
                 scavenged.update(range(first, first + batch.last_offset_delta + 1))
-    return found, scavenged.difference(found)
+    return by_offset, scavenged.difference(by_offset)

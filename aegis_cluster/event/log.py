@@ -180,8 +180,8 @@ class EventLog:
     async def ends(self) -> dict[int, int]:
         """The offset after the newest event of each partition."""
         info = await self.info()
-        found = await list_offsets(self._engine.cluster, info.name, self._engine.deadline(None))
-        return {partition: offsets.last_stable_offset for partition, offsets in found.items()}
+        bounds = await list_offsets(self._engine.cluster, info.name, self._engine.deadline(None))
+        return {partition: offsets.last_stable_offset for partition, offsets in bounds.items()}
 
     async def end_of(self, partition: int) -> int:
         """The offset after the newest event of a partition."""

@@ -93,16 +93,16 @@ class Event:
     @property
     def event_id(self) -> uuid.UUID:
         """The UUID of the event, by which a repeated append is recognised."""
-        found = self._id
-        if type(found) is bytes:  # created on request, because few programs use it
-            found = self._id = uuid.UUID(bytes=found)
-        return found  # type: ignore[return-value]  # narrowed by its type above
+        event_id = self._id
+        if type(event_id) is bytes:  # created on request, because few programs use it
+            event_id = self._id = uuid.UUID(bytes=event_id)
+        return event_id  # type: ignore[return-value]  # narrowed by its type above
 
     @property
     def id_bytes(self) -> bytes:
         """The sixteen bytes of `event_id`."""
-        found = self._id
-        return found if isinstance(found, bytes) else found.bytes
+        event_id = self._id
+        return event_id if isinstance(event_id, bytes) else event_id.bytes
 
     @property
     def timestamp(self) -> datetime | None:
@@ -145,8 +145,8 @@ class Event:
         )  # fmt: skip
 
     def __repr__(self) -> str:
-        place = "" if self.version is None else f", {self.aggregate_id!r} version {self.version}"
-        return f"Event({self.event_type!r}, {self.data!r}{place})"
+        where = "" if self.version is None else f", {self.aggregate_id!r} version {self.version}"
+        return f"Event({self.event_type!r}, {self.data!r}{where})"
 
 
 def _new_id() -> bytes:

@@ -232,13 +232,13 @@ class ProjectionRunner:
         projection, so that these events are not the next ones."""
         while True:
             begin = events.position
-            found = await events.poll(EVENTS_PER_COMMIT)
-            if not await self._apply_as_allowed(found, begin, events.position):
+            polled = await events.poll(EVENTS_PER_COMMIT)
+            if not await self._apply_as_allowed(polled, begin, events.position):
                 return False
             self._report(progress, ends)
             self._news.set()
             self._news = asyncio.Event()
-            if not found:
+            if not polled:
                 return True
 
     async def _apply_as_allowed(self, events: list[Event], begin: Position, end: Position) -> bool:
@@ -286,10 +286,10 @@ class ProjectionRunner:
 
     def _take_up(self) -> bool:
         """Read the position of this revision of the projection; False if there is none."""
-        found = self._target.progress(self._projection.name)
-        if found is None or found[0] != self._projection.revision:
+        progress = self._target.progress(self._projection.name)
+        if progress is None or progress[0] != self._projection.revision:
             return False
-        self._position = Position.parse(found[1])
+        self._position = Position.parse(progress[1])
         return True
 
     def _begin(self, *, force: bool = False) -> None:

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.subscriptions.persistent import PersistentConfig
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.event.link import Placed
+    from aegis_cluster.event.link import Written
     from aegis_cluster.event.log import Upcaster
     from aegis_cluster.event.subjects import SubjectKeys
     from aegis_cluster.wire.batch import Row
@@ -137,8 +137,8 @@ class EventStore(EventLog):
         rows = [(stream, expected, ids_of(stream, listed), None)]
         records = to_rows(stream, listed, self._keys)
         size = checked_size(records, info)
-        placed = await self._events.append(partition, rows, records, size, deadline)
-        first, last, offset = placed.streams[0]
+        written = await self._events.append(partition, rows, records, size, deadline)
+        first, last, offset = written.streams[0]
         return Appended(stream, first, last, partition, offset)
 
     async def append_many(
@@ -173,14 +173,14 @@ class EventStore(EventLog):
             partition: self._part(some, chosen, expected, info)
             for partition, some in by_partition.items()
         }
-        placed = await self._append_parts(parts, deadline)
-        found = {}
-        for partition, done in placed.items():
+        written = await self._append_parts(parts, deadline)
+        results = {}
+        for partition, done in written.items():
             streams = [name for name in by_partition[partition] if name in chosen]
-            for name, place in zip(streams, done.streams, strict=False):
-                first, last, offset = place
-                found[name] = Appended(name, first, last, partition, offset)
-        return {name: found[name] for name in chosen}
+            for name, span in zip(streams, done.streams, strict=False):
+                first, last, offset = span
+                results[name] = Appended(name, first, last, partition, offset)
+        return {name: results[name] for name in chosen}
 
     def _part(
         self,
@@ -212,12 +212,12 @@ class EventStore(EventLog):
 
     async def _append_parts(
         self, parts: Mapping[int, Part], deadline: float
-    ) -> Mapping[int, Placed]:
+    ) -> Mapping[int, Written]:
         if len(parts) > 1:
             return await self._transactions.append(parts, deadline)
         ((partition, part),) = parts.items()
-        placed = await self._events.append(partition, part.rows, part.records, part.size, deadline)
-        return {partition: placed}
+        written = await self._events.append(partition, part.rows, part.records, part.size, deadline)
+        return {partition: written}
 
     @cached_property
     def _transactions(self) -> EventTransactions:
@@ -351,8 +351,8 @@ class EventStore(EventLog):
         arguments.subclass(kind, AggregateRoot, "kind")
         check_stream(stream)
         deadline = self._engine.deadline(timeout)
-        found = await self._snapshot_of(kind, stream, deadline)
-        if found is not None and not found.is_current:
+        snapshot = await self._snapshot_of(kind, stream, deadline)
+        if snapshot is not None and not snapshot.is_current:
             events = await self.load(stream, timeout=timeout)
             if events and events[0].version == 0:
                 return kind.from_events(events)
@@ -360,12 +360,12 @@ class EventStore(EventLog):
                 "A snapshot of %r was taken with other attributes or upcasters. It is used all the"
                 " same because the first events of the stream are hidden.", stream,
             )  # fmt: skip
-        if found is not None:
-            version = found.version
+        if snapshot is not None:
+            version = snapshot.version
             page = await self._page(stream, version + 1, deadline)
             if page.head.before - 1 <= version <= page.head.last and not page.head.deleted:
                 aggregate = kind()
-                aggregate.restore(found.state)
+                aggregate.restore(snapshot.state)
                 aggregate.version = version
                 rest = await self.load(stream, from_version=version + 1, timeout=timeout)
                 return aggregate.replay(rest)
@@ -464,10 +464,10 @@ class EventStore(EventLog):
             if (data.get("kind"), data.get("revision")) != (kind.__name__, kind.snapshot_revision):
                 continue
             state = unpacked(b64decode(data["state"])) if is_packed else data["state"]
-            found = _Snapshot(data["version"], state, data.get("made_from") == made_from)
-            if found.is_current:
-                return found
-            newest = newest or found
+            snapshot = _Snapshot(data["version"], state, data.get("made_from") == made_from)
+            if snapshot.is_current:
+                return snapshot
+            newest = newest or snapshot
         return newest
 
 
@@ -489,8 +489,8 @@ def _age_ms(value: object) -> int | None:
     if value is None:
         return None
     try:
-        if (found := parse_duration(value)) > 0:
-            return found
+        if (age_ms := parse_duration(value)) > 0:
+            return age_ms
     except ValueError:
         pass
     raise Misuse(f"max_age = {value!r}: write a duration such as '30d'.")
@@ -500,8 +500,8 @@ def _events(stream: str, events: Any) -> list[Event]:
     listed: list[Event] = [events] if isinstance(events, Event) else events
     if type(listed) is not list or set(map(type, listed)) != {Event}:
         what = f"What is appended to {stream!r}"
-        found = arguments.many(listed, what, "give events")
-        listed = [arguments.instance(one, Event, what, "give events") for one in found]
+        given = arguments.many(listed, what, "give events")
+        listed = [arguments.instance(event, Event, what, "give events") for event in given]
     if not listed:
         raise Misuse(f"An append to {stream!r} needs at least one event.")
     if len(listed) > EVENTS_PER_APPEND_MAX:

@@ -191,14 +191,14 @@ class EventSubscription:
         return self._take(max_events)
 
     def _take(self, count: int) -> list[Event]:
-        found: list[Event] = []
+        events: list[Event] = []
         while True:
-            more = list(islice(self._ready, count - len(found)))
+            more = list(islice(self._ready, count - len(events)))
             if more:
-                found += more
+                events += more
                 self._offsets[self._partition] = more[-1].offset + 1  # type: ignore[operator]
-            if len(found) >= count or not self._ahead:
-                return found
+            if len(events) >= count or not self._ahead:
+                return events
             self._go_on()
 
     async def _more(self, until: float | None) -> bool:
@@ -286,7 +286,7 @@ class EventSubscription:
             after = begin.get(partitions[0], 0)  # more than 0 after an error
             async for piece in self._stream_so_far(name, partitions[0]):
                 if piece.end > after or not after:
-                    events = [one for one in piece.events if (one.offset or 0) >= after]
+                    events = [event for event in piece.events if (event.offset or 0) >= after]
                     yield piece._replace(events=events)
                     begin[piece.partition] = piece.end
         async for piece in self._follow(info, {p: begin.get(p, 0) for p in partitions}):
@@ -332,55 +332,55 @@ class EventSubscription:
                 left = {p for p in begin if begin[p] < self._ends[p]}
             while left and not self._closed:
                 try:
-                    found = await fetcher.next_batches(None)
+                    fetched = await fetcher.next_batches(None)
                 except OffsetOutOfRange as error:
-                    place = fetcher.failure_of
-                    if place is None or fetcher.positions[place] > 0:
+                    source = fetcher.failure_of
+                    if source is None or fetcher.positions[source] > 0:
                         raise  # retention has removed events that were not read yet
-                    fetcher.seek(place, error.details["log_start"])
+                    fetcher.seek(source, error.details["log_start"])
                     continue
-                if found is None:
+                if fetched is None:
                     return
-                place, batches = found
-                for piece in self._pieces_of(place.partition, batches):
+                source, batches = fetched
+                for piece in self._pieces_of(source.partition, batches):
                     yield piece
                 if self._ends is not None:
-                    self._note_end(fetcher, place, left)
+                    self._note_end(fetcher, source, left)
         finally:
             await fetcher.close()
 
-    def _note_end(self, fetcher: Fetcher, place: TopicPartition, left: set[int]) -> None:
+    def _note_end(self, fetcher: Fetcher, source: TopicPartition, left: set[int]) -> None:
         """Stop fetching from a partition that was read to its end."""
         ends = self._ends or {}
-        if place.partition in left and fetcher.positions[place] >= ends[place.partition]:
-            left.discard(place.partition)
-            fetcher.hold(place, held=True)
+        if source.partition in left and fetcher.positions[source] >= ends[source.partition]:
+            left.discard(source.partition)
+            fetcher.hold(source, held=True)
 
     def _pieces_of(self, partition: int, batches: Iterable[RecordColumns]) -> Iterator[_Piece]:
         """The events of these batches that pass the filter, some hundred in each piece."""
         stop = None if self._ends is None else self._ends[partition]
         store, wanted = self._store, self._filter.wants_stream
-        found: list[Event] = []
+        events: list[Event] = []
         end = 0
         for batch in batches:
             if stop is not None and batch.first_offset >= stop:
                 break
             try:
-                found += store.decode_all(partition, batch, wanted)
+                events += store.decode_all(partition, batch, wanted)
             except Exception:
                 if end:  # the events before the error are returned first
-                    yield _Piece(partition, self._of_types(found), end)
+                    yield _Piece(partition, self._of_types(events), end)
                 raise
             end = batch.last_offset + 1
-            if len(found) >= PIECE_EVENTS:
-                yield _Piece(partition, self._of_types(found), end)
-                found, end = [], 0
+            if len(events) >= PIECE_EVENTS:
+                yield _Piece(partition, self._of_types(events), end)
+                events, end = [], 0
         if end:
-            yield _Piece(partition, self._of_types(found), end)
+            yield _Piece(partition, self._of_types(events), end)
 
     def _of_types(self, events: list[Event]) -> list[Event]:
         types = self._filter.types
-        return events if types is None else [one for one in events if one.event_type in types]
+        return events if types is None else [event for event in events if event.event_type in types]
 
 
 def _until(timeout: Any) -> float | None:

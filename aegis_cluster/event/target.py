@@ -151,8 +151,8 @@ class SQLiteTarget:
         row = self._opened().execute(
             f"SELECT revision, position FROM {PROGRESS_TABLE} WHERE name = ?", (name,)
         )
-        found: tuple[int, str] | None = row.fetchone()
-        return found
+        progress: tuple[int, str] | None = row.fetchone()
+        return progress
 
     def note_progress(self, name: str, revision: int, position: str) -> None:
         self._opened().execute(

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.event.link import EventLink, Placed
+    from aegis_cluster.event.link import EventLink, Written
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.messages.transactions import Identity
 
@@ -91,7 +91,7 @@ class EventTransactions:
         self._turns = asyncio.Semaphore(WRITERS_MAX)
         self._aborts: set[asyncio.Task[None]] = set()
 
-    async def append(self, parts: Mapping[int, Part], deadline: float) -> dict[int, Placed]:
+    async def append(self, parts: Mapping[int, Part], deadline: float) -> dict[int, Written]:
         """Append all parts or none. Returns their places by partition.
 
         Raises the errors of an append to one partition (`WrongExpectedVersion`, `StreamDeleted`, …)
@@ -121,17 +121,17 @@ class EventTransactions:
 
     async def _append_as(
         self, writer: _Writer, parts: Mapping[int, Part], deadline: float
-    ) -> dict[int, Placed]:
+    ) -> dict[int, Written]:
         identity = await self._identity_of(writer, deadline)
-        places = [TopicPartition(self._topic, partition) for partition in sorted(parts)]
+        partitions = [TopicPartition(self._topic, partition) for partition in sorted(parts)]
         try:
-            await transaction_calls.join(self._cluster, writer.name, identity, places, deadline)
-            placed = await self._prepare_all(writer.name, identity, parts, deadline)
-            appended = [placed[p].known for p, part in parts.items() if not part.is_condition]
+            await transaction_calls.join(self._cluster, writer.name, identity, partitions, deadline)
+            written = await self._prepare_all(writer.name, identity, parts, deadline)
+            appended = [written[p].known for p, part in parts.items() if not part.is_condition]
             if any(appended):
                 await self._give_up(writer, identity)
                 if all(appended):
-                    return placed
+                    return written
                 raise _partly_known()
         except (OutcomeUnknown, RequestTimeout, StreamHeld) as error:
             await self._give_up(writer, identity)
@@ -140,7 +140,7 @@ class EventTransactions:
             await self._give_up(writer, identity)
             raise
         await self._commit(writer, identity, deadline)
-        return placed
+        return written
 
     async def _identity_of(self, writer: _Writer, deadline: float) -> Identity:
         if writer.identity is None:
@@ -157,28 +157,28 @@ class EventTransactions:
 
     async def _prepare_all(
         self, name: str, identity: Identity, parts: Mapping[int, Part], deadline: float
-    ) -> dict[int, Placed]:
+    ) -> dict[int, Written]:
         """Append to one partition after the other. Raises `WrongExpectedVersion`; a failed
         condition is ignored if all events are stored already, because it was true then."""
-        placed: dict[int, Placed] = {}
+        written: dict[int, Written] = {}
         refused: WrongExpectedVersion | None = None
         is_new = False
         for partition in sorted(parts):
             part = parts[partition]
             try:
-                placed[partition] = await self._prepare(name, identity, partition, part, deadline)
-                is_new = is_new or not (part.is_condition or placed[partition].known)
+                written[partition] = await self._prepare(name, identity, partition, part, deadline)
+                is_new = is_new or not (part.is_condition or written[partition].known)
             except WrongExpectedVersion as error:
                 if not part.is_condition:
                     raise
                 refused = error
             if refused is not None and is_new:
                 raise refused
-        return placed
+        return written
 
     async def _prepare(
         self, name: str, identity: Identity, partition: int, part: Part, deadline: float
-    ) -> Placed:
+    ) -> Written:
         batch = encode_batch(
             part.records,
             producer_id=identity.producer,

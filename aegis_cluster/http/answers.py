@@ -50,4 +50,5 @@ async def posted(request: Request, failed: Callable[[str], Exception]) -> dict[s
 
 def _structure_bytes(body: bytes) -> int:
     values = map(bytes, msgspec.json.decode(body, type=dict[str, msgspec.Raw]).values())
-    return len(body) - sum(len(one) for one in values if len(one) > 1_000 and one[:1] == b'"')
+    long_texts = (value for value in values if len(value) > 1_000 and value[:1] == b'"')
+    return len(body) - sum(map(len, long_texts))

@@ -87,14 +87,14 @@ def not_answering(shards: Sequence[ShardStatus | None]) -> list[str]:
 def not_ready(shards: Sequence[ShardStatus | None], nodes: int) -> list[str]:
     """The reasons against readiness of a node whose shards all answer. nodes: the number of nodes
     in the cluster."""
-    found: dict[str, Any] = {}
+    reasons: dict[str, Any] = {}
     for shard in filter(None, shards):
         heard = len(set(shard["linked"]) - {shard["identity"]["node"]}) + 1
         if 2 * heard <= nodes:
-            found[
+            reasons[
                 f"This node hears only {heard - 1} of {nodes - 1} others, which is no majority."
             ] = 1
         for trouble in shard["damaged"]:
             if trouble.get("about") == "disk":
-                found[trouble["why"]] = 1
-    return list(found)
+                reasons[trouble["why"]] = 1
+    return list(reasons)

@@ -23,7 +23,8 @@ def read_json(text: str | bytes) -> Any:
         _check_unicode(value)
     level = [value]
     for _ in range(DEPTH_MAX + 1):
-        level = [item for one in level for item in _children(one) if isinstance(item, list | dict)]
+        children = (item for parent in level for item in _children(parent))
+        level = [item for item in children if isinstance(item, list | dict)]
         if not level:
             return value
     raise ValueError(_TOO_DEEP)

@@ -21,4 +21,4 @@ class OwnNode(NamedTuple):
 
     async def status(self, cluster: ClusterClient, deadline: float) -> list[ShardStatus | None]:
         """The status of every shard; None for one that does not answer."""
-        return await asyncio.gather(*(ask_shard(cluster, one, deadline) for one in self.shards))
+        return await asyncio.gather(*(ask_shard(cluster, shard, deadline) for shard in self.shards))

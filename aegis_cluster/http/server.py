@@ -41,8 +41,8 @@ class Connection(H11Protocol):
         super().connection_made(transport)
         self._idle = self.loop.call_later(IDLE_S, self._close_if_idle)
         if len(self.connections) > CONNECTIONS_MAX:
-            idle = (one for one in self.connections if isinstance(one, Connection) and one._is_idle)
-            oldest = min(idle, key=lambda one: one._idle.when())
+            idle = (c for c in self.connections if isinstance(c, Connection) and c._is_idle)
+            oldest = min(idle, key=lambda connection: connection._idle.when())
             self.connections.discard(oldest)
             oldest.transport.abort()
 

@@ -163,7 +163,7 @@ class _Datastore:
             highest = max(old.highest, *(version for version, _ in rows))
             unordered = old.unordered or rows[0][0] <= old.highest
             self._remember(stream, _Tip(done[stream].version, highest, unordered))
-        return {stream: one.offset for stream, one in done.items()}
+        return {stream: appended.offset for stream, appended in done.items()}
 
     def _remember(self, stream: str, tip: _Tip) -> None:
         self._tips[stream] = tip
@@ -179,8 +179,8 @@ class _Datastore:
         unordered = bool(last[0].metadata.get(_UNORDERED))
         highest = last[0].metadata[_VERSION]
         if unordered:
-            found = self.run(self.store.load(stream))
-            highest = max(event.metadata[_VERSION] for event in found)
+            events = self.run(self.store.load(stream))
+            highest = max(event.metadata[_VERSION] for event in events)
         version = last[0].version
         assert version is not None  # it was read
         tip = _Tip(version, highest, unordered)
@@ -192,10 +192,10 @@ class _Datastore:
         versions = {version for version, _ in rows}
         if min(versions) > tip.highest:
             return
-        found = self._load_some(
+        events = self._load_some(
             stream, tip, min(versions) - 1, max(versions), desc=False, limit=None
         )
-        taken = set(map(_version_of, found))
+        taken = set(map(_version_of, events))
         if versions & taken:
             raise IntegrityError(
                 f"Versions {sorted(versions & taken)} of {stream} are recorded already."
@@ -207,21 +207,21 @@ class _Datastore:
         """Return events of a stream, selected by the library's versions."""
         if gt is None and lte is None:
             most = limit if desc else None
-            found = self.run(self.store.load(stream, backwards=desc, limit=most))
-            if most and any(event.metadata.get(_UNORDERED) for event in found):
-                found = self.run(self.store.load(stream))
+            events = self.run(self.store.load(stream, backwards=desc, limit=most))
+            if most and any(event.metadata.get(_UNORDERED) for event in events):
+                events = self.run(self.store.load(stream))
         else:
             tip = self._tip_of(stream)
             last = tip.highest if lte is None else lte
-            found = self._load_some(stream, tip, gt or 0, last, desc=desc, limit=limit)
-        found.sort(key=_version_of, reverse=desc)
-        found = [
+            events = self._load_some(stream, tip, gt or 0, last, desc=desc, limit=limit)
+        events.sort(key=_version_of, reverse=desc)
+        events = [
             event
-            for event in found
+            for event in events
             if (gt is None or _version_of(event) > gt)
             and (lte is None or _version_of(event) <= lte)
         ]
-        return found if limit is None else found[:limit]
+        return events if limit is None else events[:limit]
 
     def _load_some(
         self, stream: str, tip: _Tip, gt: int, lte: int, *, desc: bool, limit: int | None
@@ -301,13 +301,13 @@ class AegisAggregateRecorder(_AegisRecorder, AggregateRecorder):
     def _insert(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> list[int]:
         """Store the events. Returns the ids of their notifications, in the same order."""
         rows: dict[str, list[tuple[int, Event]]] = self._further_events(**kwargs)
-        places: list[tuple[str, int]] = []
+        indexes: list[tuple[str, int]] = []
         for stored in stored_events:
             stream = str(stored.originator_id)
             listed = rows.setdefault(stream, [])
             if any(version == stored.originator_version for version, _ in listed[-1:]):
                 raise IntegrityError(f"Stored events are not unique: {stored}")
-            places.append((stream, len(listed)))
+            indexes.append((stream, len(listed)))
             listed.append((stored.originator_version, _to_event(stored)))
         for stream, listed in rows.items():
             if len({version for version, _ in listed}) != len(listed):
@@ -315,7 +315,7 @@ class AegisAggregateRecorder(_AegisRecorder, AggregateRecorder):
         if not rows:
             return []
         offsets = self._datastore.insert(rows)
-        return [offsets[stream] + place + 1 for stream, place in places]
+        return [offsets[stream] + index + 1 for stream, index in indexes]
 
     def _further_events(self, **kwargs: Any) -> dict[str, list[tuple[int, Event]]]:
         """Return other events to store in the same step."""
@@ -331,8 +331,8 @@ class AegisAggregateRecorder(_AegisRecorder, AggregateRecorder):
         limit: int | None = None,
     ) -> Sequence[StoredEvent]:
         """Return events of one aggregate, by version."""
-        found = self._datastore.load(str(originator_id), gt=gt, lte=lte, desc=desc, limit=limit)
-        return [StoredEvent(*_stored(event)) for event in found]
+        events = self._datastore.load(str(originator_id), gt=gt, lte=lte, desc=desc, limit=limit)
+        return [StoredEvent(*_stored(event)) for event in events]
 
 
 class AegisApplicationRecorder(AegisAggregateRecorder, ApplicationRecorder):
@@ -355,8 +355,8 @@ class AegisApplicationRecorder(AegisAggregateRecorder, ApplicationRecorder):
     ) -> Sequence[Notification]:
         """Return notifications of all aggregates, by id."""
         first = 1 if start is None else max(1, start if inclusive_of_start else start + 1)
-        found, _ = self._datastore.run(self.scan(first, limit, stop, topics))
-        return found
+        notifications, _ = self._datastore.run(self.scan(first, limit, stop, topics))
+        return notifications
 
     async def scan(
         self,
@@ -369,9 +369,9 @@ class AegisApplicationRecorder(AegisAggregateRecorder, ApplicationRecorder):
     ) -> tuple[list[Notification], int]:
         """Return notifications from the id `first` on, and the id from which to continue. wait_ms:
         the time to wait for the first event."""
-        found: list[Notification] = []
+        notifications: list[Notification] = []
         wanted = frozenset(topics)
-        while len(found) < limit and (stop is None or first <= stop):
+        while len(notifications) < limit and (stop is None or first <= stop):
             events = await self._datastore.store.scan(0, first - 1, limit, wait_ms=wait_ms)
             if not events:
                 break
@@ -383,10 +383,10 @@ class AegisApplicationRecorder(AegisAggregateRecorder, ApplicationRecorder):
                 if stop is not None and first - 1 > stop:
                     break
                 if not wanted or event.event_type in wanted:
-                    found.append(Notification(*_stored(event), first - 1))
-                    if len(found) == limit:
+                    notifications.append(Notification(*_stored(event), first - 1))
+                    if len(notifications) == limit:
                         break
-        return found, first
+        return notifications, first
 
     def max_notification_id(self) -> int | None:
         """Return the id of the newest notification, or None if there is none."""
@@ -394,9 +394,9 @@ class AegisApplicationRecorder(AegisAggregateRecorder, ApplicationRecorder):
         step = 64
         while end > 0:
             first = max(1, end - step + 1)
-            found, _ = self._datastore.run(self.scan(first, step, stop=end))
-            if found:
-                return int(found[-1].id)
+            notifications, _ = self._datastore.run(self.scan(first, step, stop=end))
+            if notifications:
+                return int(notifications[-1].id)
             end, step = first - 1, step * 4
         return None
 
@@ -420,19 +420,19 @@ class AegisSubscription(Subscription[AegisApplicationRecorder]):
     ) -> None:
         super().__init__(recorder=recorder, gt=gt, topics=topics)
         self._next = 1 if gt is None else gt + 1
-        self._found: list[Notification] = []
+        self._fetched: list[Notification] = []
         self._waiting: Future[Any] | None = None
 
     def __next__(self) -> Notification:
         """Wait for the next notification. Raises `StopIteration` once stopped."""
         while not self._has_been_stopped:
-            if self._found:
-                return self._found.pop(0)
+            if self._fetched:
+                return self._fetched.pop(0)
             self._waiting = self._recorder.wait_for(self._next, self._topics)
             if self._has_been_stopped:
                 self._waiting.cancel()
             try:
-                self._found, self._next = self._waiting.result()
+                self._fetched, self._next = self._waiting.result()
             except AegisError as error:
                 raise _their_error(error) from error
             except BaseException:

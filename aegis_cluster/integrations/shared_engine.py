@@ -23,12 +23,12 @@ class SharedEngine:
     """An engine with its own event loop. `shared_engine` returns it, and `release` gives it
     back."""
 
-    def __init__(self, place: tuple[str, str]) -> None:
-        self._place = place
+    def __init__(self, address: tuple[str, str]) -> None:
+        self._address = address
         self.users = 0
         self._portal = Portal()
         self.run, self.submit = self._portal.run, self._portal.submit
-        bootstrap, directory = place
+        bootstrap, directory = address
         self._engine = (
             StreamingEngine.connect(bootstrap) if bootstrap else StreamingEngine.open(directory)
         )
@@ -46,7 +46,7 @@ class SharedEngine:
         if self.is_ours:
             return self
         if self._successor is None or not self._successor.is_ours:
-            self._successor = shared_engine(self._place[0], self._place[1])
+            self._successor = shared_engine(self._address[0], self._address[1])
         return self._successor
 
     def store(self, topic: str) -> EventStore:
@@ -67,8 +67,8 @@ class SharedEngine:
             self.users -= 1
             if self.users > 0:
                 return
-            if _engines.get(self._place) is self:
-                del _engines[self._place]
+            if _engines.get(self._address) is self:
+                del _engines[self._address]
         self.close()
 
     def close(self) -> None:
@@ -92,10 +92,10 @@ def shared_engine(bootstrap: str | None, directory: str) -> SharedEngine:
 
     Raises the errors of `StreamingEngine.open` and `connect`.
     """
-    place = (bootstrap, "") if bootstrap else ("", os.path.abspath(directory))
+    address = (bootstrap, "") if bootstrap else ("", os.path.abspath(directory))
     with _lock:
-        found = _engines.get(place)
-        if found is None or not found.is_ours:
-            found = _engines[place] = SharedEngine(place)
-        found.users += 1
-        return found
+        shared = _engines.get(address)
+        if shared is None or not shared.is_ours:
+            shared = _engines[address] = SharedEngine(address)
+        shared.users += 1
+        return shared

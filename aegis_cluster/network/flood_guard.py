@@ -138,7 +138,7 @@ class ReadAhead:
     def shed(self, now_s: float) -> None:
         """Close the surplus connections that are due at this time."""
         self._follow()
-        for descriptor in [one for one, until in self.surplus.items() if now_s >= until]:
+        for descriptor in [surplus for surplus, until in self.surplus.items() if now_s >= until]:
             self._connections[descriptor].handle.shut()
 
     def is_open(self, descriptor: int) -> bool:
@@ -232,10 +232,10 @@ class ReadAhead:
                 total += connection.ahead
             else:
                 self._forget(descriptor)
-        found = [c for c in self._connections.values() if c.ahead > READ_AHEAD_BYTES_MAX]
-        if not found and total > READ_AHEAD_BYTES_TOTAL_MAX:
-            found = [max(self._connections.values(), key=lambda c: c.ahead)]
-        return [said for connection in found if (said := self._shut(connection)) is not None]
+        flooding = [c for c in self._connections.values() if c.ahead > READ_AHEAD_BYTES_MAX]
+        if not flooding and total > READ_AHEAD_BYTES_TOTAL_MAX:
+            flooding = [max(self._connections.values(), key=lambda c: c.ahead)]
+        return [said for connection in flooding if (said := self._shut(connection)) is not None]
 
     def _measure(self, connection: _Connection, now_s: float) -> bool:
         """Update the figures of a connection. Returns False if it is closed."""

@@ -28,7 +28,7 @@ class HostName:
         """The reason why the last look-up has failed; None: it has not."""
         self._endpoint = endpoint
         self._on_found = on_found
-        self._found: list[str] = []
+        self._endpoints: list[str] = []
         """Endpoints with IP addresses, those of IPv4 first."""
         self._turn = 0
         self._looking = False
@@ -37,13 +37,13 @@ class HostName:
         if self.is_name:
             self.look_up()
         else:
-            self._found = [endpoint]
+            self._endpoints = [endpoint]
 
     @property
     def endpoint(self) -> str | None:
         """The endpoint with an IP address, for libzmq; None while it is not known."""
-        found = self._found
-        return found[self._turn % len(found)] if found else None
+        endpoints = self._endpoints
+        return endpoints[self._turn % len(endpoints)] if endpoints else None
 
     def look_up(self) -> None:
         """Start a look-up. The last result stays valid until there is a new one."""
@@ -65,8 +65,8 @@ class HostName:
             return
         answers.sort(key=lambda answer: answer[0] is not socket.AF_INET)
         hosts = [str(answer[4][0]) for answer in answers]
-        self._found = [
-            f"tcp://[{one}]:{port}" if ":" in one else f"tcp://{one}:{port}" for one in hosts
+        self._endpoints = [
+            f"tcp://[{ip}]:{port}" if ":" in ip else f"tcp://{ip}:{port}" for ip in hosts
         ]
         self.trouble = None
         self._looking = False

@@ -345,10 +345,10 @@ class PlainLink(PlainConnection):
 
     def __init__(self, address: str, now: float) -> None:
         """address: an endpoint with an IP address."""
-        family, place = tcp_address(address)
+        family, socket_address = tcp_address(address)
         handle = socket.socket(family, socket.SOCK_STREAM)
         handle.setblocking(False)
-        code = handle.connect_ex(place)
+        code = handle.connect_ex(socket_address)
         super().__init__(handle, now, part_bytes_max=self.part_bytes_max, dials=True)
         if code not in system.CONNECTING:
             self._end(ENDED)

@@ -205,8 +205,8 @@ class Zmtp:
     def _measure(self) -> None:
         """Update `held`, and refuse a message that would take too much."""
         parts = self._parts
-        for place in range(self._parts_counted, len(parts)):
-            self._parts_held += len(parts[place]) + _PART_OVERHEAD_BYTES
+        for index in range(self._parts_counted, len(parts)):
+            self._parts_held += len(parts[index]) + _PART_OVERHEAD_BYTES
         self._parts_counted = len(parts)
         self.held = self._parts_held + len(self._rest)
         if self.missing:

@@ -203,18 +203,18 @@ def _values(content: bytes, file: Path, wanted: tuple[str, ...]) -> dict[str, st
     try:
         if len(content) > KEY_FILE_BYTES_MAX:
             raise ValueError
-        found = tomllib.loads(content.decode("utf-8-sig"))
+        values = tomllib.loads(content.decode("utf-8-sig"))
     except ValueError:
         raise ConfigError(f"{file} is not a key file.", file=str(file)) from None
-    if set(found) != set(wanted):
-        hint = " It is a secret key; use the .pub file." if "secret" in found else ""
+    if set(values) != set(wanted):
+        hint = " It is a secret key; use the .pub file." if "secret" in values else ""
         names = ", ".join(f"`{name}`" for name in wanted)
         raise ConfigError(f"{file} does not hold just {names}.{hint}", file=str(file))
-    for key, value in found.items():
+    for key, value in values.items():
         pattern, allowed = (_NAME, _NAME_ALLOWED) if key == "name" else (_Z85, "40 signs of Z85")
         if not isinstance(value, str) or not pattern.fullmatch(value):
             raise ConfigError(f"{file}: `{key}` is not {allowed}.", file=str(file), key=key)
-    return dict(found)
+    return dict(values)
 
 
 # ---- lists
@@ -286,14 +286,14 @@ class KeyList:
     def _read(self, known: tuple[object, ...] | None) -> Reading | None:
         try:
             files = self._files()
-            found = [(file, file.stat()) for file in files]
+            stats = [(file, file.stat()) for file in files]
         except FileNotFoundError:
             # A removed list accepts no key. If only a file was removed, the next call sees that.
             is_news = not self.path.exists() and known != _MISSING
             return Reading(_MISSING, {}, ()) if is_news else None
         except OSError:
             return None
-        signature = tuple((str(file), s.st_mtime_ns, s.st_size, s.st_ino) for file, s in found)
+        signature = tuple((str(file), s.st_mtime_ns, s.st_size, s.st_ino) for file, s in stats)
         if signature == known:
             return None
         return self._parse(signature, files)
@@ -388,10 +388,10 @@ class NodeKeys:
 
 def configured_keys(config: StreamingConfig) -> ClientKeys | None:
     """The key files from `[streaming.security]`; None if it has none."""
-    found = config.security
-    if found.key is None or found.servers is None:
+    settings = config.security
+    if settings.key is None or settings.servers is None:
         return None
-    return ClientKeys(found.key, found.servers)
+    return ClientKeys(settings.key, settings.servers)
 
 
 def load_client_keys(keys: ClientKeys) -> LinkKeys:

@@ -22,7 +22,8 @@ SALT_BYTES: Final = 16
 
 def new_user(name: str, password: bytes) -> User:
     """Return a user with a credential for each mechanism, each with a new salt."""
-    return User(name, [derive(one, password, secrets.token_bytes(SALT_BYTES)) for one in DIGESTS])
+    credentials = [derive(digest, password, secrets.token_bytes(SALT_BYTES)) for digest in DIGESTS]
+    return User(name, credentials)
 
 
 def derive(

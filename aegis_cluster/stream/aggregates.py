@@ -122,16 +122,16 @@ class Min(_By):
     """Finds the smallest value; None if there are no records."""
 
     def add(self, state: Any, value: Any) -> Any:
-        found = self._read(value)
-        return base_value(found) if state is None or found < state else state
+        number = self._read(value)
+        return base_value(number) if state is None or number < state else state
 
 
 class Max(_By):
     """Finds the largest value; None if there are no records."""
 
     def add(self, state: Any, value: Any) -> Any:
-        found = self._read(value)
-        return base_value(found) if state is None or found > state else state
+        number = self._read(value)
+        return base_value(number) if state is None or number > state else state
 
 
 @dataclass(frozen=True)
@@ -168,11 +168,11 @@ class Together(Aggregator):
         return [part.initial() for part in self._parts]
 
     def add(self, state: list[Any], value: Any) -> list[Any]:
-        return [part.add(one, value) for part, one in zip(self._parts, state, strict=True)]
+        return [part.add(own, value) for part, own in zip(self._parts, state, strict=True)]
 
     def result(self, state: list[Any]) -> dict[str, Any]:
-        found = zip(self._names, self._parts, state, strict=True)
-        return {name: part.result(one) for name, part, one in found}
+        parts = zip(self._names, self._parts, state, strict=True)
+        return {name: part.result(own) for name, part, own in parts}
 
 
 def aggregator_of(value: object) -> Aggregator | Callable[[Any], Any]:

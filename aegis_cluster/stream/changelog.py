@@ -52,40 +52,40 @@ def to_bytes(key: bytes | None) -> bytes:
 
 async def restore(
     cluster: ClusterClient,
-    place: TopicPartition,
+    changelog: TopicPartition,
     store: SqliteStore,
     on_progress: Callable[[Progress], None],
     timeout_s: float,
 ) -> None:
-    """Update a store to the current end of its changelog's partition `place`, and commit it.
+    """Update a store to the current end of its partition of the changelog, and commit it.
 
     Raises `TopicNotFound`, `RequestTimeout`, `StorageFailed`.
     """
     deadline, now = cluster.deadline(timeout_s), now_ms()
-    info = await cluster.topic(place.topic, deadline)
+    info = await cluster.topic(changelog.topic, deadline)
     if abs(now - store.known_ms) > info.settings.tombstone_retention_ms // 2:
         store.clear(now)
-    found = (await list_offsets(cluster, place.topic, deadline))[place.partition]
-    end = found.high_watermark
-    begin = max(store.checkpoint, found.log_start)
+    offsets = (await list_offsets(cluster, changelog.topic, deadline))[changelog.partition]
+    end = offsets.high_watermark
+    begin = max(store.checkpoint, offsets.log_start)
     if begin >= end:
         store.commit(known_ms=now)
         return
-    fetcher = Fetcher(cluster, required=[place.topic])
+    fetcher = Fetcher(cluster, required=[changelog.topic])
     rows: dict[bytes, bytes | None] = {}
     loading: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     loading.set_result(None)
     try:
-        fetcher.add(info, {place.partition: begin})
+        fetcher.add(info, {changelog.partition: begin})
         # The reader stops at open transactions, so this waits until they have ended.
-        while (at := fetcher.positions[place]) < end:
+        while (at := fetcher.positions[changelog]) < end:
             on_progress(Progress(at - begin, end - begin))
             batches = await fetcher.next_batches(cluster.now() + WAIT_S)
             for columns in batches[1] if batches is not None else ():
                 rows.update(zip(map(to_bytes, columns.keys), columns.values, strict=True))
             if len(rows) >= STREAM_RESTORE_ROWS:
                 await loading  # one part is written while the next one is read
-                position = fetcher.positions[place]
+                position = fetcher.positions[changelog]
                 loading = asyncio.ensure_future(_aside(partial(store.load, rows, position)))
                 rows = {}
     finally:
@@ -124,10 +124,10 @@ def copied_here(
     or leaves moves few copies.
     """
     everyone = sorted(set(members))
-    found = []
+    copies = []
     for task in tasks:
         others = [member for member in everyone if member != owners.get(task)]
         others.sort(key=lambda member: blake2b(f"{task} {member}".encode(), digest_size=8).digest())
         if me in others[:replicas]:
-            found.append(task)
-    return found
+            copies.append(task)
+    return copies

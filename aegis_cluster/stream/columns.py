@@ -95,11 +95,11 @@ class Columns:
         if self.windows is not None:
             self.windows.append(window)
 
-    def window_at(self, place: int) -> tuple[Any, int, int] | None:
+    def window_at(self, index: int) -> tuple[Any, int, int] | None:
         """Return key, start and end of the window whose result the record at this index is, or
         None."""
-        window = None if self.windows is None else self.windows[place]
-        return None if window is None else (self.keys[place], *window)
+        window = None if self.windows is None else self.windows[index]
+        return None if window is None else (self.keys[index], *window)
 
     def with_values(self, values: list[Any]) -> Columns:
         """Return the same records with other values."""
@@ -133,9 +133,9 @@ class Columns:
         mask = list(wanted)
         return self._each(lambda column: list(compress(column, mask)))
 
-    def taken(self, places: Sequence[int]) -> Columns:
+    def taken(self, indexes: Sequence[int]) -> Columns:
         """Return the records at these indexes, which may repeat."""
-        return self._each(lambda column: [column[place] for place in places])
+        return self._each(lambda column: [column[index] for index in indexes])
 
 
 def joined(parts: Sequence[Columns]) -> Columns:
@@ -177,12 +177,12 @@ def as_columns(values: list[Any], form: str) -> Any:
     return importlib.import_module("pyarrow").Table.from_pylist(values)
 
 
-def from_columns(found: Any, form: str) -> Sequence[Any]:
+def from_columns(columns: Any, form: str) -> Sequence[Any]:
     """Return the values from a result in the form of `as_columns`."""
     if form == "list":
-        return found  # type: ignore[no-any-return]  # the caller counts them
+        return columns  # type: ignore[no-any-return]  # the caller counts them
     if form == "dict":
-        rows = zip(*found.values(), strict=True)
-        return [dict(zip(found, row, strict=True)) for row in rows]
-    rows_of_table: list[Any] = found.to_pylist()
+        rows = zip(*columns.values(), strict=True)
+        return [dict(zip(columns, row, strict=True)) for row in rows]
+    rows_of_table: list[Any] = columns.to_pylist()
     return rows_of_table

@@ -159,14 +159,14 @@ class Cycle:
         messages = self._messages[topic]
         windows = batch.windows or [None] * len(batch)
         rows = zip(batch.keys, batch.values, batch.times, windows, strict=True)
-        for place, (key, value, time, window) in enumerate(rows):
+        for index, (key, value, time, window) in enumerate(rows):
             try:
                 message = result_message(key, value, time, window)
                 self._check_size(row_bytes(to_row(message, 0)) - RECORD_OVERHEAD_BYTES, topic)
                 messages.append(message)
                 self.counts["written"] += 1
             except AegisError as error:
-                task.failed(sent.node, batch.origins[place], error, batch.window_at(place))
+                task.failed(sent.node, batch.origins[index], error, batch.window_at(index))
 
     def _check_size(self, size: int, topic: str) -> None:
         limit = self._layout.message_bytes[topic]
@@ -188,16 +188,16 @@ class Cycle:
 
     def outgoing(self) -> list[Outgoing]:
         """End the cycle, and return everything to send, in order."""
-        found = [
+        outgoing = [
             Outgoing(topic, None, [], columns)
             for topic, parts in self._results_in.items()
             for columns in parts
         ]
-        found += [
+        outgoing += [
             Outgoing(topic, None, rows, None) for topic, rows in self._messages.items() if rows
         ]
         now = now_ms()
-        found += [
+        outgoing += [
             Outgoing(topic, None, [], Columns(now, keys, values, []))
             for topic, (values, keys) in self._keyed.items()
             if values
@@ -207,7 +207,7 @@ class Cycle:
             if topic in self._layout.ordered:
                 self._to_all(topic, writer, packed, marked.stamp)
                 continue
-            found += [
+            outgoing += [
                 Outgoing(topic, partition, [], Columns(now, [b""], [packed], []))
                 for partition in range(self._layout.partitions[topic])
             ]
@@ -216,8 +216,8 @@ class Cycle:
         for (topic, writer, partition), stamped in self._stamped.items():
             sent, stamps = zip(*stamped, strict=True)
             records = Columns(now, [writer.encode()] * len(sent), sent, [], stamps)
-            found.append(Outgoing(topic, partition, [], records))
-        return found + self._changes
+            outgoing.append(Outgoing(topic, partition, [], records))
+        return outgoing + self._changes
 
 
 def _original(task: Task, dead: Dead, records: Records | None) -> Message:
@@ -229,13 +229,13 @@ def _original(task: Task, dead: Dead, records: Records | None) -> Message:
         return Message(key, payload, timestamp=moment_of(stamp))
     if records is None or dead.window is not None:
         return Message()
-    place = records.offsets.index(dead.offset)
+    index = records.offsets.index(dead.offset)
     # The payload is decoded again, since functions may have changed their values.
-    stored = records.columns.part(place, place + 1)
-    key, payload = records.keys[place], decode_payload(stored.values[0], stored.headers[0])
+    stored = records.columns.part(index, index + 1)
+    key, payload = records.keys[index], decode_payload(stored.values[0], stored.headers[0])
     if task.is_behind_repartition:
-        key, payload = unpacked_record(records.values[place]) or (None, None)
-    return Message(key, payload, timestamp=moment_of(max(0, records.timestamps[place])))
+        key, payload = unpacked_record(records.values[index]) or (None, None)
+    return Message(key, payload, timestamp=moment_of(max(0, records.timestamps[index])))
 
 
 def result_message(key: Any, value: Any, time: int, window: WindowBounds | None) -> Message:

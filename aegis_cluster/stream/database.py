@@ -50,7 +50,7 @@ class DatabaseSink:
         finally:
             connection.close()
         unclear = [
-            error for place, error in refused.items() if not _is_the_rows(error, rows[place])
+            error for index, error in refused.items() if not _is_the_rows(error, rows[index])
         ]
         if unclear and len(unclear) == len(rows):  # if other rows succeed, the statement is right
             raise unclear[0]

@@ -51,9 +51,9 @@ def _field_reader(name: str) -> Callable[[Any], int]:
     def read(value: Any) -> int:
         moment = _field(value, name)
         if type(moment) is float or type(moment) is int:  # seconds, the most common form
-            found = moment * 1000
-            if TIME_MS_MIN <= found <= TIME_MS_MAX:
-                return round(found)
+            time_ms = moment * 1000
+            if TIME_MS_MIN <= time_ms <= TIME_MS_MAX:
+                return round(time_ms)
         return milliseconds(moment, what)
 
     return read
@@ -68,9 +68,9 @@ def times_in(values: list[Any], timestamp: object) -> list[int] | None:
         moments = [value[timestamp] for value in values]
         if not set(map(type, moments)) <= {int, float}:
             return None
-        found = [moment * 1000 for moment in moments]
-        if min(found) >= TIME_MS_MIN and max(found) <= TIME_MS_MAX:
-            return list(map(round, found))
+        times_ms = [moment * 1000 for moment in moments]
+        if min(times_ms) >= TIME_MS_MIN and max(times_ms) <= TIME_MS_MAX:
+            return list(map(round, times_ms))
     except (KeyError, TypeError, ValueError):
         pass
     return None
@@ -100,10 +100,10 @@ def milliseconds(moment: Any, what: str) -> int:
     """Convert seconds since 1970, an aware `datetime`, or its ISO 8601 text to milliseconds. Raises
     `Misuse`."""
     if isinstance(moment, int | float) and not isinstance(moment, bool):
-        found = moment * 1000
-        if not (math.isfinite(found) and TIME_MS_MIN <= found <= TIME_MS_MAX):
+        time_ms = moment * 1000
+        if not (math.isfinite(time_ms) and TIME_MS_MIN <= time_ms <= TIME_MS_MAX):
             raise Misuse(f"{what} is {moment!r} seconds, which is not in the years 1 to 9999.")
-        return round(found)
+        return round(time_ms)
     if isinstance(moment, str):
         try:
             moment = datetime.fromisoformat(moment)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node
 
 _LEFT, _RIGHT = 0, 1
-_PLACE_BYTES = 20
+_POSITION_BYTES = 20
 """The size in bytes of a value's name within its key: event time, origin, number."""
 
 
@@ -66,10 +66,10 @@ class Expiry:
         """Return (due time, key) of the keys that have expired."""
         if mark < self._agenda.next_due:
             return []
-        found = [(due, name) for due, name, _ in self._agenda.take_until(mark)]
-        for _, name in found:
+        expired = [(due, name) for due, name, _ in self._agenda.take_until(mark)]
+        for _, name in expired:
             self._dues.delete(name)
-        return found
+        return expired
 
     def flush(self) -> None:
         """Write cached state to the store."""
@@ -133,13 +133,13 @@ def _between(table: Cached, low: Any, high: Any) -> dict[Any, Any]:
     store orders keys by length first."""
     first = None if low is None else key_order(low)
     last = None if high is None else key_order(high)
-    found = []
+    entries = []
     for name, value in table.items():
         key, _ = split_key(name)
         order = key_order(key)
         if (first is None or order >= first) and (last is None or order <= last):
-            found.append((order, key, value))
-    return {key: value for _, key, value in sorted(found, key=itemgetter(0))}
+            entries.append((order, key, value))
+    return {key: value for _, key, value in sorted(entries, key=itemgetter(0))}
 
 
 class RunningAggregateStep(Step):
@@ -155,23 +155,23 @@ class RunningAggregateStep(Step):
         """Process records of input `index`."""
         aggregate, states = self.node.spec.aggregate, self._states
         results: list[Any] = []
-        places: list[int] = []
-        for place, (key, value) in enumerate(zip(batch.keys, batch.values, strict=True)):
-            self._forget(batch.marks[place])
+        indexes: list[int] = []
+        for row, (key, value) in enumerate(zip(batch.keys, batch.values, strict=True)):
+            self._forget(batch.marks[row])
             try:
                 name = key_bytes(key)
-                found = states.get(name)
+                before = states.get(name)
                 # The state is in a list, because it may be None, and a missing one is None too.
-                state = aggregate.add(aggregate.initial() if found is None else found[0], value)
+                state = aggregate.add(aggregate.initial() if before is None else before[0], value)
                 result = aggregate.result(state)
                 states.put(name, [state])
             except Exception as error:  # noqa: BLE001 - aggregates may be the user's
-                self.context.failed(self.node, batch.origins[place], error)
+                self.context.failed(self.node, batch.origins[row], error)
                 continue
-            self._expiry.touch(name, batch.times[place])
+            self._expiry.touch(name, batch.times[row])
             results.append(result)
-            places.append(place)
-        await self.emit(batch.taken(places).with_values(results))
+            indexes.append(row)
+        await self.emit(batch.taken(indexes).with_values(results))
 
     async def finish(self, mark: int) -> None:
         """End a batch. mark: this step's watermark."""
@@ -184,13 +184,13 @@ class RunningAggregateStep(Step):
     def between(self, low: Any, high: Any) -> dict[Any, Any]:
         """Return the current aggregates of keys from `low` to `high`, in order."""
         result = self.node.spec.aggregate.result
-        found = _between(self._states, low, high)
-        return {key: result(state[0]) for key, state in found.items()}
+        entries = _between(self._states, low, high)
+        return {key: result(state[0]) for key, state in entries.items()}
 
     def query(self, key: Any) -> Any:
         """Return the current aggregate of a key."""
-        found = self._states.get(key_bytes(key))
-        return None if found is None else self.node.spec.aggregate.result(found[0])
+        state = self._states.get(key_bytes(key))
+        return None if state is None else self.node.spec.aggregate.result(state[0])
 
 
 class _PairingStep(GatheringStep):
@@ -204,26 +204,26 @@ class _PairingStep(GatheringStep):
     async def finish(self, mark: int) -> None:
         """Process the collected batch. mark: this step's watermark."""
         batch, sides = self.take()
-        for place, side in enumerate(sides):
-            origin = batch.origins[place]
-            await self._advance(batch.marks[place], origin)
+        for index, side in enumerate(sides):
+            origin = batch.origins[index]
+            await self._advance(batch.marks[index], origin)
             try:
-                await self._take(batch, place, side)
+                await self._take(batch, index, side)
             except Exception as error:  # noqa: BLE001 - joining functions and keys are the user's
                 self.context.failed(self.node, origin, error)
         await self._advance(mark, self.context.origin)
         out, self._out = self._out, Columns.empty()
         await self.emit(out)
 
-    async def _take(self, batch: Columns, place: int, side: int) -> None:
+    async def _take(self, batch: Columns, index: int, side: int) -> None:
         raise NotImplementedError
 
     async def _advance(self, mark: int, origin: int) -> None:
         self._mark = max(self._mark, mark)
 
     async def _paired(self, left: Any, right: Any) -> Any:
-        found = self.node.spec.function(left, right)
-        return await found if isawaitable(found) else found
+        joined = self.node.spec.function(left, right)
+        return await joined if isawaitable(joined) else joined
 
 
 class TableLookupStep(_PairingStep):
@@ -234,16 +234,16 @@ class TableLookupStep(_PairingStep):
         self._table = Cached(context.state, node.number, b"t", has_rows=True)
         self.kept = [self._table]
 
-    async def _take(self, batch: Columns, place: int, side: int) -> None:
-        key, value = batch.keys[place], batch.values[place]
+    async def _take(self, batch: Columns, index: int, side: int) -> None:
+        key, value = batch.keys[index], batch.values[index]
         name = key_bytes(key)
         if side == _RIGHT:
             self._table.put(name, value)
             return
-        found = self._table.get(name)
-        if found is not None or self.node.spec.how == "left":
-            result = await self._paired(value, found)
-            self._out.add(key, result, batch.times[place], batch.marks[place], batch.origins[place])
+        row = self._table.get(name)
+        if row is not None or self.node.spec.how == "left":
+            result = await self._paired(value, row)
+            self._out.add(key, result, batch.times[index], batch.marks[index], batch.origins[index])
         else:
             self.context.count("unmatched", 1)
 
@@ -263,8 +263,8 @@ class TableJoinStep(_PairingStep):
         self.kept = [*self._sides]
         self._how = node.spec.how
 
-    async def _take(self, batch: Columns, place: int, side: int) -> None:
-        key, value = batch.keys[place], batch.values[place]
+    async def _take(self, batch: Columns, index: int, side: int) -> None:
+        key, value = batch.keys[index], batch.values[index]
         name = key_bytes(key)
         before = [table.get(name) for table in self._sides]
         now = list(before)
@@ -272,7 +272,7 @@ class TableJoinStep(_PairingStep):
         result = await self._paired(*now) if self._has_row(now) else None
         self._sides[side].put(name, value)
         if self._has_row(now) or self._has_row(before):
-            self._out.add(key, result, batch.times[place], batch.marks[place], batch.origins[place])
+            self._out.add(key, result, batch.times[index], batch.marks[index], batch.origins[index])
 
     def _has_row(self, values: list[Any]) -> bool:
         left, right = (value is not None for value in values)
@@ -307,9 +307,9 @@ class StreamJoinStep(_PairingStep):
             self.context.came_late(self.node, len(late))
             await self.emit(late, 1)
 
-    async def _take(self, batch: Columns, place: int, side: int) -> None:
-        key, value = batch.keys[place], batch.values[place]
-        time, mark, origin = batch.times[place], batch.marks[place], batch.origins[place]
+    async def _take(self, batch: Columns, index: int, side: int) -> None:
+        key, value = batch.keys[index], batch.values[index]
+        time, mark, origin = batch.times[index], batch.marks[index], batch.origins[index]
         due = time + self._wait
         if due <= self._mark:
             self._late.add(key, value, time, mark, origin)
@@ -317,32 +317,32 @@ class StreamJoinStep(_PairingStep):
         name = key_bytes(key)
         other = self._sides[1 - side]
         first, last = time - self._within, time + self._within
-        found = other.between(name, first, last, self._limit + 1)
-        if len(found) > self._limit:
+        partners = other.between(name, first, last, self._limit + 1)
+        if len(partners) > self._limit:
             raise WindowTooLarge(
                 f"{self.node.name}: more than {self._limit} records of key {key!r:.80} wait to be"
                 " joined. Use a larger limit= for join().",
                 limit=self._limit,
             )
         results = []
-        for _, (theirs, _has_met) in found:
+        for _, (theirs, _has_met) in partners:
             pair = (value, theirs) if side == _LEFT else (theirs, value)
             # The function gets copies, because both values are kept for other pairs.
             results.append(await self._paired(*map(own_copy, pair)))
-        own = self._sides[side].place(time, origin)
-        self._sides[side].put(name, own, [value, bool(found)])
+        own = self._sides[side].position(time, origin)
+        self._sides[side].put(name, own, [value, bool(partners)])
         self._ends.put(due, bytes([side]) + name + own, True)
-        for (place_of, (theirs, has_met)), result in zip(found, results, strict=True):
+        for (position, (theirs, has_met)), result in zip(partners, results, strict=True):
             if not has_met:
-                other.put(name, place_of, [theirs, True])
-            pair_time = max(time, time_of(place_of[:TIME_BYTES]))
+                other.put(name, position, [theirs, True])
+            pair_time = max(time, time_of(position[:TIME_BYTES]))
             self._out.add(key, result, pair_time, self._mark - self._wait, origin)
 
     async def _advance(self, mark: int, origin: int) -> None:
         if mark <= self._mark:
             return
         for due, rest, _ in self._ends.take_until(mark):
-            side, name, own = rest[0], rest[1:-_PLACE_BYTES], rest[-_PLACE_BYTES:]
+            side, name, own = rest[0], rest[1:-_POSITION_BYTES], rest[-_POSITION_BYTES:]
             kept = self._sides[side].get(name, own)
             self._sides[side].delete(name, own)
             if kept is None or kept[1] or not self._sends_unpaired[side]:

@@ -96,8 +96,9 @@ async def laid_out(
     for topic in topology.repartitions:
         config = TopicConfig(most, retention=_REPARTITION, max_message_size=MESSAGE_BYTES_MAX)
         await engine.create_topic(topic, config, exist_ok=True)
-        found = await engine.describe_topic(topic)
-        partitions[topic], message_bytes[topic] = found.partitions, found.settings.max_message_bytes
+        described = await engine.describe_topic(topic)
+        partitions[topic] = described.partitions
+        message_bytes[topic] = described.settings.max_message_bytes
     _check_changelogs(topology)
     for topic, count in partitions.items():
         if topology.stateful(topic):
@@ -131,13 +132,13 @@ async def _existing(engine: StreamingEngine, topic: str, verb: str) -> TopicDesc
 def _check_changelogs(topology: Topology) -> None:
     """Raise `ConfigError` if two topics would have the same changelog. That can happen because a
     topic's name is shortened if it begins with the application's."""
-    found: dict[str, str] = {}
+    steps: dict[str, str] = {}
     for topic in filter(topology.stateful, topology.task_topics):
         name = topology.changelog_topic(topic)
-        if name in found:
-            allowed = f"an id with which {found[name]!r} and {topic!r} do not share {name!r}"
+        if name in steps:
+            allowed = f"an id with which {steps[name]!r} and {topic!r} do not share {name!r}"
             raise refusal("application_id", topology.application_id, allowed)
-        found[name] = topic
+        steps[name] = topic
 
 
 async def _make_changelog(

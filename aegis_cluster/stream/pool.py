@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import system
-from aegis_cluster.basics.blame import keep_place
+from aegis_cluster.basics.blame import keep_line
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.errors import Misuse
 
@@ -85,7 +85,7 @@ def _would_begin_again(module: dict[str, Any]) -> bool:
     except (KeyError, OSError, SyntaxError, ValueError):
         return False
     conditions = [ast.unparse(node) for node in ast.walk(program) if isinstance(node, ast.Compare)]
-    return not any("__name__" in one or "current_process" in one for one in conditions)
+    return not any("__name__" in test or "current_process" in test for test in conditions)
 
 
 async def mapped(
@@ -126,13 +126,13 @@ async def _done(
 
 def _each(function: Callable[[Any], Any], values: Sequence[Any]) -> list[Outcome]:
     """Call the function for each value. This runs in the other process."""
-    found: list[Outcome] = []
+    outcomes: list[Outcome] = []
     for value in values:
         try:
-            found.append((function(value), None))
+            outcomes.append((function(value), None))
         except Exception as error:  # noqa: BLE001 - whatever the user's function raises
-            found.append((None, _sendable(error)))
-    return found
+            outcomes.append((None, _sendable(error)))
+    return outcomes
 
 
 def _sendable(error: Exception) -> Exception:
@@ -142,7 +142,7 @@ def _sendable(error: Exception) -> Exception:
         sent: Exception = RuntimeError(f"{type(error).__name__}: {error}")
     else:
         sent = error
-    keep_place(error, sent)
+    keep_line(error, sent)
     return sent
 
 

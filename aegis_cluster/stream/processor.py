@@ -97,13 +97,13 @@ class StreamProcessor:
         special = topics if isinstance(topics, SpecialTopic) else None
         given: Any = topics if special is None else special.topic
         several = (given,) if isinstance(given, str) else given
-        found = tuple(several) if isinstance(several, Iterable) else ()
-        if not found or not all(isinstance(topic, str) and topic for topic in found):
+        listed = tuple(several) if isinstance(several, Iterable) else ()
+        if not listed or not all(isinstance(topic, str) and topic for topic in listed):
             raise ConfigError(f"source({topics!r}): name a topic, or several.", key="source")
         time_reader(timestamp)
-        self._one_time_for(found, timestamp)
-        port = self._add("source", spec.Source(found, timestamp, special), (), name)
-        return Stream(self, port, frozenset(found), is_rekeyed=False)
+        self._one_time_for(listed, timestamp)
+        port = self._add("source", spec.Source(listed, timestamp, special), (), name)
+        return Stream(self, port, frozenset(listed), is_rekeyed=False)
 
     def table(
         self,
@@ -306,12 +306,12 @@ class Stream:
 
         ttl: delete the aggregate of a key that had no record for this time, in event time.
         """
-        found = aggregator_of(aggregate)
-        if not isinstance(found, Aggregator):
+        aggregator = aggregator_of(aggregate)
+        if not isinstance(aggregator, Aggregator):
             raise refusal(
                 "aggregate", aggregate, "an aggregate such as Count(), without a window()"
             )
-        made = spec.RunningAggregate(found, _ttl_ms(ttl))
+        made = spec.RunningAggregate(aggregator, _ttl_ms(ttl))
         return self._together()._step("aggregate", made, name)
 
     def to_table(self, *, ttl: Span | None = None, name: str | None = None) -> Table:
@@ -450,8 +450,8 @@ class WindowedStream:
         if (early is None) != (every is None):
             raise ConfigError("early= and every= only work together.", key="early")
         early_ms = None if every is None else span_ms(every, "every")
-        found = aggregator_of(aggregate)
-        made = spec.WindowAggregate(self.kind, self.grace_ms, found, self.limit, early_ms)
+        aggregator = aggregator_of(aggregate)
+        made = spec.WindowAggregate(self.kind, self.grace_ms, aggregator, self.limit, early_ms)
         results = self.stream._together()._step("window", made, name)
         if late is not None:
             late(results._at(Port(results.port.node, 1)))

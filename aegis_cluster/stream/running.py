@@ -11,7 +11,7 @@ from aegis_cluster.basics.names import made
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX
 from aegis_cluster.stream.layout import laid_out
 from aegis_cluster.stream.pool import check_program
-from aegis_cluster.stream.sqlite_store import Place
+from aegis_cluster.stream.sqlite_store import StateFolder
 from aegis_cluster.stream.state import key_order
 from aegis_cluster.stream.state_queries import Question
 from aegis_cluster.stream.worker import Worker
@@ -46,10 +46,10 @@ class Running(Worker):
         state may not be committed yet. Raises `RequestTimeout`, which names the tasks that did not
         answer; once the processor has stopped, the error that stopped it, or `Misuse`.
         """
-        found: dict[str, Any] = {}
+        results: dict[str, Any] = {}
         for part in await self._ask(Question("key", [key], step), timeout):
-            found |= part
-        return found
+            results |= part
+        return results
 
     async def range(
         self,
@@ -62,13 +62,13 @@ class Running(Worker):
         """Return the state of tables and of aggregates without windows for all keys from `low` to
         `high`, both included, in order, by step. None: no limit. This call reads every key.
         Otherwise it works as `query`."""
-        found: dict[str, list[Any]] = {}
+        entries: dict[str, list[Any]] = {}
         for part in await self._ask(Question("range", [low, high], step), timeout):
             for name, rows in part.items():
-                found.setdefault(name, []).extend(rows)
+                entries.setdefault(name, []).extend(rows)
         return {
             name: dict(sorted(rows, key=lambda row: key_order(row[0])))
-            for name, rows in found.items()
+            for name, rows in entries.items()
         }
 
 
@@ -84,8 +84,8 @@ async def start(
     layout = await laid_out(engine, topology, settings)
     state_dir = Path(settings.state_dir or _default_dir())
     folder = made(topology.application_id, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
-    place = Place(state_dir / engine.cluster.metadata.cluster_id / folder)
-    running = Running(engine, layout, settings, place=place, on_restore=on_restore)
+    state_folder = StateFolder(state_dir / engine.cluster.metadata.cluster_id / folder)
+    running = Running(engine, layout, settings, folder=state_folder, on_restore=on_restore)
     await running._start()
     return running
 

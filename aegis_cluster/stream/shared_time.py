@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.engine import StreamingEngine
 
-Place = TypeVar("Place")
+Source = TypeVar("Source")
 
 LOG = logging.getLogger(__name__)
 TELL_S: Final = 1.0
@@ -72,7 +72,7 @@ class Board:
         config = SubscribeConfig(start=Offset.LATEST)
         async with self._engine.subscribe(self._topic, config) as subscriber:
             while True:
-                standings = [[*place, *standing] for place, standing in mine().items()]
+                standings = [[*partition, *standing] for partition, standing in mine().items()]
                 wanted = self._wanted_here()
                 if standings or wanted:
                     news = {"worker": self._name, "standings": standings, "wanted": wanted}
@@ -91,7 +91,7 @@ class Board:
             self._heard[TopicPartition(topic, partition)] = now, Standing(mark, is_idle)
 
 
-def followed(watermarks: Mapping[Place, int], idle: Collection[Place]) -> dict[Place, int]:
+def followed(watermarks: Mapping[Source, int], idle: Collection[Source]) -> dict[Source, int]:
     """Return new watermarks for idle partitions, so that a partition without records does not hold
     event time back.
 
@@ -100,6 +100,6 @@ def followed(watermarks: Mapping[Place, int], idle: Collection[Place]) -> dict[P
     """
     if not watermarks:
         return {}
-    active = [mark for place, mark in watermarks.items() if place not in idle]
+    active = [mark for partition, mark in watermarks.items() if partition not in idle]
     target = min(active) if active else max(watermarks.values())
-    return {place: target for place in idle if watermarks[place] < target}
+    return {partition: target for partition in idle if watermarks[partition] < target}

@@ -42,25 +42,27 @@ class SourceEnds:
         """Find the ends of the partitions whose stamp is below `wanted`. A known end is kept until
         it is reached, because a busy partition never reaches its newest one."""
         self._ends = {
-            place: end
-            for place, end in self._ends.items()
-            if stamps.get(place, end.stamp) < end.stamp
+            partition: end
+            for partition, end in self._ends.items()
+            if stamps.get(partition, end.stamp) < end.stamp
         }
-        places = [p for p, stamp in stamps.items() if stamp < wanted and p not in self._ends]
-        if not places or self._cluster.now() < self._ask_at:
+        partitions = [p for p, stamp in stamps.items() if stamp < wanted and p not in self._ends]
+        if not partitions or self._cluster.now() < self._ask_at:
             return
         try:
-            found = await offsets_of(self._cluster, places, self._cluster.deadline(ASK_S))
+            offsets = await offsets_of(self._cluster, partitions, self._cluster.deadline(ASK_S))
         except AegisError:  # the joins wait meanwhile
             self._ask_at = self._cluster.now() + ASK_S
             return
         # Committed rows may lie behind an open transaction, so its end is waited for.
-        self._ends |= {place: End(one.high_watermark, wanted) for place, one in found.items()}
+        self._ends |= {
+            partition: End(bounds.high_watermark, wanted) for partition, bounds in offsets.items()
+        }
 
     def reached(self, positions: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
         """Return the new stamps of the partitions that were read up to their end."""
         return {
-            place: end.stamp
-            for place, end in self._ends.items()
-            if positions.get(place, -1) >= end.offset
+            partition: end.stamp
+            for partition, end in self._ends.items()
+            if positions.get(partition, -1) >= end.offset
         }

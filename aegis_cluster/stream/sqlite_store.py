@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
-_PLACES_MAX: Final = 1_000
+_FOLDERS_MAX: Final = 1_000
 """The most workers of one application in one state_dir."""
 _THIS_RUN: Final = uuid.uuid4().hex
 """Stands for the start of a machine that has no id for it. No earlier file is trusted there."""
@@ -39,13 +39,13 @@ _SCAN: Final = "SELECT name, value FROM state WHERE name >= ? AND name < ? ORDER
 _DELETE: Final = "DELETE FROM state WHERE name = ?"
 
 
-class Place:
+class StateFolder:
     """A directory that one worker locks for itself. A worker takes the first free one, so after a
     restart it finds its own state."""
 
     def __init__(self, parent: Path) -> None:
         """Lock a directory under `parent`. Raises `StorageFailed` if all are in use."""
-        for number in range(_PLACES_MAX):
+        for number in range(_FOLDERS_MAX):
             self.path = parent / f"worker-{number}"
             self.path.mkdir(parents=True, exist_ok=True)
             self._file = os.fdopen(os.open(self.path / "lock", os.O_RDWR | os.O_CREAT, 0o600))
@@ -54,16 +54,16 @@ class Place:
                     break
             self._file.close()
         else:
-            raise StorageFailed(f"{_PLACES_MAX} workers use {parent}; choose another state_dir.")
+            raise StorageFailed(f"{_FOLDERS_MAX} workers use {parent}; choose another state_dir.")
         self.identity = self._identity()
 
     def _identity(self) -> str:
         """Return a name for the worker's transactions, which stays the same after a restart."""
         file = self.path / "identity"
         with suppress(OSError):
-            found = file.read_text(encoding="ascii").strip()
-            if found:
-                return found
+            identity = file.read_text(encoding="ascii").strip()
+            if identity:
+                return identity
         name = uuid.uuid4().hex
         file.write_text(name, encoding="ascii")
         return name
@@ -95,14 +95,14 @@ class SqliteStore:
             ) from error
 
     def _open(self, identity: str) -> None:
-        found = self._opened()
-        if found.get("identity") != identity:
+        opened = self._opened()
+        if opened.get("identity") != identity:
             self._database.close()
             self.destroy()
-            found = self._opened()
+            opened = self._opened()
             self._make(identity)
-        self.checkpoint = int(found.get("checkpoint", 0))
-        self.known_ms = int(found.get("known", 0))
+        self.checkpoint = int(opened.get("checkpoint", 0))
+        self.known_ms = int(opened.get("known", 0))
 
     def _opened(self) -> dict[str, str]:
         """Open the file, and return its table `about`, which is empty if the file is new, damaged

@@ -269,29 +269,29 @@ class Agenda:
         """Read the next due times from the store."""
         low, end, size = self._prefix, after(self._prefix), len(self._prefix)
         for _ in range(_TIMES_READ):
-            found = self._state.scan(low + time_bytes(self._far), end, 1)
-            if not found:
+            first_beyond = self._state.scan(low + time_bytes(self._far), end, 1)
+            if not first_beyond:
                 self._far = NEVER
                 break
-            due = time_of(found[0][0][size : size + TIME_BYTES])
+            due = time_of(first_beyond[0][0][size : size + TIME_BYTES])
             if due not in self._dues:
                 self._add(due)
             self._far = due + 1
         self._find_next()
 
     def _add(self, due: int) -> Due:
-        found = self._dues[due] = Due(is_whole=due < self._far)
+        slot = self._dues[due] = Due(is_whole=due < self._far)
         heappush(self._order, due)
         self._find_next()
-        return found
+        return slot
 
     def _find_next(self) -> None:
         self.next_due = min(self._order[0], self._far) if self._order else self._far
 
     def _known(self, due: int) -> Due | None:
         """Return the entry for a due time, or None if nothing is due then."""
-        found = self._dues.get(due)
-        return self._add(due) if found is None and due >= self._far else found
+        slot = self._dues.get(due)
+        return self._add(due) if slot is None and due >= self._far else slot
 
     @property
     def dues(self) -> list[int]:
@@ -302,26 +302,26 @@ class Agenda:
 
     def at(self, due: int) -> Due:
         """Return the entry for a due time, for changes to its `fresh` values."""
-        found = self._dues.get(due)
-        if found is None:
-            found = self._add(due)
+        slot = self._dues.get(due)
+        if slot is None:
+            slot = self._add(due)
         self._changed.add(due)
-        return found
+        return slot
 
     def get(self, due: int, name: bytes, default: Any = None) -> Any:
         """Return a value, or `default` if there is none."""
-        found = self._known(due)
-        return default if found is None else self.get_from(found, due, name, default)
+        slot = self._known(due)
+        return default if slot is None else self.get_from(slot, due, name, default)
 
-    def get_from(self, one: Due, due: int, name: bytes, default: Any = None) -> Any:
+    def get_from(self, slot: Due, due: int, name: bytes, default: Any = None) -> Any:
         """Return a value from an entry that `at` has returned."""
-        value = one.fresh.get(name, default)
+        value = slot.fresh.get(name, default)
         if value is default:
-            value = one.clean.get(name, default)
-            if value is default and not one.is_whole:
+            value = slot.clean.get(name, default)
+            if value is default and not slot.is_whole:
                 data = self._state.get(self._key(due, name))
                 if data is not None:
-                    value = one.clean[name] = unpack(data)
+                    value = slot.clean[name] = unpack(data)
         return value
 
     def put(self, due: int, name: bytes, value: Any) -> None:
@@ -330,13 +330,13 @@ class Agenda:
 
     def delete(self, due: int, name: bytes) -> None:
         """Delete a value, if it exists."""
-        found = self._known(due)
-        if found is None:
+        slot = self._known(due)
+        if slot is None:
             return
-        found.fresh.pop(name, None)
-        if found.clean.pop(name, None) is not None or not found.is_whole:
+        slot.fresh.pop(name, None)
+        if slot.clean.pop(name, None) is not None or not slot.is_whole:
             self._state.delete(self._key(due, name))
-        if found.is_whole and not found.clean and not found.fresh:
+        if slot.is_whole and not slot.clean and not slot.fresh:
             del self._dues[due]
             self._changed.discard(due)
 
@@ -350,23 +350,23 @@ class Agenda:
                 continue
             due = heappop(self._order)
             self._find_next()
-            one = self._dues.pop(due, None)
-            if one is None:
+            slot = self._dues.pop(due, None)
+            if slot is None:
                 continue
             self._changed.discard(due)
-            found = self._all(due, one)
-            taken += [(due, name, found[name]) for name in sorted(found)]
-            stored = one.clean if one.is_whole else found
+            entries = self._all(due, slot)
+            taken += [(due, name, entries[name]) for name in sorted(entries)]
+            stored = slot.clean if slot.is_whole else entries
             for name in stored:
                 self._state.delete(self._key(due, name))
         return taken
 
-    def _all(self, due: int, one: Due) -> dict[bytes, Any]:
-        if one.is_whole:
-            return one.clean | one.fresh
+    def _all(self, due: int, slot: Due) -> dict[bytes, Any]:
+        if slot.is_whole:
+            return slot.clean | slot.fresh
         low, size = self._key(due, b""), len(self._prefix) + TIME_BYTES
         rows = self._state.scan(low, after(low))
-        return {key[size:]: unpack(data) for key, data in rows} | one.fresh
+        return {key[size:]: unpack(data) for key, data in rows} | slot.fresh
 
     def _key(self, due: int, name: bytes) -> bytes:
         return self._prefix + time_bytes(due) + name
@@ -377,16 +377,16 @@ class Agenda:
         changed: dict[bytes, bytes] = {}
         refused = []
         for due in sorted(self._changed):
-            one = self._dues[due]
+            slot = self._dues[due]
             before = self._key(due, b"")
-            for name, value in one.fresh.items():
+            for name, value in slot.fresh.items():
                 try:
                     changed[before + name] = pack(value)
                 except UnsupportedPayload as error:
                     refused.append((due, name, error))
-            self._held += len(one.fresh)
-            one.clean.update(one.fresh)
-            one.fresh.clear()
+            self._held += len(slot.fresh)
+            slot.clean.update(slot.fresh)
+            slot.fresh.clear()
         self._state.put_many(changed)
         for due, name, _ in refused:
             del self._dues[due].clean[name]
@@ -397,12 +397,12 @@ class Agenda:
 
     def _bound_memory(self) -> None:
         if self._held > STREAM_CACHE_ENTRIES_MAX:
-            self._held = sum(len(one.clean) for one in self._dues.values())
+            self._held = sum(len(slot.clean) for slot in self._dues.values())
         if self._held > STREAM_CACHE_ENTRIES_MAX:
             self._held = 0
-            for one in self._dues.values():
-                one.is_whole = one.is_whole and not one.clean
-                one.clean = {}
+            for slot in self._dues.values():
+                slot.is_whole = slot.is_whole and not slot.clean
+                slot.clean = {}
         if len(self._order) > 2 * STREAM_TIMES_MAX:
             self._order = sorted(self._dues)  # a sorted list is a heap
             for due in self._order[STREAM_TIMES_MAX:]:
@@ -429,12 +429,12 @@ def numbers_of(topology: Topology, topic: str, saved: Mapping[str, str]) -> dict
         if label not in steps:
             raise TopologyChanged(_gone(topology, topic, number, label, list(steps)))
     numbers = {steps[label].number: number for label, number in kept.items()}
-    known_by_place = [label for label in kept if not steps[label].is_named]
+    known_by_position = [label for label in kept if not steps[label].is_named]
     for label, node in steps.items():
         if label in kept:
             continue
-        if known_by_place and not node.is_named:
-            raise TopologyChanged(_unclear(topology, topic, label, known_by_place[0]))
+        if known_by_position and not node.is_named:
+            raise TopologyChanged(_unclear(topology, topic, label, known_by_position[0]))
         taken = set(numbers.values())
         numbers[node.number] = max(taken) + 1 if node.number in taken else node.number
     return numbers

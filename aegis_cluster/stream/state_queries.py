@@ -43,7 +43,7 @@ class Answer(NamedTuple):
     """The answer of one worker. tasks: the names of its tasks. found: their state by step."""
 
     tasks: list[str]
-    found: dict[str, Any]
+    results: dict[str, Any]
 
 
 class _Piece(NamedTuple):
@@ -88,9 +88,9 @@ class Desk:
                 while True:
                     # This is repeated, because tasks may be moving between workers.
                     mine = self._answer(question)
-                    missing = set(tasks).difference(mine.tasks, *(one.tasks for one in theirs))
+                    missing = set(tasks).difference(mine.tasks, *(other.tasks for other in theirs))
                     if not missing:
-                        return [mine.found, *(one.found for one in theirs)]
+                        return [mine.results, *(answer.results for answer in theirs)]
                     if await is_set_within(self.listens, RETRY_S):
                         await self._engine.publish(self._topic, message)
                         theirs += await _heard(queue, pieces, missing)

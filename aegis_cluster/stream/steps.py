@@ -100,8 +100,8 @@ class Step:
         if not len(batch):
             return
         followers = self.next.get(output, ())
-        for place, (step, index) in enumerate(followers, 1):
-            given = batch if place == len(followers) else batch.copied()
+        for count, (step, index) in enumerate(followers, 1):
+            given = batch if count == len(followers) else batch.copied()
             shift = step.shifts[index]
             if shift:
                 given = given.with_marks([mark - shift for mark in batch.marks])
@@ -189,18 +189,18 @@ class FlatMapStep(CallStep):
 
     async def process(self, batch: Columns, index: int) -> None:
         """Process records of input `index`."""
-        batch, found = await self._caller.over(batch)
-        places: list[int] = []
+        batch, results = await self._caller.over(batch)
+        indexes: list[int] = []
         values: list[Any] = []
-        for place, some in enumerate(found):
+        for row, some in enumerate(results):
             try:
                 new = list(some)
             except Exception as error:  # noqa: BLE001 - a user's generator runs here
-                self.context.failed(self.node, batch.origins[place], error)
+                self.context.failed(self.node, batch.origins[row], error)
                 continue
             values += new
-            places += [place] * len(new)
-        await self.emit(batch.taken(places).with_values(values))
+            indexes += [row] * len(new)
+        await self.emit(batch.taken(indexes).with_values(values))
 
 
 class MapBatchesStep(Step):
@@ -211,8 +211,8 @@ class MapBatchesStep(Step):
         spec = self.node.spec
         try:
             made = spec.function(as_columns(batch.values, spec.columns))
-            found = from_columns(await made if isawaitable(made) else made, spec.columns)
-            values = list(found)
+            mapped = from_columns(await made if isawaitable(made) else made, spec.columns)
+            values = list(mapped)
             if len(values) != len(batch):
                 raise Misuse(f"map_batches() got {len(values)} values for {len(batch)} records.")
         except Exception as error:  # noqa: BLE001 - whatever the user's function raises
@@ -243,8 +243,8 @@ class WriteRowsStep(Step):
                 step=self.node.name,
             ) from error
         self.context.count("written", len(rows) - len(refused))
-        for place, why in refused.items():
-            self.context.failed(self.node, batch.origins[place], why, batch.window_at(place))
+        for row, why in refused.items():
+            self.context.failed(self.node, batch.origins[row], why, batch.window_at(row))
 
 
 class PooledMapStep(Step):
@@ -271,9 +271,9 @@ class BranchStep(Step):
     async def process(self, batch: Columns, index: int) -> None:
         """Process records of input `index`."""
         for output, caller in enumerate(self._callers):
-            batch, found = await caller.over(batch)
-            await self.emit(batch.chosen(found), output)
-            batch = batch.chosen(not one for one in found)
+            batch, matches = await caller.over(batch)
+            await self.emit(batch.chosen(matches), output)
+            batch = batch.chosen(not is_match for is_match in matches)
         await self.emit(batch, len(self._callers))
 
 
@@ -326,5 +326,5 @@ class SendInOrderStep(GatheringStep):
         if len(self._parts) == 1:
             self.context.send(self.node, *self._parts.pop())
         whole, sides = self.take()
-        for side, places in groupby(range(len(sides)), sides.__getitem__):
-            self.context.send(self.node, side, whole.taken(list(places)))
+        for side, indexes in groupby(range(len(sides)), sides.__getitem__):
+            self.context.send(self.node, side, whole.taken(list(indexes)))

@@ -26,7 +26,7 @@ from collections import Counter
 from itertools import accumulate, repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from aegis_cluster.basics.blame import place_of
+from aegis_cluster.basics.blame import line_of
 from aegis_cluster.errors import AegisError
 from aegis_cluster.limits import STREAM_RELEASE_RECORDS
 from aegis_cluster.stream import topology as spec
@@ -386,11 +386,11 @@ class Task:
         if by_clock:  # the clock may be behind that of the previous worker
             batch.times = [max(self._now_ms, before)] * len(batch)
         elif reader is not None:
-            found = times_in(batch.values, root.spec.timestamp)
-            if found is None:
+            times_ms = times_in(batch.values, root.spec.timestamp)
+            if times_ms is None:
                 batch = self._timed(root, reader, batch.values, batch)
             else:
-                batch.times = found
+                batch.times = times_ms
         elif batch.times and not TIME_MS_MIN <= min(batch.times) <= max(batch.times) <= TIME_MS_MAX:
             batch = self._timed(root, message_time, batch.times, batch)
         if is_special and reader is None and not by_clock:
@@ -414,16 +414,16 @@ class Task:
     def _specially(self, root: Node, records: Records) -> Columns:
         """Return the records of a topic that needs its source's reader."""
         try:
-            found = list(root.spec.reader.read(records))
+            values = list(root.spec.reader.read(records))
         except Exception:  # noqa: BLE001 - a topic may contain anything
-            found = []
-            for place, offset in enumerate(records.offsets):
+            values = []
+            for index, offset in enumerate(records.offsets):
                 try:
-                    found += root.spec.reader.read(part_of(records, place, place + 1))
+                    values += root.spec.reader.read(part_of(records, index, index + 1))
                 except Exception as error:  # noqa: BLE001 - the record that failed
                     self.failed(root, offset, error)
         batch = Columns.empty()
-        for offset, key, value, time in found:
+        for offset, key, value, time in values:
             batch.add(key, value, time, 0, offset)
         return batch
 
@@ -433,11 +433,11 @@ class Task:
         """Return the records with their event times. given: for each record, the reader's
         argument."""
         times: list[Any] = []
-        for place, value in enumerate(given):
+        for index, value in enumerate(given):
             try:
                 times.append(reader(value))
             except Exception as error:  # noqa: BLE001 - it may be the user's function
-                self.failed(root, batch.origins[place], error)
+                self.failed(root, batch.origins[index], error)
                 times.append(None)
         batch.times = batch.marks = times  # the caller sets the watermarks next
         return batch.chosen(time is not None for time in times) if None in times else batch
@@ -562,18 +562,19 @@ class Task:
         """Return the state of tables and of aggregates without windows for keys from `low` to
         `high`, both included, by step. None: no limit."""
         return {
-            one.node.name: one.between(low, high)
-            for one in self._steps.values()
-            if isinstance(one, TableStep | RunningAggregateStep) and step in (None, one.node.name)
+            running.node.name: running.between(low, high)
+            for running in self._steps.values()
+            if isinstance(running, TableStep | RunningAggregateStep)
+            and step in (None, running.node.name)
         }
 
     def query(self, key: Any, step: str | None = None) -> dict[str, Any]:
         """Return the state for a key, by step."""
         return {
-            one.node.name: found
-            for one in self._steps.values()
-            if one.node.is_stateful and step in (None, one.node.name)
-            if (found := one.query(key)) not in (None, {})
+            running.node.name: result
+            for running in self._steps.values()
+            if running.node.is_stateful and step in (None, running.node.name)
+            if (result := running.query(key)) not in (None, {})
         }
 
     # ---- building
@@ -666,4 +667,4 @@ def _delay_after(step: Step, output: int) -> int:
 
 def _described(error: Exception) -> str:
     text = str(error) if isinstance(error, AegisError) else f"{type(error).__name__}: {error}"
-    return text.rstrip(": .") + place_of(error)
+    return text.rstrip(": .") + line_of(error)

@@ -305,11 +305,11 @@ class Topology:
     @property
     def source_topics(self) -> list[str]:
         """The topics that sources read, sorted."""
-        found: set[str] = set()
+        topics: set[str] = set()
         for node in self.nodes:
             if isinstance(node.spec, Source):
-                found.update(node.spec.topics)
-        return sorted(found)
+                topics.update(node.spec.topics)
+        return sorted(topics)
 
     @property
     def repartitions(self) -> dict[str, Node]:

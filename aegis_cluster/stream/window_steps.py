@@ -61,32 +61,32 @@ class Values:
         self._origin = -1
         self._number = 0
 
-    def place(self, time: int, origin: int) -> bytes:
+    def position(self, time: int, origin: int) -> bytes:
         """Return a name for a new value. Names sort by event time, then by order of arrival."""
         self._number = self._number + 1 if origin == self._origin else 0
         self._origin = origin
         return time_bytes(time) + time_bytes(origin) + self._number.to_bytes(4, "big")
 
-    def put(self, key: bytes, place: bytes, value: Any) -> None:
+    def put(self, key: bytes, position: bytes, value: Any) -> None:
         """Add a value. Raises `UnsupportedPayload`."""
-        self._context.state.put(self._prefix + key + place, pack_record(value))
+        self._context.state.put(self._prefix + key + position, pack_record(value))
 
-    def get(self, key: bytes, place: bytes) -> Any:
+    def get(self, key: bytes, position: bytes) -> Any:
         """Return a value, or None if it was deleted."""
-        data = self._context.state.get(self._prefix + key + place)
+        data = self._context.state.get(self._prefix + key + position)
         return None if data is None else unpack(data)
 
-    def delete(self, key: bytes, place: bytes) -> None:
+    def delete(self, key: bytes, position: bytes) -> None:
         """Delete a value."""
-        self._context.state.delete(self._prefix + key + place)
+        self._context.state.delete(self._prefix + key + position)
 
     def between(
         self, key: bytes, first: int, last: int, limit: int | None = None
     ) -> list[tuple[bytes, Any]]:
         """Return (place, value) for all times from `first` to `last`, both included, in order."""
         size = len(self._prefix + key)
-        found = self._scan(key, first, last, limit)
-        return [(name[size:], unpack(data)) for name, data in found]
+        values = self._scan(key, first, last, limit)
+        return [(name[size:], unpack(data)) for name, data in values]
 
     def forget(self, key: bytes, first: int, last: int) -> None:
         """Delete all values with times from `first` to `last`, both included."""
@@ -157,11 +157,11 @@ class WindowingStep(Step):
         self._early_at = mark - mark % every + every
         for _, key in sorted(touched.items()):
             try:
-                found = self._open_of(key)
+                open_windows = self._open_of(key)
             except Exception as error:  # noqa: BLE001 - aggregates are the user's
                 self.context.failed(self.node, origin, error)
                 continue
-            for start, end, result in found:
+            for start, end, result in open_windows:
                 self._early.add(key, result, mark, mark, origin, (start, end))
         touched.clear()
 
@@ -285,16 +285,16 @@ class AlignedStep(WindowingStep):
         except Exception:  # noqa: BLE001 - a key may be anything, and only its record fails
             return False
         self._mark = mark
-        one = opened.at(due)
-        fresh, so_far = one.fresh, one.fresh.get
+        slot = opened.at(due)
+        fresh, so_far = slot.fresh, slot.fresh.get
         for name, count in counts.items():
-            fresh[name] = (so_far(name) or opened.get_from(one, due, name, 0)) + count
+            fresh[name] = (so_far(name) or opened.get_from(slot, due, name, 0)) + count
         return True
 
     async def _process_simply(self, batch: Columns) -> None:
         """Process records that are in one window each, without the loops of `_add`."""
         opened, size, grace, touched = self._open, self._size, self._grace, self._touched
-        last, one = NO_TIME, Due()
+        last, slot = NO_TIME, Due()
         rows = zip(batch.keys, batch.values, batch.times, batch.marks, batch.origins, strict=True)
         for key, value, time, mark, origin in rows:
             if mark > self._mark:
@@ -313,8 +313,8 @@ class AlignedStep(WindowingStep):
                 name = key_bytes(key)
                 if due < self._failed.next_due or not self._failed.get(due, name):
                     if due != last:
-                        last, one = due, opened.at(due)
-                    one.fresh[name] = self._grown(one, due, name, value)
+                        last, slot = due, opened.at(due)
+                    slot.fresh[name] = self._grown(slot, due, name, value)
             except Exception as error:  # noqa: BLE001 - aggregates and keys are the user's
                 self.context.failed(self.node, origin, error)
                 continue
@@ -347,27 +347,27 @@ class AlignedStep(WindowingStep):
         if self._incremental is not None:
             # Each window gets its own copy, because aggregates may change it. All states are
             # computed first, so that a record for which one fails is in no window.
-            ones = [(due, self._open.at(due)) for due in dues if not self._failed.get(due, name)]
-            states = [self._grown(one, due, name, own_copy(value)) for due, one in ones]
-            for (_, one), state in zip(ones, states, strict=True):
-                one.fresh[name] = state
+            slots = [(due, self._open.at(due)) for due in dues if not self._failed.get(due, name)]
+            states = [self._grown(slot, due, name, own_copy(value)) for due, slot in slots]
+            for (_, slot), state in zip(slots, states, strict=True):
+                slot.fresh[name] = state
             return True
         counts = [(self._open.get(due, name) or 0) + 1 for due in dues]
         if max(counts) > self._limit:
             raise self._too_large(key)
         # The value is stored first, because it may be refused: there is no window without values.
-        self._values.put(name, self._values.place(time, origin), value)
+        self._values.put(name, self._values.position(time, origin), value)
         for due, count in zip(dues, counts, strict=True):
             self._open.put(due, name, count)
         if self._slides:
             self._passing.put(time + self._size + self._grace, name, time)
         return True
 
-    def _grown(self, one: Due, due: int, name: bytes, value: Any) -> Any:
+    def _grown(self, slot: Due, due: int, name: bytes, value: Any) -> Any:
         """Return the state of a window after one more record."""
         aggregate = self._incremental
         assert aggregate is not None
-        state = self._open.get_from(one, due, name, _NOTHING)
+        state = self._open.get_from(slot, due, name, _NOTHING)
         return aggregate.add(aggregate.initial() if state is _NOTHING else state, value)
 
     async def _advance(self, mark: int, origin: int) -> None:
@@ -383,11 +383,11 @@ class AlignedStep(WindowingStep):
                 else:
                     self._send(key, result, start, end, origin)
                 continue
-            found = self._values.between(name, start, end - 1, self._limit + 1)
-            if len(found) > self._limit:
+            values = self._values.between(name, start, end - 1, self._limit + 1)
+            if len(values) > self._limit:
                 self.context.failed(self.node, origin, self._too_large(key), (key, start, end))
             else:
-                await self._close(key, [value for _, value in found], start, end, origin)
+                await self._close(key, [value for _, value in values], start, end, origin)
             if not self._slides:
                 first_kept = start + self._every if self._calendar is None else end
                 self._values.forget(name, start, first_kept - 1)
@@ -408,7 +408,7 @@ class AlignedStep(WindowingStep):
 
     def _open_of(self, key: Any) -> list[tuple[int, int, Any]]:
         name = key_bytes(key)
-        found: list[tuple[int, int, Any]] = []
+        open_windows: list[tuple[int, int, Any]] = []
         for due in self._open.dues:
             state = self._open.get(due, name, _NOTHING)
             if state is not _NOTHING:
@@ -418,8 +418,8 @@ class AlignedStep(WindowingStep):
                     result = self._incremental.result(own_copy(state))
                 else:
                     result = self._so_far(key, name, start, end - 1, end)
-                found.append((start, end, result))
-        return found
+                open_windows.append((start, end, result))
+        return open_windows
 
 
 class SessionStep(WindowingStep):
@@ -452,7 +452,7 @@ class SessionStep(WindowingStep):
             return False
         if count > self._limit:
             raise self._too_large(key)
-        self._values.put(name, self._values.place(time, origin), value)
+        self._values.put(name, self._values.position(time, origin), value)
         for session in near:
             self._ends.delete(self._due(session[1]), name + time_bytes(session[0]))
         self._ends.put(self._due(last), name + time_bytes(first), True)

@@ -37,17 +37,17 @@ _DAY_MS: Final = 86_400_000
 def span_ms(value: Span, name: str, *, least: int = 1) -> int:
     """Return a duration in whole milliseconds. Raises `ConfigError`."""
     if isinstance(value, timedelta):
-        found, rest = divmod(value, timedelta(milliseconds=1))
+        milliseconds, rest = divmod(value, timedelta(milliseconds=1))
     else:
         try:
-            found, rest = parse_duration(value), timedelta(0)
+            milliseconds, rest = parse_duration(value), timedelta(0)
         except TwoReadings as error:
             raise ConfigError(f"{name}: {error}.", key=name) from error
         except ValueError as error:
             raise refusal(name, value, f"{DURATION_ALLOWED}, or a timedelta") from error
-    if rest or found < least:
+    if rest or milliseconds < least:
         raise refusal(name, value, f"whole milliseconds, {least} or more")
-    return found
+    return milliseconds
 
 
 def _keep_span(window: object, field: str, name: str, *, least: int = 1) -> int:

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.layout import Layout
     from aegis_cluster.stream.notices import Totals
     from aegis_cluster.stream.settings import ProcessorSettings
-    from aegis_cluster.stream.sqlite_store import Place
+    from aegis_cluster.stream.sqlite_store import StateFolder
     from aegis_cluster.stream.state_queries import Question
 
 LOG = logging.getLogger(__name__)
@@ -131,20 +131,20 @@ class Worker:
         layout: Layout,
         settings: ProcessorSettings,
         *,
-        place: Place,
+        folder: StateFolder,
         on_restore: Callable[[str, Progress], None] | None = None,
     ) -> None:
         self._engine = engine
         self._group = layout.topology.application_id
         self._layout = layout
         self._settings = settings
-        self._place = place
+        self._folder = folder
         self._on_restore = on_restore
         self._restoring: dict[str, Progress] = {}
         self._jobs: dict[TopicPartition, _Job] = {}
-        self._board = Board(engine, layout.topology.progress_topic, place.identity, self._wanted)
+        self._board = Board(engine, layout.topology.progress_topic, folder.identity, self._wanted)
         self._ends = SourceEnds(engine.cluster)
-        self._desk = Desk(engine, layout.topology.questions_topic, place.identity, self._answer)
+        self._desk = Desk(engine, layout.topology.questions_topic, folder.identity, self._answer)
         self._coming: set[TopicPartition] = set()
         """Tasks that are being restored, and are not in `_jobs` yet."""
         self._copies: set[str] = set()
@@ -236,16 +236,16 @@ class Worker:
     def _answer(self, question: Question) -> Answer:
         if self._main is None or self._main.done():  # also while a query waits for other processes
             raise self._failure or Misuse("This processor has stopped; start it to ask it.")
-        found: dict[str, Any] = {}
+        results: dict[str, Any] = {}
         for job in self._jobs.values():
             if question.kind == "key":
                 (key,) = question.arguments
-                found |= job.task.query(key, question.step)
+                results |= job.task.query(key, question.step)
                 continue
             low, high = question.arguments
             for step, rows in job.task.range(low, high, question.step).items():
-                found.setdefault(step, []).extend([key, value] for key, value in rows.items())
-        return Answer([job.task.name for job in self._jobs.values()], found)
+                results.setdefault(step, []).extend([key, value] for key, value in rows.items())
+        return Answer([job.task.name for job in self._jobs.values()], results)
 
     @property
     def standbys(self) -> tuple[str, ...]:
@@ -285,7 +285,7 @@ class Worker:
             await self._keep_working()
         finally:
             self._notices.tell_all()
-            self._place.close()
+            self._folder.close()
 
     async def _keep_working(self) -> None:
         pause = RETRY_S
@@ -331,7 +331,7 @@ class Worker:
             self._begin_cycle()
         producer = self._engine.producer(
             transactional_id=made(
-                self._group, f"-{self._place.identity}", bytes_max=TRANSACTIONAL_ID_CHARS_MAX
+                self._group, f"-{self._folder.identity}", bytes_max=TRANSACTIONAL_ID_CHARS_MAX
             ),
             transaction_timeout=f"{self._transaction_s}s",
             request_timeout=f"{max(self._transaction_s, self._engine.request_timeout):.0f}s",
@@ -360,8 +360,8 @@ class Worker:
                 if self._failure is None and self._broken is None:
                     await self._commit(is_last=True)
         finally:
-            for one in others:
-                one.cancel()
+            for other in others:
+                other.cancel()
             await asyncio.gather(*others, return_exceptions=True)
             self._subscriber = None
             subscriber.on_revoked = None  # processed records were committed above, or must not be
@@ -407,23 +407,23 @@ class Worker:
         """Keep standby copies up to date until cancelled."""
         while True:
             with suppress(AegisError):  # the next round retries
-                for place in await self._to_copy(subscriber):
+                for partition in await self._to_copy(subscriber):
                     async with self._files:
-                        if place not in self._jobs and place not in self._coming:
-                            store = await self._restored(place)
+                        if partition not in self._jobs and partition not in self._coming:
+                            store = await self._restored(partition)
                             store.close()
-                            self._copies.add(str(place))
+                            self._copies.add(str(partition))
             await asyncio.sleep(COPY_S)
 
     async def _to_copy(self, subscriber: Subscriber) -> list[TopicPartition]:
         described = await self._engine.group(self._group).describe()
         members = [member.member_id for member in described.members]
-        owners = {str(p): one.member_id for one in described.members for p in one.assigned}
-        places = {str(place): place for place in self._layout.stateful_tasks}
+        owners = {str(p): member.member_id for member in described.members for p in member.assigned}
+        partitions = {str(partition): partition for partition in self._layout.stateful_tasks}
         me, replicas = subscriber.member_id, self._settings.standby_replicas
-        chosen = copied_here(places, owners, members, me, replicas)
+        chosen = copied_here(partitions, owners, members, me, replicas)
         self._copies.intersection_update(chosen)
-        return [places[name] for name in chosen]
+        return [partitions[name] for name in chosen]
 
     async def _work(self, subscriber: Subscriber) -> None:
         loop = asyncio.get_running_loop()
@@ -472,22 +472,22 @@ class Worker:
         details = error.details
         if not {"topic", "partition", "offset"} <= details.keys():
             raise error
-        place = TopicPartition(details["topic"], details["partition"])
-        job = self._jobs.get(place)
+        partition = TopicPartition(details["topic"], details["partition"])
+        job = self._jobs.get(partition)
         if job is not None:
-            root = self._layout.topology.roots(place.topic)[0]
+            root = self._layout.topology.roots(partition.topic)[0]
             job.task.failed(root, details["offset"], error)
             self._cycle.add(job.task, None)
-            self._changed.add(place)
-        await subscriber.seek(place, details["offset"] + 1)
+            self._changed.add(partition)
+        await subscriber.seek(partition, details["offset"] + 1)
 
     # ---- one batch
 
     async def _process(self, batch: MessageBatch) -> None:
-        place = TopicPartition(batch.topic, batch.partition)
-        job = self._jobs.get(place)
+        partition = TopicPartition(batch.topic, batch.partition)
+        job = self._jobs.get(partition)
         if job is None:
-            raise MemberFenced(f"This worker does not run the task of {place}.")
+            raise MemberFenced(f"This worker does not run the task of {partition}.")
         new = _not_before(batch, job.task.position)
         if new is None:
             return
@@ -497,7 +497,7 @@ class Worker:
         await job.task.process(new, now_ms(), appended_ms)
         self._cycle.add(job.task, new)
         self._cycle.records += max(len(new), len(job.task.released))
-        self._changed.add(place)
+        self._changed.add(partition)
 
     def _is_commit_due(self, now: float) -> bool:
         """Whether it is time to commit. Under load transactions are larger and rarer, because a key
@@ -517,13 +517,15 @@ class Worker:
         if not changed:
             return
         checkpoints = await self._checkpoints() if is_due else {}
-        for place in changed:
-            if self._jobs[place].store is not None:
-                self._cycle.save(self._jobs[place].task, self._changelog(place.topic))
+        for partition in changed:
+            if self._jobs[partition].store is not None:
+                self._cycle.save(self._jobs[partition].task, self._changelog(partition.topic))
         is_settled_late = await self._send_is_settled_late()
-        for place, job in self._jobs.items():
-            if job.store is not None and (place in self._changed or place in checkpoints):
-                job.store.commit(checkpoints.get(place), now_ms() if place in checkpoints else None)
+        for partition, job in self._jobs.items():
+            if job.store is not None and (partition in self._changed or partition in checkpoints):
+                job.store.commit(
+                    checkpoints.get(partition), now_ms() if partition in checkpoints else None
+                )
         self._commits += 1
         self._notices.add(self._cycle)
         self._begin_cycle()
@@ -565,10 +567,10 @@ class Worker:
     def _go_back(self) -> None:
         """Reset every task to the last commit. The subscriber returns all records since then
         again."""
-        for place, job in self._jobs.items():
+        for partition, job in self._jobs.items():
             if job.store is not None:
                 job.store.rollback()
-            job.task = self._task(place, job.store)
+            job.task = self._task(partition, job.store)
         self._begin_cycle()
 
     async def _send_is_settled_late(self) -> bool:
@@ -601,9 +603,9 @@ class Worker:
         """Check that the transaction has the position of every changed partition. Raises
         `MemberFenced`."""
         positions = subscriber._positions_in_hand(unmoved=True)
-        for place in self._changed:
-            if place not in positions:
-                raise MemberFenced(f"Another member has {place} now.", partition=str(place))
+        for partition in self._changed:
+            if partition not in positions:
+                raise MemberFenced(f"Another member has {partition} now.", partition=str(partition))
 
     async def _checkpoints(self) -> dict[TopicPartition, int]:
         """Return the current end of each changelog.
@@ -614,12 +616,12 @@ class Worker:
         cluster = self._engine.cluster
         deadline = cluster.deadline(self._engine.request_timeout)
         changelogs = {
-            place: TopicPartition(self._changelog(place.topic), place.partition)
-            for place, job in self._jobs.items()
+            partition: TopicPartition(self._changelog(partition.topic), partition.partition)
+            for partition, job in self._jobs.items()
             if job.store is not None
         }
         ends = await offsets_of(cluster, changelogs.values(), deadline)
-        return {place: ends[one].high_watermark for place, one in changelogs.items() if one in ends}
+        return {task: ends[log].high_watermark for task, log in changelogs.items() if log in ends}
 
     def _changelog(self, topic: str) -> str:
         return self._layout.topology.changelog_topic(topic)
@@ -656,29 +658,29 @@ class Worker:
     def _with_due_records(self) -> list[TopicPartition]:
         return [p for p, job in self._jobs.items() if job.task.held and job.task.held.has_due]
 
-    async def _release(self, places: list[TopicPartition]) -> None:
+    async def _release(self, partitions: list[TopicPartition]) -> None:
         """Process more of the held records whose turn has come."""
-        for place in places:
+        for partition in partitions:
             if self._stopping or self._cycle.records >= STREAM_CYCLE_RECORDS_MAX:
                 return
-            task = self._jobs[place].task
+            task = self._jobs[partition].task
             await task.release()
             self._cycle.add(task, None)
             self._cycle.records += len(task.released)
-            self._changed.add(place)
+            self._changed.add(partition)
 
     async def _pass_ends(self, subscriber: Subscriber) -> None:
         """Move the stamps of the sources that were read to their end."""
         if self._stopping:  # the subscriber may not have gone back after a refused transaction
             return
-        tasks = {place: job.task for place, job in self._jobs.items()}
+        tasks = {partition: job.task for partition, job in self._jobs.items()}
         wanted = max([self._board.wanted, *(task.wanted for task in tasks.values())])
-        stamps = {place: task.stamp for place, task in tasks.items() if task.is_stamping_source}
+        stamps = {p: task.stamp for p, task in tasks.items() if task.is_stamping_source}
         await self._ends.ask(stamps, wanted)
-        for place, stamp in self._ends.reached(subscriber._positions()).items():
-            tasks[place].reach(stamp)
-            self._cycle.add(tasks[place], None)
-            self._changed.add(place)
+        for partition, stamp in self._ends.reached(subscriber._positions()).items():
+            tasks[partition].reach(stamp)
+            self._cycle.add(tasks[partition], None)
+            self._changed.add(partition)
         waits = {task.name: task.held.awaited for task in tasks.values() if task.held}
         awaited = {name: wait for name, wait in waits.items() if wait is not None}
         self._notices.tell_of_waits(awaited, asyncio.get_running_loop().time())
@@ -689,47 +691,47 @@ class Worker:
         """Move event time of idle partitions forward with the others."""
         now = asyncio.get_running_loop().time()
         sources = self._sources()
-        mine = {place: job for place, job in self._jobs.items() if place in sources}
+        mine = {partition: job for partition, job in self._jobs.items() if partition in sources}
         if now - self._last_loop > STALL_S or self._paused:
             for job in mine.values():
                 job.heard = now
         if not self._paused:
-            for place, job in mine.items():
+            for partition, job in mine.items():
                 if job.task.goes_by_clock:
-                    await self._move_on(place, now_ms())
+                    await self._move_on(partition, now_ms())
         await self._find_idle(subscriber, mine, now)
         standings = self._board.of_others(now) | self._standings()
         if len(standings) < len(sources):
             return  # a partition is unknown, and may be the slowest
         written = self._written_marks()
-        marks = {p: max(one.mark, written.get(str(p), NO_TIME)) for p, one in standings.items()}
+        marks = {p: max(own.mark, written.get(str(p), NO_TIME)) for p, own in standings.items()}
         # Workers of release 0.1.0 do not limit their watermarks.
         if (ahead_ms := self._settings.max_ahead_ms) is not None:
             latest = self._present_ms() + ahead_ms
             marks = {p: mark if mark <= latest else NO_TIME for p, mark in marks.items()}
-        idle = [place for place, standing in standings.items() if standing.is_idle]
-        for place, mark in followed(marks, idle).items():
-            if place in mine:
-                await self._move_on(place, mark)
+        idle = [partition for partition, standing in standings.items() if standing.is_idle]
+        for partition, mark in followed(marks, idle).items():
+            if partition in mine:
+                await self._move_on(partition, mark)
 
     def _written_marks(self) -> dict[str, int]:
         """Return the last known watermark of each task, by name, from the tasks that read its
         repartition topic. A task without state does not know it after a restart, and others would
         not follow it."""
-        found: dict[str, int] = {}
+        marks: dict[str, int] = {}
         for job in self._jobs.values():
             for name, mark in job.task.writers.items():
-                found[name] = max(mark, found.get(name, NO_TIME))
-        return found
+                marks[name] = max(mark, marks.get(name, NO_TIME))
+        return marks
 
-    async def _move_on(self, place: TopicPartition, mark: int) -> None:
+    async def _move_on(self, partition: TopicPartition, mark: int) -> None:
         """Move the event time of a partition to `mark`, without a record. This causes a commit only
         if the task has new results or state."""
-        task = self._jobs[place].task
+        task = self._jobs[partition].task
         await task.follow(mark, self._present_ms())
         if task.has_done_something:
             self._cycle.add(task, None)
-            self._changed.add(place)
+            self._changed.add(partition)
 
     def _present_ms(self) -> int:
         """Return the current time, but at least the time of the newest record that was read, since
@@ -752,9 +754,9 @@ class Worker:
         """Return the standings of this worker's source partitions."""
         sources = self._sources()
         return {
-            place: Standing(job.task.watermark, job.heard is None)
-            for place, job in self._jobs.items()
-            if place in sources
+            partition: Standing(job.task.watermark, job.heard is None)
+            for partition, job in self._jobs.items()
+            if partition in sources
         }
 
     def _standings_to_share(self) -> dict[TopicPartition, Standing]:
@@ -776,74 +778,77 @@ class Worker:
         with suppress(AegisError):  # without an answer, partitions count as active
             lag = await subscriber.lag(timeout=LAG_S)
         for job in quiet:
-            place = TopicPartition(job.task.topic, job.task.partition)
-            job.heard = None if lag.get(place) == 0 else now
+            partition = TopicPartition(job.task.topic, job.task.partition)
+            job.heard = None if lag.get(partition) == 0 else now
 
     # ---- assigned and revoked partitions
 
-    async def _assigned(self, places: list[TopicPartition]) -> None:
-        for place in places:
-            self._coming.add(place)
+    async def _assigned(self, partitions: list[TopicPartition]) -> None:
+        for partition in partitions:
+            self._coming.add(partition)
             try:
-                while not self._stopping and place not in self._jobs:  # the group calls only once
-                    await self._try_to_start(place)
+                # The group calls only once, so this has to go on until it succeeds.
+                while not self._stopping and partition not in self._jobs:
+                    await self._try_to_start(partition)
             finally:
-                self._coming.discard(place)
+                self._coming.discard(partition)
 
-    async def _try_to_start(self, place: TopicPartition) -> None:
+    async def _try_to_start(self, partition: TopicPartition) -> None:
         try:
-            await self._start_task(place)
+            await self._start_task(partition)
         except AegisError as error:
             if not _passes(error):
                 self._fail(error)
                 return
-            LOG.warning("%s cannot start the task of %s yet: %s", self._group, place, error)
+            LOG.warning("%s cannot start the task of %s yet: %s", self._group, partition, error)
             await asyncio.sleep(RETRY_S)
         except Exception as error:  # noqa: BLE001 - the caller cannot report it
             self._fail(error)
 
-    async def _start_task(self, place: TopicPartition) -> None:
+    async def _start_task(self, partition: TopicPartition) -> None:
         """Start a task with its last committed state."""
         store: SqliteStore | None = None
-        if self._layout.topology.stateful(place.topic):
+        if self._layout.topology.stateful(partition.topic):
             async with self._files:
-                store = await self._restored(place)
+                store = await self._restored(partition)
         try:
-            job = _Job(self._task(place, store), store, asyncio.get_running_loop().time())
+            job = _Job(self._task(partition, store), store, asyncio.get_running_loop().time())
             async with self._lock:
-                self._jobs[place] = job
+                self._jobs[partition] = job
         except BaseException:  # also if it is cancelled, so that the file is closed
             if store is not None:
                 store.close()
             raise
 
-    def _task(self, place: TopicPartition, store: SqliteStore | None) -> Task:
-        info = self._engine.cluster.metadata.topics.get(place.topic)
-        logs = [] if info is None else [one.log_id for one in info.partitions]
+    def _task(self, partition: TopicPartition, store: SqliteStore | None) -> Task:
+        info = self._engine.cluster.metadata.topics.get(partition.topic)
+        logs = [] if info is None else [placed.log_id for placed in info.partitions]
         return Task(
             self._layout.topology,
-            place.topic,
-            place.partition,
+            partition.topic,
+            partition.partition,
             MemoryStore() if store is None else store,
             on_error=self._settings.on_error,
-            writers=self._layout.writers(place.topic),
-            log=logs[place.partition] if place.partition < len(logs) else None,
+            writers=self._layout.writers(partition.topic),
+            log=logs[partition.partition] if partition.partition < len(logs) else None,
             max_ahead_ms=self._settings.max_ahead_ms,
             ordered=self._layout.ordered,
         )
 
-    async def _restored(self, place: TopicPartition) -> SqliteStore:
+    async def _restored(self, partition: TopicPartition) -> SqliteStore:
         cluster = self._engine.cluster
         timeout = self._engine.request_timeout
-        changelog = TopicPartition(self._changelog(place.topic), place.partition)
+        changelog = TopicPartition(self._changelog(partition.topic), partition.partition)
         info = await cluster.topic(changelog.topic, cluster.deadline(timeout))
         # The topic has got new partitions meanwhile.
-        if (kept := len(info.partitions)) <= place.partition:
-            raise keys_have_moved(self._layout.topology, place.topic, kept, place.partition + 1)
-        identity = f"{cluster.metadata.cluster_id} {info.partitions[place.partition].log_id}"
-        path = self._place.path / _file_name(place)
+        if (kept := len(info.partitions)) <= partition.partition:
+            raise keys_have_moved(
+                self._layout.topology, partition.topic, kept, partition.partition + 1
+            )
+        identity = f"{cluster.metadata.cluster_id} {info.partitions[partition.partition].log_id}"
+        path = self._folder.path / _file_name(partition)
         store = SqliteStore(path, identity)
-        name = str(place)
+        name = str(partition)
 
         def tell(progress: Progress) -> None:
             self._restoring[name] = progress
@@ -859,27 +864,27 @@ class Worker:
             self._restoring.pop(name, None)
         return store
 
-    async def _revoked(self, places: list[TopicPartition]) -> None:
+    async def _revoked(self, partitions: list[TopicPartition]) -> None:
         async with self._lock:
-            if any(place in self._changed for place in places):
+            if any(partition in self._changed for partition in partitions):
                 try:
                     await self._commit_or_go_back()
                 except AegisError as error:
                     self._broken = error  # `_work` raises it
-            self._drop(places)
+            self._drop(partitions)
 
-    def _drop(self, places: list[TopicPartition]) -> None:
-        for place in places:
-            job = self._jobs.pop(place, None)
-            self._changed.discard(place)
+    def _drop(self, partitions: list[TopicPartition]) -> None:
+        for partition in partitions:
+            job = self._jobs.pop(partition, None)
+            self._changed.discard(partition)
             if job is not None and job.store is not None:
                 job.store.close()
 
 
-def _file_name(place: TopicPartition) -> str:
+def _file_name(partition: TopicPartition) -> str:
     """Return the name of the file with a task's state."""
-    ending = f"-{place.partition}.sqlite"
-    return made(place.topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
+    ending = f"-{partition.partition}.sqlite"
+    return made(partition.topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
 
 
 def _passes(error: AegisError) -> bool:
@@ -896,5 +901,5 @@ def _not_before(batch: MessageBatch, position: int) -> MessageBatch | None:
         return batch
     if offsets[-1] < position:
         return None
-    found: MessageBatch = part_of(batch, bisect_left(offsets, position), len(offsets))
-    return found
+    rest: MessageBatch = part_of(batch, bisect_left(offsets, position), len(offsets))
+    return rest

@@ -79,7 +79,7 @@ class DatabaseServer:
                 self._process.wait(STOP_S)
             except subprocess.TimeoutExpired as error:
                 left = psutil.Process(self._process.pid).children()
-                said = (" ".join(one.cmdline()).strip() for one in left)
+                said = (" ".join(process.cmdline()).strip() for process in left)
                 error.add_note("\n".join(("Processes that are left:", *said)))
                 raise
             self._process = None

@@ -47,14 +47,16 @@ def is_there(version: str = "") -> bool:
 @cache
 def _program(version: str) -> str | None:
     """The path of `mysqld`, from PATH or a `mysql-…` directory of Python's own environment."""
-    places = [*os.environ.get("PATH", "").split(":"), "/usr/sbin", "/usr/local/sbin"]
-    places += [str(place.resolve() / "bin") for place in sorted(Path(sys.prefix).glob("mysql-*"))]
-    for place in places:
-        found = shutil.which("mysqld", path=place)
-        if found is not None:
-            said = subprocess.run([found, "--version"], capture_output=True, text=True, check=False)
+    folders = [*os.environ.get("PATH", "").split(":"), "/usr/sbin", "/usr/local/sbin"]
+    folders += [str(home.resolve() / "bin") for home in sorted(Path(sys.prefix).glob("mysql-*"))]
+    for folder in folders:
+        program = shutil.which("mysqld", path=folder)
+        if program is not None:
+            said = subprocess.run(
+                [program, "--version"], capture_output=True, text=True, check=False
+            )
             if "MariaDB" not in said.stdout and f" Ver {version}" in said.stdout:
-                return found
+                return program
     return None
 
 
@@ -136,5 +138,5 @@ class MySQLServer(DatabaseServer):
 def mysql(version: str = "", **settings: str) -> Iterator[MySQLServer]:
     """Run a server, and remove it at the end of the block. version: the start of its version, such
     as `8.0`. settings: see `MySQLServer`."""
-    with running(lambda one: MySQLServer(one, settings=settings, version=version)) as server:
+    with running(lambda path: MySQLServer(path, settings=settings, version=version)) as server:
         yield server

@@ -31,7 +31,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def _plain_imports() -> Iterator[None]:
     """Import without pytest's hook. It rewrites the assertions of every module in a package with a
     plugin, instead of using their bytecode, and that takes longer than the broker's start."""
-    hooks = [(at, one) for at, one in enumerate(sys.meta_path) if hasattr(one, "mark_rewrite")]
+    hooks = [(at, hook) for at, hook in enumerate(sys.meta_path) if hasattr(hook, "mark_rewrite")]
     for _, hook in hooks:
         sys.meta_path.remove(hook)
     try:

@@ -120,10 +120,10 @@ class Report:
         self.verdict = max(self.verdict, verdict)
         self.problems += problems
 
-    def check(self, found: list[str]) -> None:
+    def check(self, problems: list[str]) -> None:
         """Add the broken promises that a check has found, if any."""
-        if found:
-            self.fail(Verdict.SAFETY, found[:VIOLATIONS_SHOWN])
+        if problems:
+            self.fail(Verdict.SAFETY, problems[:VIOLATIONS_SHOWN])
 
 
 class Simulation:
@@ -224,18 +224,18 @@ class Simulation:
             )
         except (InvariantBroken, Exception) as error:  # noqa: BLE001 - each is a finding of this run
             what = f"{type(error).__name__}: {error}"
-            self.report.fail(Verdict.CRASH, [what, *_places(error)])
+            self.report.fail(Verdict.CRASH, [what, *_traceback_lines(error)])
         if failures := self._gateway_failures():
             self.report.fail(Verdict.CRASH, failures[:VIOLATIONS_SHOWN])
         self.report.check(self.watch.violations)
-        found = [
+        problems = [
             f"{name}: {what}" for name, load in self.workloads.items() for what in load.problems
         ]
-        found += check_history(self.history)
+        problems += check_history(self.history)
         if self.transactions is not None:
-            found += check_transactions(self.transactions.record)
-            found += [f"orders: {what}" for what in check_history(self.transactions.orders)]
-        self.report.check(found)
+            problems += check_transactions(self.transactions.record)
+            problems += [f"orders: {what}" for what in check_history(self.transactions.orders)]
+        self.report.check(problems)
         self._finish_report()
         self.close()
         return self.report
@@ -352,9 +352,9 @@ class Simulation:
         """Start all clients."""
         plan = self.plan
         self._writing = True
-        for place in range(plan.producers):
+        for index in range(plan.producers):
             self.producers.append(self._new_producer())
-            self.scheduler.after(0, self._write_on, place, self.scheduler.now_us)
+            self.scheduler.after(0, self._write_on, index, self.scheduler.now_us)
         self.readers = [Reader(**self._client()) for _ in range(plan.readers)]
         if self.transactions is not None:
             self.transactions.begin()
@@ -390,7 +390,7 @@ class Simulation:
     def _new_producer(self) -> Producer:
         return Producer(deadline_s=self.rng.choice((1.0, 3.0)), **self._client())
 
-    def _write_on(self, place: int, begun_us: int) -> None:
+    def _write_on(self, index: int, begun_us: int) -> None:
         """Let one producer write at random intervals until the load ends."""
         if not self._writing:
             return
@@ -398,17 +398,17 @@ class Simulation:
         since = self.scheduler.now_us - begun_us
         if self.adversary.client_crashes:
             self.adversary.client_crashes -= 1
-            self.producers[place].close()
-            self.producers[place] = self._new_producer()
+            self.producers[index].close()
+            self.producers[index] = self._new_producer()
         if not plan.pause_from_us <= since < plan.pause_to_us:
             for _ in range(rng.choice((1, 1, 1, 4))):
-                self.producers[place].publish(
+                self.producers[index].publish(
                     rng.randrange(plan.partitions),
                     rng.randint(1, plan.records_max),
                     rng.randint(0, plan.value_bytes_max),
                 )
         pause_us = int(rng.expovariate(1 / plan.write_every_us)) + MS
-        self.scheduler.after(pause_us, self._write_on, place, begun_us)
+        self.scheduler.after(pause_us, self._write_on, index, begun_us)
 
     # ---- the end
 
@@ -452,13 +452,13 @@ class Simulation:
         """Check that idle clients hold no tasks, requests or messages."""
         if self.report.verdict is not Verdict.OK:
             return
-        found = [
+        problems = [
             what
             for client in (*self.producers, *self.readers, *self.askers)
             for what in client.leftovers()
         ]
-        if found:
-            self.report.fail(Verdict.RUNAWAY, found[:VIOLATIONS_SHOWN])
+        if problems:
+            self.report.fail(Verdict.RUNAWAY, problems[:VIOLATIONS_SHOWN])
 
     def _end_transactions(self) -> None:
         """Wait until all orders are handled and late requests have arrived, then read all
@@ -526,8 +526,8 @@ class Simulation:
         compacted logs; the other node still has its old state, for comparison."""
         self.scheduler.run(self.scheduler.now_us + wait_us, self._is_broken)
         goes_on = random.Random(f"restarts {self.seed}").randrange(len(self.nodes))
-        for place, node in enumerate(self.nodes):
-            if place != goes_on:
+        for index, node in enumerate(self.nodes):
+            if index != goes_on:
                 node.kill("restarts")
 
     def _store_one(self, partition: int, deadline_us: int) -> bool:
@@ -550,7 +550,7 @@ class Simulation:
 
     def _writes_ended(self) -> bool:
         holders = self.lease.holders if self.lease is not None else []
-        live = {one.number for one in (*self.producers, *holders) if not one.closed}
+        live = {client.number for client in (*self.producers, *holders) if not client.closed}
         return settled([write for write in self.history.writes if write.producer in live])
 
     def _stuck(self, what: str) -> None:
@@ -558,7 +558,8 @@ class Simulation:
             self.report.fail(Verdict.LIVENESS, [what, *self._describe()])
 
     def _gateway_failures(self) -> list[str]:
-        return [what for node in self.nodes for one in node.gateways for what in one.failures]
+        gateways = (gateway for node in self.nodes for gateway in node.gateways)
+        return [what for gateway in gateways for what in gateway.failures]
 
     def _describe(self) -> list[str]:
         """A line about each replica, for a run without progress."""
@@ -589,8 +590,8 @@ class Simulation:
             deadline_us,
             lambda: all(r.positions[p] >= asker.ends[p] for r in readers for p in everything),
         ):
-            places = [r.positions for r in readers]
-            self._stuck(f"readers stand at {places}, not at the ends {asker.ends}")
+            positions = [r.positions for r in readers]
+            self._stuck(f"readers stand at {positions}, not at the ends {asker.ends}")
             return
         asker.every_us = IDLE_ASK_US
         if self.plan.expires:
@@ -613,14 +614,14 @@ class Simulation:
 
     def _nothing_is_kept(self) -> bool:
         return all(
-            any(one.serving and one.log_start_offset == one.high_watermark for one in members)
+            any(copy.serving and copy.log_start_offset == copy.high_watermark for copy in members)
             for members in map(self.operations.members, self.topic.log_ids)
         )
 
     def _log_starts(self) -> dict[int, int]:
         """The highest log start of each partition that any client has learned."""
         starts: defaultdict[int, int] = defaultdict(int)
-        known = [(one.partition, one.start) for one in self.history.gone]
+        known = [(gone.partition, gone.start) for gone in self.history.gone]
         known += [(mark.partition, mark.start) for mark in self.history.watermarks]
         for partition, start in known:
             starts[partition] = max(starts[partition], start)
@@ -635,9 +636,9 @@ class Simulation:
             self._stuck("a deleted topic still has replicas")
         for log_id in self.operations.log_ids:
             compacted = log_id in self.watch.compacted
-            found = check_logs(whole_logs(self.nodes, log_id, compacted=compacted))
-            found += self.watch.check_tables(self.nodes, log_id)
-            self.report.check(found + check_folds(self.nodes, log_id))
+            problems = check_logs(whole_logs(self.nodes, log_id, compacted=compacted))
+            problems += self.watch.check_tables(self.nodes, log_id)
+            self.report.check(problems + check_folds(self.nodes, log_id))
         if self.event_writer is not None:
             self._check_events(self.event_writer)
 
@@ -672,8 +673,8 @@ class Simulation:
         self.report.check([f"lost_event: {what}" for what in lost_event(writer.streams, stored)])
 
     def _deleted_are_gone(self) -> bool:
-        found = {log_id for node in self.nodes for log_id, _ in node.partitions()}
-        return not found & self.watch.deleted
+        present = {log_id for node in self.nodes for log_id, _ in node.partitions()}
+        return not present & self.watch.deleted
 
     def _replicas_agree(self) -> bool:
         """Whether all undamaged members of each log have applied their whole logs, to the same
@@ -726,15 +727,15 @@ def replaced(wanted: Sequence[tuple[Any, str, object]]) -> Iterator[None]:
             setattr(module, name, value)
 
 
-def _places(error: BaseException) -> list[str]:
+def _traceback_lines(error: BaseException) -> list[str]:
     """The file, line and function of each frame of an error's traceback, the innermost last."""
-    places = []
+    lines = []
     trace = error.__traceback__
     while trace is not None:
         code = trace.tb_frame.f_code
-        places.append(f"  {code.co_filename.rpartition('/')[2]}:{trace.tb_lineno} {code.co_name}")
+        lines.append(f"  {code.co_filename.rpartition('/')[2]}:{trace.tb_lineno} {code.co_name}")
         trace = trace.tb_next
-    return places[-8:]
+    return lines[-8:]
 
 
 def run_seed(seed: int, plan: Plan | None = None) -> Report:

@@ -172,15 +172,15 @@ class TopologyTestDriver:
             self._waiting.append((topic, number, batch))
 
     def _append(self, topic: str, partition: int, batch: _Batch, row: tuple[Any, Any, int]) -> None:
-        place = topic, partition
-        offset = self._ends[place]
-        self._ends[place] += 1
+        source = topic, partition
+        offset = self._ends[source]
+        self._ends[source] += 1
         key, value, time = row
         batch.offsets.append(offset)
         batch.keys.append(key)
         batch.values.append(value)
         batch.timestamps.append(time)
-        self._inputs[place][offset] = ReceivedMessage(
+        self._inputs[source][offset] = ReceivedMessage(
             key, own_copy(value), topic=topic, partition=partition, offset=offset, time_ms=time
         )
 
@@ -195,8 +195,8 @@ class TopologyTestDriver:
 
     def crash(self) -> None:
         """Lose everything except the stored state, as a crash does, and create all tasks again."""
-        for place in self._tasks:
-            self._tasks[place] = self._task(*place)
+        for partition in self._tasks:
+            self._tasks[partition] = self._task(*partition)
 
     # ---- output
 
@@ -206,33 +206,33 @@ class TopologyTestDriver:
 
     def query(self, key: Any, step: str | None = None) -> dict[str, Any]:
         """The state for a key, by step."""
-        found: dict[str, Any] = {}
+        results: dict[str, Any] = {}
         for task in self._tasks.values():
-            found |= task.query(key, step)
-        return found
+            results |= task.query(key, step)
+        return results
 
     def range(
         self, low: Any = None, high: Any = None, step: str | None = None
     ) -> dict[str, dict[Any, Any]]:
         """The state of tables and of aggregates without windows, for keys from `low` to `high`
         inclusive, by step."""
-        found: dict[str, dict[Any, Any]] = {}
+        entries: dict[str, dict[Any, Any]] = {}
         for task in self._tasks.values():
             for name, rows in task.range(low, high, step).items():
-                found.setdefault(name, {}).update(rows)
+                entries.setdefault(name, {}).update(rows)
         return {
             name: {key: rows[key] for key in sorted(rows, key=key_order)}
-            for name, rows in found.items()
+            for name, rows in entries.items()
         }
 
     @property
     def late(self) -> dict[str, int]:
         """The number of late records, by step."""
-        found: dict[str, int] = defaultdict(int)
+        counts: dict[str, int] = defaultdict(int)
         for task in self._tasks.values():
             for step, count in task.late.items():
-                found[step] += count
-        return dict(found)
+                counts[step] += count
+        return dict(counts)
 
     # ---- internal
 
@@ -284,7 +284,7 @@ class TopologyTestDriver:
             if topic in self._topology.repartitions and records is not None:
                 self._loop_back(topic, partition, records)
             elif topic != _CHANGELOG:
-                sent = [replace(one, payload=own_copy(one.payload)) for one in messages]
+                sent = [replace(message, payload=own_copy(message.payload)) for message in messages]
                 rows = () if records is None else records.rows()
                 self._outputs[topic] += sent or starmap(_message, rows)
 
@@ -309,9 +309,9 @@ def _message(
     time_ms: int, key: bytes | None, value: bytes | None, headers: list[tuple[str, bytes | None]]
 ) -> Message:
     """The message as a reader receives it."""
-    found = {name: (text or b"").decode() for name, text in headers if name != PAYLOAD_HEADER}
+    texts = {name: (text or b"").decode() for name, text in headers if name != PAYLOAD_HEADER}
     payload = decode_payload(value, headers)
-    return Message(decode_key(key, headers), payload, found, from_ms(time_ms))
+    return Message(decode_key(key, headers), payload, texts, from_ms(time_ms))
 
 
 def _awaited(work: Coroutine[Any, Any, None]) -> None:
@@ -329,6 +329,7 @@ def _awaited(work: Coroutine[Any, Any, None]) -> None:
 def _is_async(node: Node) -> bool:
     """Whether one of a node's functions is declared with `async def`."""
     values = [getattr(node.spec, field.name) for field in fields(node.spec)]
-    found = [value for one in values for value in (one if isinstance(one, tuple) else (one,))]
+    tuples = (given if isinstance(given, tuple) else (given,) for given in values)
+    functions = [function for given in tuples for function in given]
     is_waiting = isinstance(node.spec, PooledMap | WriteRows)
-    return is_waiting or any(map(iscoroutinefunction, found))
+    return is_waiting or any(map(iscoroutinefunction, functions))

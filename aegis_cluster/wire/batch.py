@@ -205,8 +205,8 @@ class BatchBuilder:
             check_row(last, min(timestamps), headers)
             check_row(last, max(timestamps), headers)
             times = timestamps
-        places = range(count, count + more)
-        adding = map(self._append, places, times, keys, values, repeat(list(headers)))
+        deltas = range(count, count + more)
+        adding = map(self._append, deltas, times, keys, values, repeat(list(headers)))
         deque(adding, maxlen=0)  # consumes the iterator without keeping its items
         self.count = count + more
 
@@ -218,8 +218,8 @@ class BatchBuilder:
         check_row(count + more - 1, 0, ())
         append: Callable[..., object] = self._append
         none: list[tuple[str, bytes | None]] = []  # one list for all costs no collection
-        for place, (timestamp_ms, key, value, headers) in enumerate(rows, count):
-            append(place, timestamp_ms, key, value, headers or none)
+        for delta, (timestamp_ms, key, value, headers) in enumerate(rows, count):
+            append(delta, timestamp_ms, key, value, headers or none)
         self.count = count + more
 
     def extend(self, records: Iterable[Row]) -> None:
@@ -359,18 +359,20 @@ def decode_columns(batch: Bytes, *, codec: CompiledCodec | None = None) -> Recor
     _check_stored(header, batch)
     padded = uncompressed(header, batch)
     if codec is None and record_scan.IS_COMPILED:
-        found = record_scan.scan(header, bytes(padded), len(padded) - PADDING_BYTES)
-        if found is not None:
-            return found
+        columns = record_scan.scan(header, bytes(padded), len(padded) - PADDING_BYTES)
+        if columns is not None:
+            return columns
     try:
         with memoryview(padded) as whole, whole[:-PADDING_BYTES] as view:
             records = (codec or record_codec()).read(header, view)
     except CorruptRecord as error:
         # Release 0.2 has stored any name of a header. Java's consumer replaces such bytes, too.
         if isinstance(error.__cause__, UnicodeDecodeError):
-            found = record_scan.scan(header, bytes(padded), len(padded) - PADDING_BYTES, "replace")
-            if found is not None:
-                return found
+            columns = record_scan.scan(
+                header, bytes(padded), len(padded) - PADDING_BYTES, "replace"
+            )
+            if columns is not None:
+                return columns
         raise
     if header.count == header.last_offset_delta + 1:  # it has stored any offsets of records, too
         records.offsets = list(range(header.base_offset, header.base_offset + header.count))

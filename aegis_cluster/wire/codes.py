@@ -91,8 +91,8 @@ class Code(IntEnum):
 def _class_of(code: Code) -> type[AegisError]:
     """Return the class named like the code: TOPIC_NOT_FOUND is `TopicNotFound`."""
     name = "".join(word.capitalize() for word in code.name.split("_"))
-    found: type[AegisError] = getattr(errors, name)
-    return found
+    error_class: type[AegisError] = getattr(errors, name)
+    return error_class
 
 
 ERROR_OF_CODE: Final[dict[int, type[AegisError]]] = {

@@ -157,7 +157,7 @@ def partitions_to_fields(partitions: Sequence[PartitionInfo]) -> list[Any]:
 def partitions_from_fields(placed: Sequence[Any], *, first: int = 0) -> tuple[PartitionInfo, ...]:
     """first: number of the first partition. Raises `TypeError` or `ValueError`."""
     return tuple(
-        PartitionInfo(number, LogId(log_id), tuple(Member(*one) for one in on))
+        PartitionInfo(number, LogId(log_id), tuple(Member(*member) for member in on))
         for number, (log_id, on) in enumerate(placed, start=first)
     )
 

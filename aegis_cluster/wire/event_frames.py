@@ -67,7 +67,7 @@ class StreamEvents(NamedTuple):
 
 def encode_annotation(placed: Sequence[StreamEvents]) -> bytes:
     """Encode the annotation of a frame with these events, in the order of its records."""
-    rows = [list(one) if one.marks else list(one[:3]) for one in placed]
+    rows = [list(span) if span.marks else list(span[:3]) for span in placed]
     return bytes(msgpack.packb({EVENTS_KEY: rows}))
 
 
@@ -80,10 +80,10 @@ def decode_committed(annotation: Bytes) -> int | None:
     """Return the index of the frame with events that a marker commits, if any."""
     if not len(annotation):
         return None
-    found = _map_of(annotation).get(COMMITTED_KEY)
-    if found is not None and type(found) is not int:
+    committed = _map_of(annotation).get(COMMITTED_KEY)
+    if committed is not None and type(committed) is not int:
         raise CorruptRecord("A marker's annotation is none of ours.")
-    return found
+    return committed
 
 
 def decode_annotation(annotation: Bytes) -> list[StreamEvents]:
@@ -98,9 +98,9 @@ def decode_annotation(annotation: Bytes) -> list[StreamEvents]:
 
 def _map_of(annotation: Bytes) -> dict[str, Any]:
     try:
-        found = msgpack.unpackb(annotation)
+        unpacked = msgpack.unpackb(annotation)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
         raise CorruptRecord(f"An event store's frame has no annotation of ours: {error}") from error
-    if not isinstance(found, dict):
+    if not isinstance(unpacked, dict):
         raise CorruptRecord("An event store's frame has no annotation of ours.")
-    return found
+    return unpacked

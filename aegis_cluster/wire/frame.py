@@ -199,8 +199,8 @@ def rewrite_frame(log_id: LogId, frame: bytes, batch: bytes) -> bytes:
     size = FRAME_HEADER_BYTES + len(annotation) + len(batch)
     rewritten = header._replace(size=size, annotation_size=len(annotation), flags=REWRITTEN)
     crc = _frame_crc(log_id, rewritten, annotation + batch[:BATCH_UNCOVERED_BYTES])
-    _, _, kind, annotation_size, *place, flags = rewritten
-    head = _HEADER.pack(size, crc, FRAME_VERSION, kind, annotation_size, flags, *place)
+    _, _, kind, annotation_size, *unchanged, flags = rewritten
+    head = _HEADER.pack(size, crc, FRAME_VERSION, kind, annotation_size, flags, *unchanged)
     return b"".join((head, annotation, batch))
 
 

@@ -312,7 +312,7 @@ def _refuse_unequal(value: Any, name: str) -> bool:
             fault = _fault_in(container, nested, derived)
             if fault is not None:
                 item, reason = fault
-                raise UnsupportedPayload(f"{_place(item, levels, name)} {reason}")
+                raise UnsupportedPayload(f"{_path_to(item, levels, name)} {reason}")
             if len(nested) > limits.MESSAGE_BYTES_MAX:
                 raise MessageTooLarge(
                     f"{name} has more than {limits.MESSAGE_BYTES_MAX} values in it; give it in"
@@ -365,15 +365,15 @@ def _fault_in(container: Any, nested: list[Any], derived: set[type[Any]]) -> tup
     return None
 
 
-def _place(item: Any, levels: list[list[Any]], name: str) -> str:
+def _path_to(item: Any, levels: list[list[Any]], name: str) -> str:
     """Return the item's place as an expression, such as "payload['lines'][0]"."""
     keys: list[str] = []
     for level in reversed(levels[1:]):
         for container in level:
             pairs = container.items() if isinstance(container, dict) else enumerate(container)
-            found = next((key for key, inner in pairs if inner is item), None)
-            if found is not None:
-                keys.append(f"[{found!r:.60}]")
+            item_key = next((key for key, inner in pairs if inner is item), None)
+            if item_key is not None:
+                keys.append(f"[{item_key!r:.60}]")
                 item = container
                 break
     return name + "".join(reversed(keys))

@@ -253,8 +253,8 @@ def _decode_message(message: Sequence[Part], control_bytes_max: int) -> list[Any
             f"A message begins with {_FIXED_FIELDS} fields; this one has {len(fields)}.",
             have=len(fields),
         )
-    for place in range(_FIXED_FIELDS):
-        number = fields[place]
+    for index in range(_FIXED_FIELDS):
+        number = fields[index]
         if type(number) is not int or not 0 <= number <= NUMBER_MAX:
             raise PeerViolation(
                 "The first four fields of a message are numbers from 0 on; here they are not."
@@ -344,12 +344,12 @@ def convert(kind: type[T], fields: Sequence[Any] | Mapping[str, Any]) -> T:
         return msgspec.convert(fields, kind, builtin_types=_BYTES)
     except msgspec.ValidationError as error:
         names = getattr(kind, "__struct_fields__", None) or getattr(kind, "_fields", ())
-        what = _PLACE.sub(lambda found: names[int(found[1])], str(error))
+        what = _FIELD_INDEX.sub(lambda match: names[int(match[1])], str(error))
         raise PeerViolation(f"A peer sent a wrong {kind.__name__}: {what}.") from error
 
 
 _BYTES: Final = (bytes,)
-_PLACE: Final = re.compile(r"(?<=`)\$\[(\d+)\]")
+_FIELD_INDEX: Final = re.compile(r"(?<=`)\$\[(\d+)\]")
 """Matches the position of a list item in msgspec's errors, which we replace by the field's name."""
 
 

@@ -51,21 +51,21 @@ def _columns(header: BatchHeader, data: bytes, size: int, errors: str) -> Record
     headers: list[Headers] = []
     time_ms: Any = header.first_timestamp  # one object for all records of a millisecond
     at, last_delay = BATCH_HEADER_BYTES, 0
-    for place in range(header.count):
+    for index in range(header.count):
         length, at = _number(data, at)
         end = at + length
         attributes, at = _number(data, at)
         delay, at = _number(data, at)
-        found_place, at = _number(data, at)
+        delta, at = _number(data, at)
         key, at = _bytes(data, at)
         value, at = _bytes(data, at)
         count, at = _number(data, at)
         if count or headers:
-            while len(headers) < place:
+            while len(headers) < index:
                 headers.append([])
             own, at = _headers(data, at, count, errors)
             headers.append(own)
-        if at != end or found_place != place or attributes or count < 0:
+        if at != end or delta != index or attributes or count < 0:
             return None
         if delay != last_delay:
             time_ms, last_delay = header.first_timestamp + delay, delay
@@ -79,14 +79,14 @@ def _columns(header: BatchHeader, data: bytes, size: int, errors: str) -> Record
 
 
 def _headers(data: bytes, at: int, count: int, errors: str) -> tuple[Headers, int]:
-    found: Headers = []
+    headers: Headers = []
     for _ in range(count):
         name, at = _bytes(data, at)
         content, at = _bytes(data, at)
         if name is None:
             raise ValueError("a header without a name")
-        found.append((name.decode("utf-8", errors), content))
-    return found, at
+        headers.append((name.decode("utf-8", errors), content))
+    return headers, at
 
 
 def _bytes(data: bytes, at: int) -> tuple[bytes | None, int]:

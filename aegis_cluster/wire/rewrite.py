@@ -88,10 +88,10 @@ def packed_again(header: BatchHeader, records: RecordColumns, headers: Sequence[
 def _holds(batch: bytes, kept: Sequence[Record]) -> bool:
     """Check the new batch by decoding it, because it replaces stored records."""
     try:
-        found = decode_batch(batch)
+        decoded = decode_batch(batch)
     except CorruptRecord:
         return False
-    return found == list(kept)
+    return decoded == list(kept)
 
 
 def check_kept(before: bytes, after: bytes) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from aegis_cluster.cli.explain.findings import explanation
 from aegis_cluster.cli.explain.gather import group_facts, partitions_of
-from aegis_cluster.cli.explain.groups import GroupFacts, PlaceFacts, explain_group
+from aegis_cluster.cli.explain.groups import GroupFacts, ProgressFacts, explain_group
 from aegis_cluster.cli.explain.partitions import PartitionFacts, ReplicaFacts
 from aegis_cluster.client.read.consumer_group import GroupDescription, MemberDescription
 from aegis_cluster.ids import TopicPartition
@@ -18,17 +18,17 @@ AWAY = (ReplicaFacts("node-2", alive=False),)
 FIRST, SECOND = TopicPartition("orders", 0), TopicPartition("orders", 1)
 
 
-def held(place: TopicPartition, end: int = 100, start: int = 0) -> PartitionFacts:
-    return PartitionFacts(str(place), HERE, "node-1", start, end, end)
+def held(source: TopicPartition, end: int = 100, start: int = 0) -> PartitionFacts:
+    return PartitionFacts(str(source), HERE, "node-1", start, end, end)
 
 
-def at(place: TopicPartition, position: int | None, **more: int) -> PlaceFacts:
-    return PlaceFacts(place, held(place), position, **more)
+def at(source: TopicPartition, position: int | None, **more: int) -> ProgressFacts:
+    return ProgressFacts(source, held(source), position, **more)
 
 
-def member(name: str, *places: TopicPartition, **more: object) -> MemberDescription:
+def member(name: str, *progress: TopicPartition, **more: object) -> MemberDescription:
     facts = MemberDescription(
-        name, f"{name}.py", False, 1, ("orders",), places, (), places, 30_000, True, 45_000
+        name, f"{name}.py", False, 1, ("orders",), progress, (), progress, 30_000, True, 45_000
     )
     return replace(facts, **more)  # type: ignore[arg-type]
 
@@ -43,72 +43,72 @@ def having(*members: MemberDescription, **more: object) -> GroupFacts:
     return replace(WELL, group=replace(GROUP, members=members), **more)  # type: ignore[arg-type]
 
 
-def with_places(*places: PlaceFacts) -> GroupFacts:
-    return replace(WELL, places=places)
+def with_progress(*progress: ProgressFacts) -> GroupFacts:
+    return replace(WELL, progress=progress)
 
 
 LATE = at(FIRST, 40, committed_ms_ago=125_000)
 CASES = {
     "keeps up": (WELL, ["keeps_up"], ["2 members hold 2 partitions, and nothing waits"]),
     "a partition that no node reports": (
-        with_places(PlaceFacts(FIRST, None, 100), at(SECOND, 100)),
+        with_progress(ProgressFacts(FIRST, None, 100), at(SECOND, 100)),
         ["not_reported"],
         ["reports on orders/0", "unknown whether messages wait there"],
     ),
     "stuck": (
-        with_places(LATE, at(SECOND, 100)),
+        with_progress(LATE, at(SECOND, 100)),
         ["not_committing"],
         ["member anna (anna.py) holds orders/0", "nothing there for 2 min", "60 messages wait"],
     ),
     "nothing committed yet": (
-        with_places(at(FIRST, None), at(SECOND, 100)),
+        with_progress(at(FIRST, None), at(SECOND, 100)),
         ["not_committing"],
         ["nothing there yet", "100 messages wait"],
     ),
     "two partitions of one stuck member": (
-        having(member("anna", FIRST, SECOND), places=(LATE, at(SECOND, 90))),
+        having(member("anna", FIRST, SECOND), progress=(LATE, at(SECOND, 90))),
         ["not_committing"],
         ["orders/0 and orders/1", "70 messages"],
     ),
     "catches up": (
-        with_places(at(FIRST, 40, moved=30, grew=10), at(SECOND, 100)),
+        with_progress(at(FIRST, 40, moved=30, grew=10), at(SECOND, 100)),
         ["moves", "catching_up"],
         ["15 messages/s", "5/s come in", "in 6.0 s"],
     ),
     "falls behind": (
-        with_places(at(FIRST, 40, moved=10, grew=30), at(SECOND, 100)),
+        with_progress(at(FIRST, 40, moved=10, grew=30), at(SECOND, 100)),
         ["moves", "falling_behind"],
         ["5 messages/s and 15/s"],
     ),
     "nobody reads": (
-        having(places=(LATE, at(SECOND, 90))),
+        having(progress=(LATE, at(SECOND, 90))),
         ["no_members"],
         ["no members", "70 messages wait in 2 partitions"],
     ),
     "nobody reads, nothing waits": (having(), ["idle"], ["nothing waits"]),
     "retention has passed": (
-        with_places(PlaceFacts(FIRST, held(FIRST, start=50), 20, 1_000, 0), at(SECOND, 100)),
+        with_progress(ProgressFacts(FIRST, held(FIRST, start=50), 20, 1_000, 0), at(SECOND, 100)),
         ["position_lost"],
         ["20, is before its first offset, 50"],
     ),
     "beyond the end": (
-        with_places(at(FIRST, 130), at(SECOND, 100)),
+        with_progress(at(FIRST, 130), at(SECOND, 100)),
         ["position_beyond"],
         ["130, is beyond its end, 100"],
     ),
     "commits that came after the look at the ends": (
-        with_places(at(FIRST, 130, moved=130, grew=90), at(SECOND, 100)),
+        with_progress(at(FIRST, 130, moved=130, grew=90), at(SECOND, 100)),
         ["keeps_up"],
         [],
     ),
     "a message that came just before the second look": (
-        with_places(at(FIRST, 99, grew=1), at(SECOND, 100)),
+        with_progress(at(FIRST, 99, grew=1), at(SECOND, 100)),
         ["moves"],
         ["1 message waits"],
     ),
     "no leader": (
-        with_places(
-            PlaceFacts(FIRST, PartitionFacts(str(FIRST), AWAY), 10, 1_000), at(SECOND, 100)
+        with_progress(
+            ProgressFacts(FIRST, PartitionFacts(str(FIRST), AWAY), 10, 1_000), at(SECOND, 100)
         ),
         ["no_quorum"],
         ["orders/0 has no leader", "node-2 does not answer"],
@@ -124,7 +124,7 @@ CASES = {
         ["has lost its connection", "0.2 s"],
     ),
     "a member that hangs as a whole": (
-        having(replace(ANNA, silent_until_ms=9_000), places=(LATE,)),
+        having(replace(ANNA, silent_until_ms=9_000), progress=(LATE,)),
         ["member_expiring"],
         ["is silent and counts as dead in 9.0 s"],
     ),
@@ -139,26 +139,26 @@ CASES = {
         ["carl has nothing to read: 3 members share 2 partitions"],
     ),
     "a topic that is not there": (
-        having(member("anna", topics=("order",)), places=(), topics={}),
+        having(member("anna", topics=("order",)), progress=(), topics={}),
         ["no_such_topic"],
         ["anna subscribed to topic order, which does not exist"],
     ),
     "the last member has acknowledged nothing": (
         replace(
-            with_places(at(FIRST, 40)),
+            with_progress(at(FIRST, 40)),
             group=replace(GROUP, members=(), last=member("anna", unacknowledged=20)),
         ),
         ["nothing_acknowledged", "no_members"],
         ["member anna (anna.py)", "got 20 messages and acknowledged none"],
     ),
     "a member acknowledges nothing": (
-        having(member("anna", FIRST, unacknowledged=1), BERT, places=(LATE, at(SECOND, 100))),
+        having(member("anna", FIRST, unacknowledged=1), BERT, progress=(LATE, at(SECOND, 100))),
         ["not_committing"],
         ["got 1 message and acknowledged none"],
     ),
     "behind an open transaction": (
-        with_places(
-            PlaceFacts(FIRST, replace(held(FIRST), last_stable=40), 40, 1_000), at(SECOND, 100)
+        with_progress(
+            ProgressFacts(FIRST, replace(held(FIRST), last_stable=40), 40, 1_000), at(SECOND, 100)
         ),
         ["open_transaction"],
         ["begins at offset 40 of orders/0"],
@@ -213,10 +213,10 @@ def test_the_facts_of_a_group_combine_two_looks() -> None:
         "frame checksum",
         "The disk of node 1 is full",
     )
-    (place,) = group_facts((before, after), (look(10), look(30)), 2_000).places
-    assert (place.position, place.moved, place.grew, place.lag) == (30, 20, 30, 50)
-    assert place.committed_ms_ago > 1_000_000
-    (place,) = group_facts((before, after), (look(10), look(10)), 2_000).places
-    assert place.moved == 0
-    (place,) = group_facts((before, after), (look(-1), look(10)), 2_000).places
-    assert place.moved == 1, "a first commit counts as movement"
+    (source,) = group_facts((before, after), (look(10), look(30)), 2_000).progress
+    assert (source.position, source.moved, source.grew, source.lag) == (30, 20, 30, 50)
+    assert source.committed_ms_ago > 1_000_000
+    (source,) = group_facts((before, after), (look(10), look(10)), 2_000).progress
+    assert source.moved == 0
+    (source,) = group_facts((before, after), (look(-1), look(10)), 2_000).progress
+    assert source.moved == 1, "a first commit counts as movement"

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import Image
     from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.source import SourceBatch
-    from aegis_cluster.event.link import Placed
+    from aegis_cluster.event.link import Written
     from aegis_cluster.event.model import Event
     from aegis_cluster.event.subscription import Position
     from aegis_cluster.event.transactions import Part
@@ -79,11 +79,11 @@ def partitions_are_appended_to_one_by_one(patch: pytest.MonkeyPatch) -> None:
 
     async def append(
         self: EventStore, parts: Mapping[int, Part], deadline: float
-    ) -> Mapping[int, Placed]:
-        placed: dict[int, Placed] = {}
+    ) -> Mapping[int, Written]:
+        written: dict[int, Written] = {}
         for partition, part in parts.items():
-            placed |= await right(self, {partition: part}, deadline)
-        return placed
+            written |= await right(self, {partition: part}, deadline)
+        return written
 
     patch.setattr(EventStore, "_append_parts", append)
 

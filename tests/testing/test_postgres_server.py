@@ -31,9 +31,9 @@ def test_the_newest_postgres_server_is_used(
         server(tmp_path / "new", "postgres (PostgreSQL) 18.6 (Debian 18.6-0+deb12u1)"),
         tmp_path / "none",
     ]
-    monkeypatch.setattr(postgres_server, "_places", lambda: places)
+    monkeypatch.setattr(postgres_server, "_folders", lambda: places)
     assert postgres_server.version() == 18
-    monkeypatch.setattr(postgres_server, "_places", lambda: places[::2])
+    monkeypatch.setattr(postgres_server, "_folders", lambda: places[::2])
     assert postgres_server.version() == 9
 
 

@@ -144,14 +144,14 @@ class Live:
 
     def limits(self, *, is_starved: bool) -> list[str]:
         """Return the limits that hold messages back. is_starved: a consumer waits in vain."""
-        found = []
+        limits = []
         if self.dispatcher.ready and not self.dispatcher.room:
-            found.append("unsettled")
+            limits.append("unsettled")
         elif is_starved and self.dispatcher.ready >= SUBSCRIPTION_READY_MAX:
-            found.append("look_ahead")
+            limits.append("look_ahead")
         if self.state.parked >= SUBSCRIPTION_PARKED_MAX:
-            found.append("parked")
-        return found
+            limits.append("parked")
+        return limits
 
 
 class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
@@ -321,7 +321,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             gaps = live.dispatcher.reported(log, request.first, request.end, request.runs, keys)
             if gaps:
                 skipped = gaps if request.lost else ()
-                lost = sum(live.state.of(log).unsettled_in(one.first, one.end) for one in skipped)
+                lost = sum(live.state.of(log).unsettled_in(gap.first, gap.end) for gap in skipped)
                 self._append(live, [Settle(key, done=tuple(gaps), lost=lost)])
             self._serve(live)
         if known is not None:
@@ -347,26 +347,26 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             refused = before.refused if before.number == number else ()
             self.answer_at(live.index, exchange, [list(refused)], own=False)
             return
-        found = settle(
+        outcome = settle(
             live.dispatcher,
             session,
             request.marks,
             now_ms=self._now_ms,
             log_ms=self.partition.time.now(),
         )
-        if found.done or found.later or found.parked:
+        if outcome.done or outcome.later or outcome.parked:
             command = Settle(
                 key,
                 session,
                 number,
-                tuple(found.done),
-                tuple(found.later),
-                tuple(found.parked),
-                tuple(found.refused),
-                found.lost,
+                tuple(outcome.done),
+                tuple(outcome.later),
+                tuple(outcome.parked),
+                tuple(outcome.refused),
+                outcome.lost,
             )
             self._write_down(live, command)
-        self.answer_at(live.index, exchange, [found.refused, found.crowded])
+        self.answer_at(live.index, exchange, [outcome.refused, outcome.crowded])
         self._serve(live)
 
     def bury(self, exchange: Exchange, request: messages.BuryMessages) -> None:
@@ -380,12 +380,14 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         live = self._known(key, request.token)
         if not self.accepts(exchange, producer, epoch, f"subscription {key}"):
             return
-        mine = [one for one in request.letters if self._may_bury(live, one, request)]
-        added = [one for one in mine if live.state.is_buried_by(one.log, one.offset) is None]
+        mine = [letter for letter in request.letters if self._may_bury(live, letter, request)]
+        added = [
+            letter for letter in mine if live.state.is_buried_by(letter.log, letter.offset) is None
+        ]
         if added:
             counted = [Settle(key, lost=min(request.lost, len(added)))] if request.lost else []
             self._append(live, [Bury(key, producer, epoch, tuple(added)), *counted])
-        self.answer_at(live.index, exchange, [[[one.log, one.offset] for one in mine]])
+        self.answer_at(live.index, exchange, [[[letter.log, letter.offset] for letter in mine]])
 
     def _may_bury(
         self, live: Live, letter: messages.Letter, request: messages.BuryMessages
@@ -441,18 +443,22 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         live = self._find(key)
         if live is None:
             return state, [], [0, 0, 0, 0]
-        found = live.dispatcher
+        dispatcher = live.dispatcher
         rows: list[list[Any]] = [
             [
-                one.name,
-                one.poll.client,
-                found.held_by(one.name),
-                list(live.scouting.get(one.name, ())),
-                max(0, self._now_ms - one.heard_ms),
+                consumer.name,
+                consumer.poll.client,
+                dispatcher.held_by(consumer.name),
+                list(live.scouting.get(consumer.name, ())),
+                max(0, self._now_ms - consumer.heard_ms),
             ]
-            for _, one in sorted(live.consumers.items())
+            for _, consumer in sorted(live.consumers.items())
         ]
-        return state, rows, [found.ready, found.held, found.delayed, found.to_bury]
+        return (
+            state,
+            rows,
+            [dispatcher.ready, dispatcher.held, dispatcher.delayed, dispatcher.to_bury],
+        )
 
     def losses(self, key: Key, log: LogId, start: int) -> Losses:
         """Count the unsettled messages below the start of a log. Those whose acknowledgement waits
@@ -471,8 +477,9 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         """Return the limits that a subscription has reached."""
         live = self._known(key)
         consumers = live.consumers.values()
-        found = live.limits(is_starved=any(one.exchange and one.poll.want for one in consumers))
-        return [*found, "consumers"] if len(consumers) >= SUBSCRIPTION_CONSUMERS_MAX else found
+        is_starved = any(consumer.exchange and consumer.poll.want for consumer in consumers)
+        limits = live.limits(is_starved=is_starved)
+        return [*limits, "consumers"] if len(consumers) >= SUBSCRIPTION_CONSUMERS_MAX else limits
 
     def is_orphan(self, state: Subscription) -> bool:
         """Whether the topic of a subscription was deleted, even if there is a new one."""
@@ -542,8 +549,8 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
 
     def _drop_orphans(self) -> None:
         """Delete the subscriptions whose topics were deleted before the last search."""
-        orphans = [one for one in self.fold.table.subscriptions.values() if self.is_orphan(one)]
-        before, self._orphans = self._orphans, {one.token for one in orphans}
+        orphans = list(filter(self.is_orphan, self.fold.table.subscriptions.values()))
+        before, self._orphans = self._orphans, {orphan.token for orphan in orphans}
         for state in orphans:
             live = self._find(state.key) if state.token in before else None
             if live is not None and live.state.token == state.token:
@@ -581,11 +588,11 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         log_ms = self.partition.time.now()
         self._note(live, live.dispatcher.gone(name, self._now_ms, log_ms, may_live=may_live))
 
-    def _note(self, live: Live, found: Sequence[Later | Park]) -> None:
+    def _note(self, live: Live, changes: Sequence[Later | Park]) -> None:
         """Append the outcome of messages that no consumer holds any more."""
-        if found:
-            later = tuple([one for one in found if isinstance(one, Later)])
-            parked = tuple([one for one in found if isinstance(one, Park)])
+        if changes:
+            later = tuple([change for change in changes if isinstance(change, Later)])
+            parked = tuple([change for change in changes if isinstance(change, Park)])
             self._write_down(live, Settle(live.state.key, later=later, parked=parked))
 
     def _write_down(self, live: Live, command: Settle) -> None:
@@ -602,14 +609,14 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         The state machine calls this while it applies the marker, so nothing may be appended here.
         """
         live = self._live.get(key)
-        found = None if live is None else live.state.burials.get(producer)
-        if live is None or found is None or found.epoch > epoch:
+        letters = None if live is None else live.state.burials.get(producer)
+        if live is None or letters is None or letters.epoch > epoch:
             return
-        for (log, offset), count in found.letters.items():
+        for (log, offset), count in letters.letters.items():
             delivery = live.state.of(log).open.get(offset)
             if delivery is None or delivery.count != count:
                 continue
-            if committed and found.epoch == epoch:
+            if committed and letters.epoch == epoch:
                 live.dispatcher.buried(log, offset)
             else:
                 live.dispatcher.not_buried(log, offset, self._now_ms)
@@ -702,27 +709,27 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         partitions.
         """
         live.dispatcher.consumers_are(live.consumers)
-        heard = [one.name for one in live.consumers.values() if one.is_attentive(self._now_ms)]
+        heard = [c.name for c in live.consumers.values() if c.is_attentive(self._now_ms)]
         names = tuple(heard or live.consumers)
         partitions = tuple(sorted(self._logs_of(live.state.key.topic).values()))
         if live.scouts_of == (names, partitions):
             return
         live.scouts_of = names, partitions
-        found: dict[str, list[int]] = {name: [] for name in names}
+        by_name: dict[str, list[int]] = {name: [] for name in names}
         if names:
             for number in partitions:
-                found[max(names, key=lambda name: draw(name, number))].append(number)
-        live.scouting = {name: tuple(numbers) for name, numbers in found.items()}
+                by_name[max(names, key=lambda name: draw(name, number))].append(number)
+        live.scouting = {name: tuple(numbers) for name, numbers in by_name.items()}
 
     def _serve(self, live: Live) -> None:
         """Answer waiting polls with equal shares of the ready messages, the oldest poll first."""
-        waiting = [one for one in live.consumers.values() if one.exchange is not None]
+        waiting = [c for c in live.consumers.values() if c.exchange is not None]
         if not waiting:
             return
-        waiting.sort(key=lambda one: one.wait_ms)
-        for place, consumer in enumerate(waiting):
+        waiting.sort(key=lambda consumer: consumer.wait_ms)
+        for index, consumer in enumerate(waiting):
             burials = live.dispatcher.take_burials(consumer.name, self._now_ms)
-            share = -(-live.dispatcher.ready // (len(waiting) - place))
+            share = -(-live.dispatcher.ready // (len(waiting) - index))
             runs = live.dispatcher.take(consumer.name, min(consumer.poll.want, share))
             handed: list[Terms] = []
             if runs:
@@ -795,9 +802,9 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
                 consumer.exchange.refuse(NotReady("The coordinator starts over."))
 
 
-def pairs(places: Iterable[messages.Start]) -> tuple[tuple[LogId, int], ...]:
+def pairs(starts: Iterable[messages.Start]) -> tuple[tuple[LogId, int], ...]:
     """Return places in logs as commands hold them."""
-    return tuple((one.log, one.offset) for one in places)
+    return tuple((start.log, start.offset) for start in starts)
 
 
 def _not_found(key: Key) -> SubscriptionNotFound:

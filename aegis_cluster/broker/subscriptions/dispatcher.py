@@ -189,20 +189,20 @@ class Dispatcher:
         progress = self.state.of(log)
         fresh_from = self._seen_end.setdefault(log, progress.seen_end)
         gaps: list[Run] = []
-        place = first
+        position = first
         number = 0
         for start, stop in runs:
-            if start > place:
-                gaps.append(Run(log, place, start))
+            if start > position:
+                gaps.append(Run(log, position, start))
             mine = None if keys is None else keys[number : number + stop - start]
             if start >= fresh_from:
                 self._ready.add(log, start, stop, mine)
             else:
                 self._add_unseen(log, start, stop, mine)
             number += stop - start
-            place = stop
-        if place < end:
-            gaps.append(Run(log, place, end))
+            position = stop
+        if position < end:
+            gaps.append(Run(log, position, end))
         self._scanned[log] = end
         is_fresh = first >= fresh_from
         return gaps if is_fresh else _without(gaps, [o for o in progress.open if first <= o < end])
@@ -212,9 +212,9 @@ class Dispatcher:
     ) -> None:
         """Add the messages of a range that an earlier coordinator knew but never delivered."""
         progress = self.state.of(log)
-        for place, offset in enumerate(range(start, stop)):
+        for index, offset in enumerate(range(start, stop)):
             if offset not in progress.open and not progress.is_settled(offset):
-                key = None if keys is None else (keys[place],)
+                key = None if keys is None else (keys[index],)
                 self._ready.add(log, offset, offset + 1, key)
 
     def consumers_are(self, names: Iterable[str]) -> None:
@@ -242,17 +242,17 @@ class Dispatcher:
         seen, unseen = Lease(consumer, deadline_ms), Lease(consumer, deadline_ms, unseen=True)
         handed: list[Terms] = []
         left = asked
-        for one in (terms for run in runs for terms in self._terms(run)):
-            if one.alone:
+        for delivery in (terms for run in runs for terms in self._terms(run)):
+            if delivery.alone:
                 left = 0 if handed else min(left, 1)
-            middle = min(one.end, one.first + left)
-            left = 0 if one.alone else left - (middle - one.first)
-            if middle > one.first:
-                self._lock(one.log, range(one.first, middle), seen)
-                handed.append(one._replace(end=middle, unseen=False))
-            if middle < one.end:
-                self._lock(one.log, range(middle, one.end), unseen)
-                handed.append(one._replace(first=middle))
+            middle = min(delivery.end, delivery.first + left)
+            left = 0 if delivery.alone else left - (middle - delivery.first)
+            if middle > delivery.first:
+                self._lock(delivery.log, range(delivery.first, middle), seen)
+                handed.append(delivery._replace(end=middle, unseen=False))
+            if middle < delivery.end:
+                self._lock(delivery.log, range(middle, delivery.end), unseen)
+                handed.append(delivery._replace(first=middle))
         return handed
 
     def _terms(self, run: Handed) -> Iterator[Terms]:
@@ -265,8 +265,8 @@ class Dispatcher:
             deliveries = progress.deliveries(start)
             stop = start + 1
             while stop < end:
-                one = opened[stop]
-                if one.count != count or one.spared != spared:
+                delivery = opened[stop]
+                if delivery.count != count or delivery.spared != spared:
                     break
                 if spared and progress.deliveries(stop) != deliveries:
                     break
@@ -371,9 +371,9 @@ class Dispatcher:
     def give_up_delayed(self, log: LogId, below: int) -> list[int]:
         """Release the delayed messages below an offset, and return their offsets in order. The
         command that settles them follows."""
-        gone = sorted(offset for _, one, offset in self._delayed if one == log and offset < below)
+        gone = sorted(offset for _, of, offset in self._delayed if of == log and offset < below)
         if gone:
-            self._delayed = [one for one in self._delayed if one[1] != log or one[2] >= below]
+            self._delayed = [due for due in self._delayed if due[1] != log or due[2] >= below]
             heapify(self._delayed)
         for offset in gone:
             self._ready.free(log, offset, self.state.of(log).open[offset].key)
@@ -388,14 +388,14 @@ class Dispatcher:
         while self._delayed and self._delayed[0][0] <= now_ms:
             _, log, offset = heappop(self._delayed)
             self._ready.again(log, offset, self.state.of(log).open[offset].key)
-        found: list[Later | Park] = []
+        changes: list[Later | Park] = []
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             _, _, log, offsets, lease = heappop(self._deadlines)
             held = self._leases.get(log, {})
             for offset in offsets:
                 if held.get(offset) is lease:
-                    found += self._lost(log, offset, lease, now_ms, log_ms)
-        return found
+                    changes += self._lost(log, offset, lease, now_ms, log_ms)
+        return changes
 
     def gone(
         self, consumer: str, now_ms: int, log_ms: int, *, may_live: bool
@@ -405,13 +405,13 @@ class Dispatcher:
         Messages that its program has received stay locked if the subscription is ordered or the
         consumer may be alive, because the program may still be handling them.
         """
-        found: list[Later | Park] = []
+        changes: list[Later | Park] = []
         keeps = may_live or self.state.rules.ordered
         for log, held in self._leases.items():
-            for offset, lease in [one for one in held.items() if one[1].consumer == consumer]:
+            for offset, lease in [entry for entry in held.items() if entry[1].consumer == consumer]:
                 if lease.burial or lease.unseen or not keeps:
-                    found += self._lost(log, offset, lease, now_ms, log_ms)
-        return found
+                    changes += self._lost(log, offset, lease, now_ms, log_ms)
+        return changes
 
     def _lost(
         self, log: LogId, offset: int, lease: Lease, now_ms: int, log_ms: int
@@ -476,11 +476,11 @@ def _without(runs: Iterable[Run], offsets: Iterable[int]) -> list[Run]:
     ordered = sorted(offsets)
     left: list[Run] = []
     for log, first, end in runs:
-        place = first
+        position = first
         for offset in ordered[bisect_left(ordered, first) : bisect_left(ordered, end)]:
-            if offset > place:
-                left.append(Run(log, place, offset))
-            place = offset + 1
-        if place < end:
-            left.append(Run(log, place, end))
+            if offset > position:
+                left.append(Run(log, position, offset))
+            position = offset + 1
+        if position < end:
+            left.append(Run(log, position, end))
     return left

@@ -143,8 +143,8 @@ class LaneQueue:
         return self._waiting
 
     def add(self, log: LogId, first: int, end: int, keys: Sequence[int | None] | None) -> None:
-        for place, offset in enumerate(range(first, end)):
-            self._wait(log, offset, None if keys is None else keys[place], at_front=False)
+        for index, offset in enumerate(range(first, end)):
+            self._wait(log, offset, None if keys is None else keys[index], at_front=False)
 
     def hold(self, log: LogId, offset: int, key: int | None) -> None:
         self._lane(log, offset, key).out += 1
@@ -164,7 +164,7 @@ class LaneQueue:
 
     def take(self, consumer: str, count: int) -> list[Handed]:
         taken: list[_Waiting] = []
-        heads = [self._head(one) for one in self._queues if self._is_for(one, consumer)]
+        heads = [self._head(queue) for queue in self._queues if self._is_for(queue, consumer)]
         heapify(heads)
         while heads and len(taken) < count:
             bucket = heads[0][2]
@@ -207,7 +207,7 @@ class LaneQueue:
     def _wait(self, log: LogId, offset: int, key: int | None, *, at_front: bool) -> None:
         lane_id = self._lane_id(log, offset, key)
         lane = self._lanes.setdefault(lane_id, _Lane())
-        insort(lane.waiting, (log, offset, key), key=lambda one: one[:2])
+        insort(lane.waiting, (log, offset, key), key=lambda message: message[:2])
         self._waiting += 1
         self._offer(lane_id, lane, at_front=at_front)
 
@@ -253,9 +253,9 @@ def _runs(messages: Sequence[_Waiting]) -> list[Handed]:
     """Join neighbouring messages into runs."""
     runs: list[Handed] = []
     start = 0
-    for place, (log, offset, _) in enumerate(messages, 1):
-        if place == len(messages) or messages[place][:2] != (log, offset + 1):
-            keys = tuple([key for _, _, key in messages[start:place]])
+    for count, (log, offset, _) in enumerate(messages, 1):
+        if count == len(messages) or messages[count][:2] != (log, offset + 1):
+            keys = tuple([key for _, _, key in messages[start:count]])
             runs.append(Handed(log, messages[start][1], offset + 1, keys))
-            start = place
+            start = count
     return runs

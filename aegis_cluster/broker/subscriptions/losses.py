@@ -39,5 +39,5 @@ def losses_below(progress: Progress, start: int, is_in_hand: Callable[[int], boo
     return Losses(
         progress.unsettled_in(0, start) - delivered,
         sum(not is_in_hand(offset) for offset in opened),
-        sum(1 for _ in takewhile(lambda one: one[0] < start, progress.parked.after(-1))),
+        sum(1 for _ in takewhile(lambda entry: entry[0] < start, progress.parked.after(-1))),
     )

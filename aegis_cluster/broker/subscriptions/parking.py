@@ -35,9 +35,9 @@ class Parking(dict[int, Parked]):
         if not order or order[-1] < offset:
             order.append(offset)
             return
-        place = bisect_left(order, offset)
-        if order[place] != offset:
-            order.insert(place, offset)
+        index = bisect_left(order, offset)
+        if order[index] != offset:
+            order.insert(index, offset)
 
     def copy(self) -> Parking:
         made = Parking()
@@ -48,8 +48,8 @@ class Parking(dict[int, Parked]):
     def after(self, offset: int) -> Iterator[tuple[int, Parked]]:
         """Yield the messages after an offset, in order."""
         if len(self._order) > 2 * len(self):
-            self._order = [one for one in self._order if one in self]
-        for place in range(bisect_right(self._order, offset), len(self._order)):
-            parked = self.get(self._order[place])
+            self._order = [kept for kept in self._order if kept in self]
+        for index in range(bisect_right(self._order, offset), len(self._order)):
+            parked = self.get(self._order[index])
             if parked is not None:
-                yield self._order[place], parked
+                yield self._order[index], parked

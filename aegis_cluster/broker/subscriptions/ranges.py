@@ -32,8 +32,8 @@ class Ranges:
 
     def overlaps(self, first: int, end: int) -> bool:
         """Whether any number of [first, end) is in the set."""
-        place = bisect_right(self._ends, first)
-        return place < len(self._firsts) and self._firsts[place] < end
+        index = bisect_right(self._ends, first)
+        return index < len(self._firsts) and self._firsts[index] < end
 
     def __contains__(self, number: int) -> bool:
         return self.overlaps(number, number + 1)
@@ -57,8 +57,8 @@ class Ranges:
 
     def count_in(self, first: int, end: int) -> int:
         """The count of numbers of [first, end) that are in the set."""
-        places = range(bisect_right(self._ends, first), bisect_left(self._firsts, end))
-        return sum(min(self._ends[at], end) - max(self._firsts[at], first) for at in places)
+        indexes = range(bisect_right(self._ends, first), bisect_left(self._firsts, end))
+        return sum(min(self._ends[at], end) - max(self._firsts[at], first) for at in indexes)
 
     def copy(self) -> Ranges:
         made = Ranges()

@@ -67,7 +67,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     def _logs_of(self, topic: str) -> dict[LogId, int]:
         """Return the logs of a topic with their partition numbers, as this shard knows them."""
         info = self._env.table.topics.get(topic)
-        return {} if info is None else {one.log_id: one.partition for one in info.partitions}
+        return {} if info is None else {p.log_id: p.partition for p in info.partitions}
 
     # ---- requests
 
@@ -89,11 +89,11 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
 
     def _report(self, exchange: Exchange, request: messages.ReportMessages) -> None:
         coordinator = self.of(request)
-        place, count = request.first, 0
+        position, count = request.first, 0
         for first, end in request.runs:
-            if not place <= first < end <= request.end:
+            if not position <= first < end <= request.end:
                 raise PeerViolation("The runs of a report overlap, or lie outside of it.")
-            place, count = end, count + end - first
+            position, count = end, count + end - first
         if count > SUBSCRIPTION_REPORT_OFFSETS_MAX:
             raise PeerViolation("A report has too many messages.", have=count)
         keys = None if request.keys is None else _keys_from(request.keys, count)
@@ -125,10 +125,15 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     ) -> list[list[int]]:
         rows = []
         for log, partition in self._logs_of(state.key.topic).items():
-            found = state.progress.get(log) or Progress()
-            parts = found.position, found.ahead.count, len(found.open), len(found.parked)
+            progress = state.progress.get(log) or Progress()
+            parts = (
+                progress.position,
+                progress.ahead.count,
+                len(progress.open),
+                len(progress.parked),
+            )
             losses = coordinator.losses(state.key, log, starts.get(partition, 0))
-            rows.append([partition, *parts, found.replayed, *losses])
+            rows.append([partition, *parts, progress.replayed, *losses])
         return sorted(rows)
 
     def _parked(
@@ -136,20 +141,20 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     ) -> list[list[Any]]:
         key = key_of(request)
         state, logs = coordinator.committed(key), self._logs_of(key.topic)
-        found = islice(state.parked_after(request.log, request.offset), request.count)
+        page = islice(state.parked_after(request.log, request.offset), request.count)
         rows = [
-            [logs.get(place, -1), place, at, one.count, one.reason, one.time_ms]
-            for place, at, one in found
+            [logs.get(log, -1), log, at, parked.count, parked.reason, parked.time_ms]
+            for log, at, parked in page
         ]
         return [rows]
 
 
 def _list(coordinator: SubscriptionCoordinator, _: messages.ListSubscriptions) -> list[list[Any]]:
-    found = sorted(coordinator.fold.table.subscriptions.items())
+    subscriptions = sorted(coordinator.fold.table.subscriptions.items())
     rows = [
-        [*key, coordinator.consumers_of(key), one.unsettled, one.parked]
-        for key, one in found
-        if not coordinator.is_orphan(one)
+        [*key, coordinator.consumers_of(key), subscription.unsettled, subscription.parked]
+        for key, subscription in subscriptions
+        if not coordinator.is_orphan(subscription)
     ]
     return [rows]
 

@@ -42,56 +42,56 @@ def settle(
     dispatcher: Dispatcher, consumer: str, marks: Iterable[Mark], *, now_ms: int, log_ms: int
 ) -> Outcome:
     """Apply the entries to all messages with a valid lock. now_ms, log_ms: see `Dispatcher`."""
-    found = Outcome()
+    outcome = Outcome()
     for mark in marks:
-        log, held = mark.log, _held(dispatcher, mark, found)
+        log, held = mark.log, _held(dispatcher, mark, outcome)
         match mark.kind:
             case "ack":
                 for offset in held:
                     dispatcher.settled(log, offset)
-                add_runs(found.done, log, held)
+                add_runs(outcome.done, log, held)
                 if mark.reason == LOST:
-                    found.lost += len(held)
+                    outcome.lost += len(held)
             case "extend":
                 dispatcher.extend(consumer, log, held, now_ms)
             case "park":
                 for offset in held:
                     dispatcher.settled(log, offset)
-                    found.parked.append(Park(log, offset, mark.reason))
+                    outcome.parked.append(Park(log, offset, mark.reason))
             case _:
                 for offset in held:
-                    _give_back(dispatcher, mark, offset, found, now_ms=now_ms, log_ms=log_ms)
-    if found.refused and found.done:
-        _forget_refusals_of_done(found)
-    return found
+                    _give_back(dispatcher, mark, offset, outcome, now_ms=now_ms, log_ms=log_ms)
+    if outcome.refused and outcome.done:
+        _forget_refusals_of_done(outcome)
+    return outcome
 
 
-def _forget_refusals_of_done(found: Outcome) -> None:
+def _forget_refusals_of_done(outcome: Outcome) -> None:
     """Do not report a message as refused if another entry has settled it.
 
     Consumers of release 0.1 may name a message twice, with a lost and a valid lock. They would take
     a refusal to mean that the message was not handled.
     """
-    done = {(log, offset) for log, first, end in found.done for offset in range(first, end)}
-    refused, found.refused = found.refused, []
+    done = {(log, offset) for log, first, end in outcome.done for offset in range(first, end)}
+    refused, outcome.refused = outcome.refused, []
     for log, first, end in refused:
         left = [offset for offset in range(first, end) if (log, offset) not in done]
-        add_runs(found.refused, log, left)
+        add_runs(outcome.refused, log, left)
 
 
-def _held(dispatcher: Dispatcher, mark: Mark, found: Outcome) -> list[int]:
+def _held(dispatcher: Dispatcher, mark: Mark, outcome: Outcome) -> list[int]:
     """Return the offsets of an entry that have a valid lock, and record the others as refused."""
     log, first, end = mark.log, mark.first, mark.end
     held = [offset for offset in range(first, end) if dispatcher.holds(log, offset, mark.count)]
     if dispatcher.to_bury:
         held = [offset for offset in held if _may_say(dispatcher, mark.kind, log, offset)]
     if mark.kind == PARK:
-        room = max(0, SUBSCRIPTION_PARKED_MAX - dispatcher.state.parked - len(found.parked))
-        add_runs(found.crowded, log, held[room:])
+        room = max(0, SUBSCRIPTION_PARKED_MAX - dispatcher.state.parked - len(outcome.parked))
+        add_runs(outcome.crowded, log, held[room:])
         del held[room:]
     if len(held) != end - first:
         kept = set(held)
-        add_runs(found.refused, log, [o for o in range(first, end) if o not in kept])
+        add_runs(outcome.refused, log, [o for o in range(first, end) if o not in kept])
     return held
 
 
@@ -107,7 +107,7 @@ def _may_say(dispatcher: Dispatcher, kind: str, log: LogId, offset: int) -> bool
 
 
 def _give_back(
-    dispatcher: Dispatcher, mark: Mark, offset: int, found: Outcome, *, now_ms: int, log_ms: int
+    dispatcher: Dispatcher, mark: Mark, offset: int, outcome: Outcome, *, now_ms: int, log_ms: int
 ) -> None:
     """Release a message that the program did not handle or did not receive."""
     log = mark.log
@@ -123,9 +123,9 @@ def _give_back(
         log_ms=log_ms,
     )
     if isinstance(made, Park):
-        found.parked.append(made)
+        outcome.parked.append(made)
     else:
-        found.later.append(made)
+        outcome.later.append(made)
 
 
 def add_runs(runs: list[Run], log: LogId, offsets: Sequence[int]) -> None:

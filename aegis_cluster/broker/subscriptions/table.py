@@ -144,13 +144,13 @@ class Progress:
         if is_fresh and run.keys is None:
             opened.update(dict.fromkeys(offsets, FIRST))
             return
-        for place, offset in enumerate(offsets):
+        for index, offset in enumerate(offsets):
             known = opened.get(offset)
             if known is not None:
                 opened[offset] = known._replace(count=known.count + 1, at_ms=0)
             else:
                 invariant(not self.is_settled(offset), "a settled message is out", at=offset)
-                key = None if run.keys is None else run.keys[place]
+                key = None if run.keys is None else run.keys[index]
                 opened[offset] = FIRST if key is None else Delivery(1, key=key)
 
     def _check_unsettled(self, run: Handed) -> None:
@@ -191,7 +191,8 @@ class Subscription:
     def copy(self) -> Subscription:
         made = Subscription(self.key, self.token, self.rules)
         made.burials = {
-            producer: Burial(one.epoch, dict(one.letters)) for producer, one in self.burials.items()
+            producer: Burial(burial.epoch, dict(burial.letters))
+            for producer, burial in self.burials.items()
         }
         made.progress = {log: progress.copy() for log, progress in self.progress.items()}
         made.settled = dict(self.settled)
@@ -200,10 +201,10 @@ class Subscription:
 
     def of(self, log: LogId) -> Progress:
         """Return the progress in a log. An unknown log is new, so it starts at offset 0."""
-        found = self.progress.get(log)
-        if found is None:
-            found = self.progress[log] = Progress()
-        return found
+        progress = self.progress.get(log)
+        if progress is None:
+            progress = self.progress[log] = Progress()
+        return progress
 
     @property
     def unsettled(self) -> int:
@@ -214,7 +215,9 @@ class Subscription:
     def is_any_delayed(self) -> bool:
         """Whether any message has an earliest time for its next delivery, which may have passed."""
         return any(
-            one.at_ms for progress in self.progress.values() for one in progress.open.values()
+            message.at_ms
+            for progress in self.progress.values()
+            for message in progress.open.values()
         )
 
     @property
@@ -224,16 +227,16 @@ class Subscription:
 
     def parked_after(self, log: LogId, offset: int) -> Iterator[tuple[LogId, int, Parked]]:
         """Yield the parked messages after an offset of a log, ordered by log and offset."""
-        for one in sorted(one for one, progress in self.progress.items() if progress.parked):
-            if one >= log:
-                for found in self.progress[one].parked.after(offset if one == log else -1):
-                    yield (one, *found)
+        for later in sorted(self.progress):
+            if later >= log and self.progress[later].parked:
+                for entry in self.progress[later].parked.after(offset if later == log else -1):
+                    yield (later, *entry)
 
     def is_buried_by(self, log: LogId, offset: int) -> tuple[ProducerId, int] | None:
         """Return the producer and epoch of the transaction with its dead letter, or None."""
-        for producer, one in self.burials.items():
-            if (log, offset) in one.letters:
-                return producer, one.epoch
+        for producer, burial in self.burials.items():
+            if (log, offset) in burial.letters:
+                return producer, burial.epoch
         return None
 
     # ---- commands
@@ -289,22 +292,22 @@ class Subscription:
             self.of(log).position = offset
 
     def _bury(self, producer: ProducerId, epoch: int, letters: tuple[Letter, ...]) -> None:
-        found = self.burials.get(producer)
-        if found is None or found.epoch < epoch:
-            found = self.burials[producer] = Burial(epoch)
-        if found.epoch > epoch:
+        burial = self.burials.get(producer)
+        if burial is None or burial.epoch < epoch:
+            burial = self.burials[producer] = Burial(epoch)
+        if burial.epoch > epoch:
             return  # a client broke the protocol: this transaction has already ended here
-        found.letters.update({(log, offset): count for log, offset, count in letters})
+        burial.letters.update({(log, offset): count for log, offset, count in letters})
 
     def end_burial(self, producer: ProducerId, epoch: int, *, committed: bool) -> None:
         """Apply a transaction's marker. epoch: the epoch of the transaction."""
-        found = self.burials.get(producer)
-        if found is None or found.epoch > epoch:
+        burial = self.burials.get(producer)
+        if burial is None or burial.epoch > epoch:
             return
         del self.burials[producer]
-        if not committed or found.epoch < epoch:
+        if not committed or burial.epoch < epoch:
             return
-        for (log, offset), count in found.letters.items():
+        for (log, offset), count in burial.letters.items():
             progress = self.of(log)
             known = progress.open.get(offset)
             if known is not None and known.count == count:
@@ -333,9 +336,9 @@ class SubscriptionTable:
             case Drop():
                 self.subscriptions.pop(command.key, None)
             case _:
-                found = self.subscriptions.get(command.key)
-                if found is not None:
-                    found.apply(command, time_ms)
+                subscription = self.subscriptions.get(command.key)
+                if subscription is not None:
+                    subscription.apply(command, time_ms)
                     if isinstance(command, Bury):
                         self._buried_by[command.producer] = command.key
 
@@ -345,10 +348,10 @@ class SubscriptionTable:
         Returns the subscription whose dead letters it wrote, or None.
         """
         key = self._buried_by.get(producer)
-        found = None if key is None else self.subscriptions.get(key)
-        if found is not None:
-            found.end_burial(producer, epoch, committed=committed)
-        if found is None or producer not in found.burials:
+        subscription = None if key is None else self.subscriptions.get(key)
+        if subscription is not None:
+            subscription.end_burial(producer, epoch, committed=committed)
+        if subscription is None or producer not in subscription.burials:
             self._buried_by.pop(producer, None)
         return key
 
@@ -356,7 +359,7 @@ class SubscriptionTable:
 
     def slices(self) -> Iterator[list[Any]]:
         """Yield the table as it is at the time of the call, in pieces for `add`."""
-        return _slices([one.copy() for _, one in sorted(self.subscriptions.items())])
+        return _slices([state.copy() for _, state in sorted(self.subscriptions.items())])
 
     def add(self, piece: list[Any]) -> None:
         """Add one piece from `slices`."""
@@ -383,8 +386,8 @@ class SubscriptionTable:
         self._buried_by[producer] = key
         burials = self.subscriptions[key].burials
         for epoch, log, offset, count in rows:
-            found = burials.setdefault(producer, Burial(epoch))
-            found.letters[LogId(log), offset] = count
+            burial = burials.setdefault(producer, Burial(epoch))
+            burial.letters[LogId(log), offset] = count
 
 
 class SubscriptionFold(CommandFold[SubscriptionTable]):
@@ -418,28 +421,28 @@ def created(command: Create) -> Subscription:
 
 
 def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:
-    for one in subscriptions:
-        yield [SUBSCRIPTION, one.key, *_to_fields(one)]
-        for log, progress in sorted(one.progress.items()):
-            opened = [[offset, *found] for offset, found in sorted(progress.open.items())]
-            parked = [[offset, *found] for offset, found in sorted(progress.parked.items())]
-            ahead = [list(found) for found in progress.ahead]
+    for subscription in subscriptions:
+        yield [SUBSCRIPTION, subscription.key, *_to_fields(subscription)]
+        for log, progress in sorted(subscription.progress.items()):
+            opened = [[offset, *message] for offset, message in sorted(progress.open.items())]
+            parked = [[offset, *message] for offset, message in sorted(progress.parked.items())]
+            ahead = [list(span) for span in progress.ahead]
             for kind, rows in ((AHEAD, ahead), (OPEN, opened), (PARKED, parked)):
                 for start in range(0, len(rows), SLICE_ROWS):
-                    yield [kind, one.key, log, rows[start : start + SLICE_ROWS]]
-        for producer, burial in sorted(one.burials.items()):
+                    yield [kind, subscription.key, log, rows[start : start + SLICE_ROWS]]
+        for producer, burial in sorted(subscription.burials.items()):
             letters = [[burial.epoch, *at, n] for at, n in sorted(burial.letters.items())]
             for start in range(0, len(letters), SLICE_ROWS):
-                yield [BURIALS, one.key, producer, letters[start : start + SLICE_ROWS]]
+                yield [BURIALS, subscription.key, producer, letters[start : start + SLICE_ROWS]]
 
 
-def _to_fields(one: Subscription) -> list[Any]:
+def _to_fields(subscription: Subscription) -> list[Any]:
     return [
-        one.token,
-        one.rules,
-        [[log, progress.position] for log, progress in sorted(one.progress.items())],
-        [[session, *found] for session, found in one.settled.items()],
-        *([one.skipped] if one.skipped else []),
+        subscription.token,
+        subscription.rules,
+        [[log, progress.position] for log, progress in sorted(subscription.progress.items())],
+        [[session, *settled] for session, settled in subscription.settled.items()],
+        *([subscription.skipped] if subscription.skipped else []),
     ]
 
 

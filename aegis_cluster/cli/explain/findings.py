@@ -49,17 +49,17 @@ class Explanation:
 
 def explanation(kind: str, name: str, findings: Iterable[Finding]) -> Explanation:
     """Put the findings that block first."""
-    return Explanation(kind, name, tuple(sorted(findings, key=lambda one: not one.blocks)))
+    return Explanation(kind, name, tuple(sorted(findings, key=lambda finding: not finding.blocks)))
 
 
 def listed(names: Iterable[str], at_most: int = 5) -> str:
     """Join names as "a", "a and b", "a, b and c", or "a, b and 7 more"."""
-    found = list(names)
-    if len(found) > at_most:
-        found = [*found[: at_most - 1], f"{len(found) - at_most + 1} more"]
-    if len(found) < 2:
-        return "".join(found)
-    return f"{', '.join(found[:-1])} and {found[-1]}"
+    shown = list(names)
+    if len(shown) > at_most:
+        shown = [*shown[: at_most - 1], f"{len(shown) - at_most + 1} more"]
+    if len(shown) < 2:
+        return "".join(shown)
+    return f"{', '.join(shown[:-1])} and {shown[-1]}"
 
 
 def counted(count: int, what: str, verb: str = "") -> str:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cli.explain.findings import Explanation, explanation
-from aegis_cluster.cli.explain.groups import GroupFacts, PlaceFacts, explain_group
+from aegis_cluster.cli.explain.groups import GroupFacts, ProgressFacts, explain_group
 from aegis_cluster.cli.explain.partitions import (
     PartitionFacts,
     ReplicaFacts,
@@ -66,60 +66,60 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
     for node in status["nodes"]:
         alive[node["name"]] = node["alive"]
         for shard in node["shards"]:
-            for one in shard.get("damaged") or ():
-                match one.get("about"):
+            for report in shard.get("damaged") or ():
+                match report.get("about"):
                     case "disk":
-                        disks[node["name"]] = one["why"]
+                        disks[node["name"]] = report["why"]
                     case "partition":
-                        lost[one["group"]] = one["why"]
+                        lost[report["group"]] = report["why"]
                     case None:
-                        damages[node["name"], one["group"]] = one["why"]
+                        damages[node["name"], report["group"]] = report["why"]
     said = [
         s.get("no_majority") for node in status["nodes"] for s in node["shards"] if s.get("alive")
     ]
     no_majority = said[0] if said and all(said) else None
-    found: Partitions = {}
+    partitions: Partitions = {}
     for topic in status["topics"]:
-        for one in topic["partitions"]:
+        for report in topic["partitions"]:
             replicas = tuple(
                 ReplicaFacts(
                     node=name or "an unregistered node",
-                    alive=alive.get(name, False) or name in one["in_sync"],
-                    in_sync=name in one["in_sync"],
-                    damage=damages.get((name, one["group"])),
+                    alive=alive.get(name, False) or name in report["in_sync"],
+                    in_sync=name in report["in_sync"],
+                    damage=damages.get((name, report["group"])),
                     disk=disks.get(name),
                 )
-                for name in one["replicas"]
+                for name in report["replicas"]
             )
-            place = TopicPartition(topic["name"], one["partition"])
-            found[place] = PartitionFacts(
-                str(place),
+            partition = TopicPartition(topic["name"], report["partition"])
+            partitions[partition] = PartitionFacts(
+                str(partition),
                 replicas,
-                one["leader"],
-                one["log_start"],
-                one["high_watermark"],
-                one["last_stable"],
-                lost.get(one["group"]),
-                tuple(one.get("limits") or ()),
+                report["leader"],
+                report["log_start"],
+                report["high_watermark"],
+                report["last_stable"],
+                lost.get(report["group"]),
+                tuple(report.get("limits") or ()),
                 no_majority,
             )
-    return found
+    return partitions
 
 
 async def partition(look: Look, name: str) -> Explanation:
     """Explain a partition. name: a topic, for all of its partitions, or topic/partition. Raises
     `Misuse` and `Unavailable`."""
-    found = partitions_of(await look())
+    partitions = partitions_of(await look())
     topic, _, number = name.rpartition("/")
-    places = [one for one in found if one.topic == name]
+    wanted = [key for key in partitions if key.topic == name]
     if topic and number.isdecimal():
-        places = [one for one in found if one == TopicPartition(topic, int(number))]
-    if not places:
+        wanted = [key for key in partitions if key == TopicPartition(topic, int(number))]
+    if not wanted:
         raise Misuse(
             f"The nodes that answer know no partition {name!r}; write it like orders/0. Topics:"
-            f" {', '.join(sorted({one.topic for one in found})) or 'none'}."
+            f" {', '.join(sorted({key.topic for key in partitions})) or 'none'}."
         )
-    findings = [finding for place in sorted(places) for finding in explain_partition(found[place])]
+    findings = [finding for key in sorted(wanted) for finding in explain_partition(partitions[key])]
     return explanation("partition", name, findings)
 
 
@@ -129,18 +129,21 @@ async def topic(engine: StreamingEngine, look: Look, name: str) -> Explanation:
 
     settings = (await engine.describe_topic(name, timeout=ANSWER_S)).settings
     usual = settings_in_words(TopicConfig(kind=settings.kind).settings()).items()
-    found = partitions_of(await look())
+    partitions = partitions_of(await look())
     readers: tuple[ReaderFacts, ...] | None
     try:
-        readers = (*await _groups_of(engine, found, name), *await _subscriptions_of(engine, name))
+        readers = (
+            *await _groups_of(engine, partitions, name),
+            *await _subscriptions_of(engine, name),
+        )
     except AegisError as error:
         if not _is_silence(error):
             raise
         readers = None
     facts = TopicFacts(
         name,
-        tuple(found[place] for place in sorted(found) if place.topic == name),
-        dict(one for one in settings_in_words(settings).items() if one not in usual),
+        tuple(partitions[partition] for partition in sorted(partitions) if partition.topic == name),
+        dict(setting for setting in settings_in_words(settings).items() if setting not in usual),
         readers,
     )
     return explanation("topic", name, explain_topic(facts))
@@ -153,14 +156,14 @@ async def _groups_of(
     readers = []
     for listing in await engine.list_groups(timeout=ANSWER_S):
         with suppress(GroupNotFound):  # it was deleted a moment ago
-            one = await engine.group(listing.name).describe(timeout=ANSWER_S)
-            facts = group_facts((partitions, partitions), (one, one), 1)
-            lags = [each.lag for each in facts.places if each.place.topic == topic]
+            described = await engine.group(listing.name).describe(timeout=ANSWER_S)
+            facts = group_facts((partitions, partitions), (described, described), 1)
+            lags = [each.lag for each in facts.progress if each.source.topic == topic]
             members = sum(
-                any(place.topic == topic for place in member.target) for member in one.members
+                any(name == topic for name, _ in member.target) for member in described.members
             )
             if lags or members:
-                readers.append(ReaderFacts("group", one.name, members, sum(lags)))
+                readers.append(ReaderFacts("group", described.name, members, sum(lags)))
     return readers
 
 
@@ -168,11 +171,13 @@ async def _subscriptions_of(engine: StreamingEngine, topic: str) -> list[ReaderF
     readers = []
     for listing in await engine.list_subscriptions(topic, timeout=ANSWER_S):
         with suppress(SubscriptionNotFound):
-            one = await engine.persistent_subscription(topic, listing.name).describe(
+            described = await engine.persistent_subscription(topic, listing.name).describe(
                 timeout=ANSWER_S
             )
-            lag = sum(one.lag.values())
-            readers.append(ReaderFacts("subscription", one.name, len(one.consumers), lag))
+            lag = sum(described.lag.values())
+            readers.append(
+                ReaderFacts("subscription", described.name, len(described.consumers), lag)
+            )
     return readers
 
 
@@ -203,33 +208,34 @@ def group_facts(
     watched_ms: int,
 ) -> GroupFacts:
     """Combine the two looks at a group."""
-    found = looks[1]
-    held = {place for one in found.members for place in (*one.assigned, *one.revoking, *one.target)}
-    places = tuple(
-        _place(place, partitions, looks) for place in sorted(held | set(found.positions))
+    described = looks[1]
+    held = {p for m in described.members for p in (*m.assigned, *m.revoking, *m.target)}
+    progress = tuple(
+        _progress(partition, partitions, looks)
+        for partition in sorted(held | set(described.positions))
     )
-    topics = {place.topic for place in partitions[1]}
-    return GroupFacts(found, places, topics, watched_ms)
+    topics = {partition.topic for partition in partitions[1]}
+    return GroupFacts(described, progress, topics, watched_ms)
 
 
-def _place(
-    place: TopicPartition,
+def _progress(
+    partition: TopicPartition,
     partitions: tuple[Partitions, Partitions],
     looks: tuple[GroupDescription, GroupDescription],
-) -> PlaceFacts:
-    before, after = (one.get(place) for one in partitions)
+) -> ProgressFacts:
+    before, after = (known.get(partition) for known in partitions)
     # A negative position means that the group has not committed here yet.
     earlier, position = (
-        offset if (offset := one.positions.get(place, -1)) >= 0 else None for one in looks
+        offset if (offset := seen.positions.get(partition, -1)) >= 0 else None for seen in looks
     )
-    ends = [one.high_watermark for one in (before, after) if one is not None]
+    ends = [facts.high_watermark for facts in (before, after) if facts is not None]
     grew = ends[1] - ends[0] if len(ends) == 2 and None not in ends else 0  # type: ignore[operator]
     moved, age = 0, None
     if position is not None:
         moved = 1 if earlier is None else position - earlier  # 1: it committed for the first time
-        committed_ms = looks[1].committed_ms.get(place)
+        committed_ms = looks[1].committed_ms.get(partition)
         age = max(0, time.time_ns() // 1_000_000 - committed_ms) if committed_ms else None
-    return PlaceFacts(place, after, position, age, moved, grew)
+    return ProgressFacts(partition, after, position, age, moved, grew)
 
 
 def _is_silence(error: AegisError) -> bool:
@@ -238,31 +244,33 @@ def _is_silence(error: AegisError) -> bool:
 
 
 def _coordinator(
-    found: Partitions, topic: str, key: str, error: AegisError
+    partitions: Partitions, topic: str, key: str, error: AegisError
 ) -> PartitionFacts | None:
     """Find the partition whose leader coordinates `key`, and did not answer. Any other error is
     raised."""
     if not _is_silence(error):
         raise error
-    count = sum(one.topic == topic for one in found)
-    return found.get(TopicPartition(topic, partition_for(key.encode(), count))) if count else None
+    count = sum(name == topic for name, _ in partitions)
+    if not count:
+        return None
+    return partitions.get(TopicPartition(topic, partition_for(key.encode(), count)))
 
 
 async def subscription(engine: StreamingEngine, look: Look, name: str, watch: float) -> Explanation:
     """Explain a persistent subscription. name: topic/name, or a name that only one topic has.
     watch: see `group`. Raises `SubscriptionNotFound`, `Misuse` and `Unavailable`."""
-    found = partitions_of(await look())
+    known = partitions_of(await look())
     topic, short = await _subscription(engine, name)
-    one = engine.persistent_subscription(topic, short)
+    handle = engine.persistent_subscription(topic, short)
     try:
-        first = await one.describe(timeout=ANSWER_S)
+        first = await handle.describe(timeout=ANSWER_S)
         await asyncio.sleep(watch)
-        second = await one.describe(timeout=ANSWER_S)
+        second = await handle.describe(timeout=ANSWER_S)
     except AegisError as error:
-        coordinator = _coordinator(found, SUBSCRIPTIONS_TOPIC, f"{topic}\0{short}", error)
+        coordinator = _coordinator(known, SUBSCRIPTIONS_TOPIC, f"{topic}\0{short}", error)
         finding = without_coordinator(f"the {label(topic, short)}", coordinator)
         return explanation("subscription", name, [finding])
-    partitions = tuple(found[place] for place in sorted(found) if place.topic == topic)
+    partitions = tuple(known[partition] for partition in sorted(known) if partition.topic == topic)
     moved = sum(max(0, end - first.positions.get(at, end)) for at, end in second.positions.items())
     settled = max(moved, sum(first.lag.values()) - sum(second.lag.values()))
     facts = SubscriptionFacts(second, partitions, settled)
@@ -275,7 +283,7 @@ async def _subscription(engine: StreamingEngine, name: str) -> tuple[str, str]:
     if slash:
         return topic, short
     listings = await engine.list_subscriptions(timeout=ANSWER_S)
-    topics = [one.topic for one in listings if one.name == name]
+    topics = [listing.topic for listing in listings if listing.name == name]
     if not topics:
         raise SubscriptionNotFound(f"There is no persistent subscription {name!r}.", name=name)
     if len(topics) > 1:
@@ -291,10 +299,10 @@ async def transaction(engine: StreamingEngine, look: Look, name: str) -> Explana
     unknown, and `Unavailable`."""
     partitions = partitions_of(await look())
     try:
-        found = await engine.describe_transaction(name, timeout=ANSWER_S)
+        described = await engine.describe_transaction(name, timeout=ANSWER_S)
     except AegisError as error:
         coordinator = _coordinator(partitions, TRANSACTIONS_TOPIC, name, error)
         consequence = " Its producer cannot begin, commit or abort until then."
         finding = without_coordinator(f"transactional id {name}", coordinator, consequence)
         return explanation("txn", name, [finding])
-    return explanation("txn", name, explain_transaction(found, partitions))
+    return explanation("txn", name, explain_transaction(described, partitions))

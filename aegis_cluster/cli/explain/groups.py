@@ -27,7 +27,7 @@ HOW_TO_ACKNOWLEDGE: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class PlaceFacts:
+class ProgressFacts:
     """One partition that the group reads, or has read.
 
     position: the committed offset; None before the first commit. committed_ms_ago: by our clock.
@@ -35,7 +35,7 @@ class PlaceFacts:
     the high watermarks first, so a position may be ahead of them.
     """
 
-    place: TopicPartition
+    source: TopicPartition
     partition: PartitionFacts | None
     position: int | None = None
     committed_ms_ago: int | None = None
@@ -65,7 +65,7 @@ class GroupFacts:
     """group: as described at the second look. topics: all that exist."""
 
     group: GroupDescription
-    places: tuple[PlaceFacts, ...]
+    progress: tuple[ProgressFacts, ...]
     topics: Collection[str]
     watched_ms: int
 
@@ -79,11 +79,11 @@ class GroupFacts:
 
     @property
     def lag(self) -> int:
-        return sum(one.lag for one in self.places)
+        return sum(read.lag for read in self.progress)
 
     @property
     def holders(self) -> dict[TopicPartition, MemberDescription]:
-        return {place: one for one in self.members for place in {*one.assigned, *one.revoking}}
+        return {p: member for member in self.members for p in {*member.assigned, *member.revoking}}
 
 
 def _described(member: MemberDescription) -> str:
@@ -97,8 +97,8 @@ def _is_silent(member: MemberDescription) -> bool:
 
 def explain_group(facts: GroupFacts) -> list[Finding]:
     """Find everything that stops or slows the group, in the order in which to check it."""
-    found = [
-        *without_leader(one.partition for one in facts.places),
+    findings = [
+        *without_leader(read.partition for read in facts.progress),
         *_unreported(facts),
         *_lost_positions(facts),
         *_without_members(facts),
@@ -111,9 +111,9 @@ def explain_group(facts: GroupFacts) -> list[Finding]:
         *_idle(facts),
         *_full(facts),
     ]
-    if not any(finding.blocks for finding in found):
-        found.insert(0, _well(facts))
-    return found
+    if not any(finding.blocks for finding in findings):
+        findings.insert(0, _well(facts))
+    return findings
 
 
 def _well(facts: GroupFacts) -> Finding:
@@ -141,7 +141,9 @@ def _full(facts: GroupFacts) -> Iterator[Finding]:
 def _unreported(facts: GroupFacts) -> Iterator[Finding]:
     """Partitions whose messages we cannot count."""
     held = [
-        one.place for one in facts.places if one.partition is None and one.place in facts.holders
+        read.source
+        for read in facts.progress
+        if read.partition is None and read.source in facts.holders
     ]
     if held:
         yield blocking(
@@ -153,22 +155,22 @@ def _unreported(facts: GroupFacts) -> Iterator[Finding]:
 
 
 def _lost_positions(facts: GroupFacts) -> Iterator[Finding]:
-    for one in facts.places:
-        if one.position is None or one.partition is None:
+    for read in facts.progress:
+        if read.position is None or read.partition is None:
             continue
-        start, end = one.partition.log_start, one.partition.high_watermark
-        if start is not None and one.position < start:
+        start, end = read.partition.log_start, read.partition.high_watermark
+        if start is not None and read.position < start:
             code, where = "position_lost", f"before its first offset, {start}"
-        elif end is not None and one.position - one.moved > end:
+        elif end is not None and read.position - read.moved > end:
             code, where = "position_beyond", f"beyond its end, {end}"
         else:
             continue
         yield blocking(
             code,
-            f"The group's position in {one.place}, {one.position}, is {where}: readers get"
+            f"The group's position in {read.source}, {read.position}, is {where}: readers get"
             " OffsetOutOfRange.",
             f"Stop the members and run `aegis group reset {facts.name} --to earliest --topic"
-            f" {one.place.topic}`, or call seek() in the program.",
+            f" {read.source.topic}`, or call seek() in the program.",
         )
 
 
@@ -185,7 +187,7 @@ def _without_members(facts: GroupFacts) -> Iterator[Finding]:
             HOW_TO_ACKNOWLEDGE,
             who=(last.member_id,),
         )
-    behind = [one for one in facts.places if one.lag]
+    behind = [read for read in facts.progress if read.lag]
     yield blocking(
         "no_members",
         f"Nobody reads: group {facts.name} has no members, and"
@@ -205,7 +207,7 @@ def _missing_topics(facts: GroupFacts) -> Iterator[Finding]:
             "no_such_topic",
             f"{listed(names)} subscribed to topic {topic}, which does not exist.",
             f"Create it (`aegis topic create {topic}`), or correct the name in the program.",
-            blocks=not facts.places,
+            blocks=not facts.progress,
             who=tuple(names),
         )
 
@@ -228,14 +230,14 @@ def _dying_members(facts: GroupFacts) -> Iterator[Finding]:
 def _moving(facts: GroupFacts) -> Iterator[Finding]:
     """Partitions that one member must give up before another may read them."""
     takers = {
-        place: member
+        partition: member
         for member in facts.members
-        for place in set(member.target).difference(member.assigned)
+        for partition in set(member.target).difference(member.assigned)
     }
     for member in facts.members:
         if not member.revoking:
             continue
-        to = sorted({takers[one].member_id for one in member.revoking if one in takers})
+        to = sorted({takers[p].member_id for p in member.revoking if p in takers})
         yield blocking(
             "moving",
             f"{_described(member)} is giving up {listed(map(str, member.revoking))}"
@@ -248,20 +250,20 @@ def _moving(facts: GroupFacts) -> Iterator[Finding]:
 def _unheld(facts: GroupFacts) -> Iterator[Finding]:
     if not facts.members:
         return
-    followed = {place.topic for member in facts.members for place in member.target}
+    followed = {partition.topic for member in facts.members for partition in member.target}
     free = [
-        one
-        for one in facts.places
-        if one.lag and one.place not in facts.holders and one.place.topic in followed
+        read
+        for read in facts.progress
+        if read.lag and read.source not in facts.holders and read.source.topic in followed
     ]
     if free:
         yield blocking(
             "unheld",
-            f"No member reads {listed(str(one.place) for one in free)} at this moment, where"
-            f" {counted(sum(one.lag for one in free), 'message', 'wait')}.",
+            f"No member reads {listed(str(read.source) for read in free)} at this moment, where"
+            f" {counted(sum(read.lag for read in free), 'message', 'wait')}.",
             "Assigning partitions takes a heartbeat or two; ask again.",
         )
-    left = sorted({one.place.topic for one in facts.places if one.lag} - followed)
+    left = sorted({read.source.topic for read in facts.progress if read.lag} - followed)
     if left:
         yield Finding(
             "not_followed",
@@ -271,24 +273,24 @@ def _unheld(facts: GroupFacts) -> Iterator[Finding]:
 
 
 def _stuck(facts: GroupFacts) -> Iterator[Finding]:
-    stuck: defaultdict[str, list[PlaceFacts]] = defaultdict(list)
+    stuck: defaultdict[str, list[ProgressFacts]] = defaultdict(list)
     members = {member.member_id: member for member in facts.members}
-    for one in facts.places:
-        holder = facts.holders.get(one.place)
-        partition = one.partition
-        if holder is None or partition is None or not one.is_stuck:
+    for read in facts.progress:
+        holder = facts.holders.get(read.source)
+        partition = read.partition
+        if holder is None or partition is None or not read.is_stuck:
             continue
-        is_readable = one.start >= (partition.log_start or 0)
-        if partition.last_stable is not None and one.start >= partition.last_stable:
+        is_readable = read.start >= (partition.log_start or 0)
+        if partition.last_stable is not None and read.start >= partition.last_stable:
             yield from behind_transaction(partition)
         elif holder.connected and not _is_silent(holder) and is_readable:
-            stuck[holder.member_id].append(one)
-    for name, places in sorted(stuck.items()):
-        yield _not_committing(members[name], places)
+            stuck[holder.member_id].append(read)
+    for name, held in sorted(stuck.items()):
+        yield _not_committing(members[name], held)
 
 
-def _not_committing(member: MemberDescription, places: list[PlaceFacts]) -> Finding:
-    ages = [one.committed_ms_ago for one in places if one.committed_ms_ago is not None]
+def _not_committing(member: MemberDescription, held: list[ProgressFacts]) -> Finding:
+    ages = [read.committed_ms_ago for read in held if read.committed_ms_ago is not None]
     since = f"for {seconds(min(ages))}" if ages else "yet"
     why = "so its handler is slow or stuck, or does not call ack()"
     do = (
@@ -303,22 +305,22 @@ def _not_committing(member: MemberDescription, places: list[PlaceFacts]) -> Find
         do = f"{HOW_TO_ACKNOWLEDGE} {do}"
     return blocking(
         "not_committing",
-        f"{_described(member)} holds {listed(str(one.place) for one in places)} and has committed"
+        f"{_described(member)} holds {listed(str(read.source) for read in held)} and has committed"
         f" nothing there {since}, while"
-        f" {counted(sum(one.lag for one in places), 'message', 'wait')}. It is alive, {why}.",
+        f" {counted(sum(read.lag for read in held), 'message', 'wait')}. It is alive, {why}.",
         do,
         who=(member.member_id,),
     )
 
 
 def _trend(facts: GroupFacts) -> Iterator[Finding]:
-    moving = [one for one in facts.places if one.lag and one.moved > 0]
+    moving = [read for read in facts.progress if read.lag and read.moved > 0]
     if not moving:
         return
     per_s = 1000 / facts.watched_ms
-    moved = sum(one.moved for one in moving) * per_s
-    grew = sum(one.grew for one in moving) * per_s
-    lag = sum(one.lag for one in moving)
+    moved = sum(read.moved for read in moving) * per_s
+    grew = sum(read.grew for read in moving) * per_s
+    lag = sum(read.lag for read in moving)
     if grew > moved:
         yield Finding(
             "falling_behind",
@@ -334,10 +336,8 @@ def _trend(facts: GroupFacts) -> Iterator[Finding]:
 
 
 def _idle(facts: GroupFacts) -> Iterator[Finding]:
-    idle = [
-        one.member_id for one in facts.members if not (one.assigned or one.revoking or one.target)
-    ]
-    if idle and facts.places:
+    idle = [m.member_id for m in facts.members if not (m.assigned or m.revoking or m.target)]
+    if idle and facts.progress:
         yield Finding(
             "idle_members",
             f"{listed(idle)} {'has' if len(idle) == 1 else 'have'} nothing to read:"

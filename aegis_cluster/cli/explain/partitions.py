@@ -60,15 +60,15 @@ class PartitionFacts:
 
 def explain_partition(facts: PartitionFacts) -> list[Finding]:
     """Find everything that stops reads and writes, or would stop them after one more failure."""
-    found = list(_without_leader(facts) if facts.leader is None else _with_leader(facts))
-    found += _open_transaction(facts)
-    if not any(finding.blocks for finding in found):
-        found.insert(0, _serves(facts))
-    return found
+    findings = list(_without_leader(facts) if facts.leader is None else _with_leader(facts))
+    findings += _open_transaction(facts)
+    if not any(finding.blocks for finding in findings):
+        findings.insert(0, _serves(facts))
+    return findings
 
 
 def _serves(facts: PartitionFacts) -> Finding:
-    held = sum(one.in_sync for one in facts.replicas)
+    held = sum(replica.in_sync for replica in facts.replicas)
     return Finding(
         "serves",
         f"{facts.name} takes writes and reads: {facts.leader} leads, {held} of"
@@ -79,8 +79,8 @@ def _serves(facts: PartitionFacts) -> Finding:
 
 
 def _without_leader(facts: PartitionFacts) -> Iterator[Finding]:
-    dead = [one for one in facts.replicas if not one.alive]
-    damaged = [one for one in facts.replicas if one.alive and one.damage is not None]
+    dead = [replica for replica in facts.replicas if not replica.alive]
+    damaged = [copy for copy in facts.replicas if copy.alive and copy.damage is not None]
     able = len(facts.replicas) - len(dead) - len(damaged)
     if facts.lost is not None:
         yield blocking("disks_lost", facts.lost)
@@ -100,7 +100,7 @@ def _without_leader(facts: PartitionFacts) -> Iterator[Finding]:
             f"{facts.name} has no leader at this moment, and {able} of"
             f" {counted(len(facts.replicas), 'replica')} could elect one.",
             "An election takes about a second; ask again. If it fails, look at the nodes' logs.",
-            who=tuple(one.node for one in facts.replicas if one.alive),
+            who=tuple(replica.node for replica in facts.replicas if replica.alive),
         )
 
 
@@ -110,12 +110,12 @@ def _no_quorum(
     reasons = []
     do = "Damaged copies are rebuilt; see `aegis cluster status`."
     if dead:
-        names, verb = listed(one.node for one in dead), "does" if len(dead) == 1 else "do"
+        names, verb = listed(replica.node for replica in dead), "does" if len(dead) == 1 else "do"
         reasons.append(f"{names} {verb} not answer")
         do = f"Start {names} (`aegis cluster up` starts what is dead)."
     if damaged:
         verb = "is" if len(damaged) == 1 else "are"
-        reasons.append(f"the copy on {listed(one.node for one in damaged)} {verb} damaged")
+        reasons.append(f"the copy on {listed(replica.node for replica in damaged)} {verb} damaged")
     able = len(facts.replicas) - len(dead) - len(damaged)
     return blocking(
         "no_quorum",
@@ -123,7 +123,7 @@ def _no_quorum(
         f" {counted(len(facts.replicas), 'replica')} and has {able}, because"
         f" {' and '.join(reasons)}. Nothing is lost.",
         do,
-        who=tuple(one.node for one in (*dead, *damaged)),
+        who=tuple(replica.node for replica in (*dead, *damaged)),
     )
 
 
@@ -138,58 +138,59 @@ def _with_leader(facts: PartitionFacts) -> Iterator[Finding]:
     for name in facts.limits:
         what, do = LIMITS.get(name, (f"reached its limit {name!r}.", ""))
         yield blocking(f"limit_{name}", f"{facts.name} has {what}", do)
-    leader = next((one for one in facts.replicas if one.node == facts.leader), None)
+    leader = next((replica for replica in facts.replicas if replica.node == facts.leader), None)
     if leader is not None and leader.disk is not None:
         yield blocking("disk_full", leader.disk, who=(leader.node,))
-    held = [one for one in facts.replicas if one.in_sync]
+    held = [replica for replica in facts.replicas if replica.in_sync]
     if len(held) < facts.majority:
-        missing = [one for one in facts.replicas if not one.in_sync]
+        missing = [replica for replica in facts.replicas if not replica.in_sync]
         yield blocking(
             "catching_up",
             f"{facts.name} is led by {facts.leader}, but only {len(held)} of"
             f" {counted(len(facts.replicas), 'replica')} hold all that is committed, so new"
-            f" writes wait for {listed(one.node for one in missing)}.",
+            f" writes wait for {listed(replica.node for replica in missing)}.",
             _about(missing),
-            who=tuple(one.node for one in missing),
+            who=tuple(replica.node for replica in missing),
         )
         return
-    for one in facts.replicas:
-        if one.node != facts.leader:
-            yield from _weak(facts, one, spare=len(held) - facts.majority)
+    for replica in facts.replicas:
+        if replica.node != facts.leader:
+            yield from _weak(facts, replica, spare=len(held) - facts.majority)
 
 
 def _about(missing: list[ReplicaFacts]) -> str:
-    dead = [one.node for one in missing if not one.alive]
+    dead = [replica.node for replica in missing if not replica.alive]
     if dead:
         return f"Start {listed(dead)} (`aegis cluster up` starts what is dead)."
     return "They are alive and catch up by themselves; if they do not, look at their logs."
 
 
-def _weak(facts: PartitionFacts, one: ReplicaFacts, *, spare: int) -> Iterator[Finding]:
+def _weak(facts: PartitionFacts, replica: ReplicaFacts, *, spare: int) -> Iterator[Finding]:
     """Explain why a follower does not count. spare: the number of further failures before writes
     stop."""
     risk = "writes go on" if spare else "one more failure would stop writes"
-    if not one.alive:
+    if not replica.alive:
         yield Finding(
             "replica_missing",
-            f"{one.node} does not answer, so its copy of {facts.name} falls behind; {risk}.",
-            f"Start {one.node} (`aegis cluster up` starts what is dead).",
-            who=(one.node,),
+            f"{replica.node} does not answer, so its copy of {facts.name} falls behind; {risk}.",
+            f"Start {replica.node} (`aegis cluster up` starts what is dead).",
+            who=(replica.node,),
         )
-    elif one.damage is not None:
+    elif replica.damage is not None:
         yield Finding(
             "replica_damaged",
-            f"The copy of {facts.name} on {one.node} is damaged and takes no part: {one.damage}",
+            f"The copy of {facts.name} on {replica.node} is damaged and takes no part:"
+            f" {replica.damage}",
             "It is rebuilt from the leader by itself; see `aegis cluster status`.",
-            who=(one.node,),
+            who=(replica.node,),
         )
-    elif one.disk is not None:
-        yield Finding("replica_disk_full", one.disk, who=(one.node,))
-    elif not one.in_sync:
+    elif replica.disk is not None:
+        yield Finding("replica_disk_full", replica.disk, who=(replica.node,))
+    elif not replica.in_sync:
         yield Finding(
             "replica_behind",
-            f"{one.node} does not hold all that is committed in {facts.name} yet; {risk}.",
-            who=(one.node,),
+            f"{replica.node} does not hold all that is committed in {facts.name} yet; {risk}.",
+            who=(replica.node,),
         )
 
 
@@ -211,9 +212,9 @@ def _open_transaction(facts: PartitionFacts) -> Iterator[Finding]:
 
 def without_leader(partitions: Iterable[PartitionFacts | None]) -> Iterator[Finding]:
     """Explain why some of these partitions have no leader."""
-    for one in partitions:
-        if one is not None and one.leader is None:
-            yield from (finding for finding in explain_partition(one) if finding.blocks)
+    for facts in partitions:
+        if facts is not None and facts.leader is None:
+            yield from (finding for finding in explain_partition(facts) if finding.blocks)
 
 
 def without_coordinator(

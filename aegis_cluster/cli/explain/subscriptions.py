@@ -21,18 +21,18 @@ class SubscriptionFacts:
     """The facts about a subscription. partitions: those of its topic. settled: the number of
     messages settled between the two looks."""
 
-    found: SubscriptionDescription
+    state: SubscriptionDescription
     partitions: tuple[PartitionFacts, ...]
     settled: int
 
     @property
     def label(self) -> str:
-        return label(self.found.topic, self.found.name)
+        return label(self.state.topic, self.state.name)
 
     @property
     def lag(self) -> int:
         """The number of messages that are not settled."""
-        return sum(self.found.lag.values())
+        return sum(self.state.lag.values())
 
 
 def label(topic: str, name: str) -> str:
@@ -42,60 +42,60 @@ def label(topic: str, name: str) -> str:
 
 def explain_subscription(facts: SubscriptionFacts) -> list[Finding]:
     """Find everything that stops or slows the subscription."""
-    found = [
+    findings = [
         *without_leader(facts.partitions),
         *_limits(facts),
         *_lost(facts),
         *_behind_transactions(facts),
         *_without_consumers(facts),
         *_busy(facts),
-        *_waiting(facts.found),
+        *_waiting(facts.state),
     ]
-    if not any(finding.blocks for finding in found):
-        found.insert(0, _well(facts))
-    return found
+    if not any(finding.blocks for finding in findings):
+        findings.insert(0, _well(facts))
+    return findings
 
 
 def _well(facts: SubscriptionFacts) -> Finding:
-    consumers = counted(len(facts.found.consumers), "consumer")
+    consumers = counted(len(facts.state.consumers), "consumer")
     if facts.lag == 0:
         return Finding("keeps_up", f"The {facts.label} keeps up: {consumers}, and nothing waits.")
     return Finding(
         "moves",
         f"The {facts.label} has {consumers}; {counted(facts.lag, 'message')} {are(facts.lag)}"
-        f" not settled yet, of which consumers hold {facts.found.held}.",
+        f" not settled yet, of which consumers hold {facts.state.held}.",
     )
 
 
 def _limits(facts: SubscriptionFacts) -> Iterator[Finding]:
-    for name in facts.found.limits:
+    for name in facts.state.limits:
         what, do = limit_in_words(name)
         yield blocking(f"limit_{name}", f"The {facts.label} is held back: {what}", do)
 
 
 def _lost(facts: SubscriptionFacts) -> Iterator[Finding]:
-    found = facts.found
-    if found.lost:
-        waiting = found.lost - found.skipped
+    state = facts.state
+    if state.lost:
+        waiting = state.lost - state.skipped
         skip = " A consumer with lost='skip' skips them; parked ones after a replay."
         yield Finding(
             "lost",
-            f"Retention has removed {counted(found.lost, 'message')} that the {facts.label} had"
-            f" not handled; {found.skipped:,} of them {are(found.skipped)} skipped.",
-            f"Raise the retention of {found.topic}.{skip if waiting else ''}",
-            blocks=waiting > found.parked,
+            f"Retention has removed {counted(state.lost, 'message')} that the {facts.label} had"
+            f" not handled; {state.skipped:,} of them {are(state.skipped)} skipped.",
+            f"Raise the retention of {state.topic}.{skip if waiting else ''}",
+            blocks=waiting > state.parked,
         )
 
 
 def _behind_transactions(facts: SubscriptionFacts) -> Iterator[Finding]:
-    found = facts.found
-    if facts.lag and not (found.ready or found.held or found.delayed or facts.settled):
-        for one in facts.partitions:
-            yield from behind_transaction(one)
+    state = facts.state
+    if facts.lag and not (state.ready or state.held or state.delayed or facts.settled):
+        for partition in facts.partitions:
+            yield from behind_transaction(partition)
 
 
 def _without_consumers(facts: SubscriptionFacts) -> Iterator[Finding]:
-    if facts.lag and not facts.found.consumers:
+    if facts.lag and not facts.state.consumers:
         yield blocking(
             "no_consumers",
             f"The {facts.label} has no consumers, and {counted(facts.lag, 'message', 'wait')}.",
@@ -104,34 +104,34 @@ def _without_consumers(facts: SubscriptionFacts) -> Iterator[Finding]:
 
 
 def _busy(facts: SubscriptionFacts) -> Iterator[Finding]:
-    consumers = facts.found.consumers
-    if consumers and all(one.holds for one in consumers) and facts.settled == 0:
-        holders = listed(f"{one.name} ({one.client}) holds {one.holds}" for one in consumers)
+    consumers = facts.state.consumers
+    if consumers and all(consumer.holds for consumer in consumers) and facts.settled == 0:
+        holders = listed(f"{c.name} ({c.client}) holds {c.holds}" for c in consumers)
         yield blocking(
             "not_settling",
             f"The consumers of the {facts.label} settled no messages: {holders}. Their handlers are"
             f" slow or stuck, or do not call ack(). {counted(facts.lag, 'message', 'wait')}.",
-            f"Messages go to another consumer {seconds(facts.found.config.ack_timeout_ms)} after"
+            f"Messages go to another consumer {seconds(facts.state.config.ack_timeout_ms)} after"
             " their delivery. Add consumers, or raise max_in_flight, the limit of each.",
-            who=tuple(one.name for one in consumers),
+            who=tuple(consumer.name for consumer in consumers),
         )
 
 
-def _waiting(found: SubscriptionDescription) -> Iterator[Finding]:
-    if found.delayed:
+def _waiting(state: SubscriptionDescription) -> Iterator[Finding]:
+    if state.delayed:
         yield Finding(
             "delayed",
-            f"{counted(found.delayed, 'message', 'wait')} for the delay that a nack asked for.",
+            f"{counted(state.delayed, 'message', 'wait')} for the delay that a nack asked for.",
         )
-    if found.to_bury:
+    if state.to_bury:
         yield Finding(
             "to_bury",
-            f"{counted(found.to_bury, 'message')} will be written to the dead letters.",
+            f"{counted(state.to_bury, 'message')} will be written to the dead letters.",
         )
-    if found.parked:
+    if state.parked:
         yield Finding(
             "parked",
-            f"{counted(found.parked, 'message')} {are(found.parked)} parked, and not delivered"
+            f"{counted(state.parked, 'message')} {are(state.parked)} parked, and not delivered"
             " until a replay.",
-            f"`aegis subscription replay {found.topic} {found.name}` delivers them again.",
+            f"`aegis subscription replay {state.topic} {state.name}` delivers them again.",
         )

@@ -47,14 +47,14 @@ def explain_topic(facts: TopicFacts) -> list[Finding]:
         do = "Ask again in a moment; if that does not help, look at `aegis cluster status`."
         return [blocking("not_reported", what, do)]
     problems = list(_problems(facts))
-    works = [] if any(one.blocks for one in problems) else [_serves(facts)]
+    works = [] if any(finding.blocks for finding in problems) else [_serves(facts)]
     return [*works, *problems, *_settings(facts), *_readers(facts)]
 
 
 def _serves(facts: TopicFacts) -> Finding:
-    leaders = Counter(one.leader or "" for one in facts.partitions)
-    messages = sum((one.high_watermark or 0) - (one.log_start or 0) for one in facts.partitions)
-    copies = max(len(one.replicas) for one in facts.partitions)
+    leaders = Counter(partition.leader or "" for partition in facts.partitions)
+    messages = sum((p.high_watermark or 0) - (p.log_start or 0) for p in facts.partitions)
+    copies = max(len(partition.replicas) for partition in facts.partitions)
     leading = listed(f"{name} ({count})" for name, count in sorted(leaders.items()))
     return Finding(
         "serves",
@@ -66,12 +66,12 @@ def _serves(facts: TopicFacts) -> Finding:
 
 def _problems(facts: TopicFacts) -> Iterator[Finding]:
     """One finding of each kind, since partitions often share a reason."""
-    found: dict[str, list[Finding]] = {}
+    by_code: dict[str, list[Finding]] = {}
     for partition in facts.partitions:
-        for one in explain_partition(partition):
-            if one.code != "serves":
-                found.setdefault(one.code, []).append(one)
-    for same in found.values():
+        for finding in explain_partition(partition):
+            if finding.code != "serves":
+                by_code.setdefault(finding.code, []).append(finding)
+    for same in by_code.values():
         more = len(same) - 1
         hint = (
             f" {counted(more, 'more finding')} like this: `aegis explain partition {facts.name}`."
@@ -94,22 +94,24 @@ def _readers(facts: TopicFacts) -> Iterator[Finding]:
         )
     elif not facts.readers:
         yield Finding("no_readers", "No consumer group and no persistent subscription reads it.")
-    for one in sorted(facts.readers or (), key=lambda one: (-one.lag, one.kind, one.name)):
-        consumers = counted(one.consumers, "consumer") if one.consumers else "no consumers"
-        name = one.name if one.kind == "group" else f"{facts.name}/{one.name}"
+    for reader in sorted(facts.readers or (), key=lambda r: (-r.lag, r.kind, r.name)):
+        consumers = counted(reader.consumers, "consumer") if reader.consumers else "no consumers"
+        name = reader.name if reader.kind == "group" else f"{facts.name}/{reader.name}"
         yield Finding(
-            "reader_behind" if one.lag else "reader",
-            f"{one.kind.capitalize()} {one.name} has {consumers}, and"
-            f" {counted(one.lag, 'message', 'wait') if one.lag else 'nothing waits'}.",
-            f"`aegis explain {one.kind} {name}` says whether it makes progress." if one.lag else "",
-            who=(one.name,),
+            "reader_behind" if reader.lag else "reader",
+            f"{reader.kind.capitalize()} {reader.name} has {consumers}, and"
+            f" {counted(reader.lag, 'message', 'wait') if reader.lag else 'nothing waits'}.",
+            f"`aegis explain {reader.kind} {name}` says whether it makes progress."
+            if reader.lag
+            else "",
+            who=(reader.name,),
         )
 
 
 def settings_in_words(settings: TopicSettings) -> dict[str, str]:
     """All settings in force, as `aegis topic alter` takes them."""
     retention, most = settings.retention_ms, settings.retention_bytes
-    found = {
+    words = {
         "kind": None if settings.kind == TOPIC_KIND else settings.kind,
         "retention": "unlimited" if retention is None else duration_text(retention),
         "retention-bytes": "unlimited" if most is None else size_text(most),
@@ -120,4 +122,4 @@ def settings_in_words(settings: TopicSettings) -> dict[str, str]:
         "compression": settings.compression,
         "max-message-size": size_text(settings.max_message_bytes),
     }
-    return {name: value for name, value in found.items() if value is not None}
+    return {name: value for name, value in words.items() if value is not None}

@@ -16,52 +16,52 @@ if TYPE_CHECKING:
 
 
 def explain_transaction(
-    found: TransactionDescription, partitions: Mapping[TopicPartition, PartitionFacts]
+    state: TransactionDescription, partitions: Mapping[TopicPartition, PartitionFacts]
 ) -> list[Finding]:
     """Find who has the transaction open, and what delays its end. partitions: all that are
     known."""
-    if found.state == "idle":
-        return [_idle(found)]
-    if found.state == "open":
-        return [_open(found), *without_leader(map(partitions.get, found.partitions))]
-    return [_ending(found), *without_leader(map(partitions.get, found.waiting))]
+    if state.state == "idle":
+        return [_idle(state)]
+    if state.state == "open":
+        return [_open(state), *without_leader(map(partitions.get, state.partitions))]
+    return [_ending(state), *without_leader(map(partitions.get, state.waiting))]
 
 
-def _idle(found: TransactionDescription) -> Finding:
+def _idle(state: TransactionDescription) -> Finding:
     last = ""
-    if found.outcomes:
-        past = found.outcomes[-1]
+    if state.outcomes:
+        past = state.outcomes[-1]
         why = f": {past.reason}" if past.reason else ""
         last = f" The last one was {'committed' if past.committed else 'aborted'}{why}."
-    name = f"Transactional id {found.transactional_id} ({found.client})"
+    name = f"Transactional id {state.transactional_id} ({state.client})"
     return Finding("idle", f"{name} has no open transaction.{last}")
 
 
-def _open(found: TransactionDescription) -> Finding:
-    name = found.transactional_id
-    where = f" in {listed(map(str, found.partitions))}" if found.partitions else ""
-    left = seconds(round(max(0.0, found.timeout_seconds - found.open_seconds) * 1000))
+def _open(state: TransactionDescription) -> Finding:
+    name = state.transactional_id
+    where = f" in {listed(map(str, state.partitions))}" if state.partitions else ""
+    left = seconds(round(max(0.0, state.timeout_seconds - state.open_seconds) * 1000))
     return Finding(
         "open",
-        f"{found.client or 'Its producer'} has had a transaction of {name} open{where} for"
-        f" {seconds(round(found.open_seconds * 1000))}: readers of committed records wait there. It"
+        f"{state.client or 'Its producer'} has had a transaction of {name} open{where} for"
+        f" {seconds(round(state.open_seconds * 1000))}: readers of committed records wait there. It"
         f" is aborted in {left} unless its producer ends it.",
         f"Check whether that producer still works; `aegis txn abort {name}` ends it now.",
-        blocks=bool(found.partitions),
-        who=(found.client,) if found.client else (),
+        blocks=bool(state.partitions),
+        who=(state.client,) if state.client else (),
     )
 
 
-def _ending(found: TransactionDescription) -> Finding:
-    word = "committed" if found.state == "committing" else "aborted"
-    name = f"The transaction of {found.transactional_id}"
-    if not found.waiting:
+def _ending(state: TransactionDescription) -> Finding:
+    word = "committed" if state.state == "committing" else "aborted"
+    name = f"The transaction of {state.transactional_id}"
+    if not state.waiting:
         return Finding("ended", f"{name} is {word}, and every partition knows it.")
     return blocking(
         "markers_missing",
-        f"{name} is {word}, but {counted(len(found.waiting), 'partition')} of"
-        f" {len(found.partitions)} have not applied that: {listed(map(str, found.waiting))}."
+        f"{name} is {word}, but {counted(len(state.waiting), 'partition')} of"
+        f" {len(state.partitions)} have not applied that: {listed(map(str, state.waiting))}."
         " Readers of committed records wait there.",
         "The coordinator retries; other findings say what prevents it.",
-        who=tuple(map(str, found.waiting)),
+        who=tuple(map(str, state.waiting)),
     )

@@ -68,13 +68,13 @@ def _first_rows(lines: Iterator[Line]) -> list[Line]:
 
 def _separator(sample: Sequence[str], candidates: Sequence[str]) -> str:
     """The separator that splits header and first row into the same, largest number of columns."""
-    found: dict[str, tuple[bool, int]] = {}
+    scores: dict[str, tuple[bool, int]] = {}
     for separator in candidates:
         rows = _parsed(sample, Dialect(separator, has_spaces=True))
         if rows and all(len(row) > 1 for row in rows):
             columns = len(named(rows[0]))
-            found[separator] = (fits(rows[-1], columns), columns)
-    return max(found, key=lambda separator: found[separator], default=candidates[0])
+            scores[separator] = (fits(rows[-1], columns), columns)
+    return max(scores, key=lambda separator: scores[separator], default=candidates[0])
 
 
 def _has_spaces(rows: Sequence[list[str]]) -> bool:

@@ -128,9 +128,9 @@ class Source:
 
     def remark(self, what: list[str], line: int) -> None:
         """Count these remarks for this line, and empty the list."""
-        for one in what:
-            count, first = self.remarks.get(one, (0, line))
-            self.remarks[one] = (count + 1, first)
+        for remark in what:
+            count, first = self.remarks.get(remark, (0, line))
+            self.remarks[remark] = (count + 1, first)
         what.clear()
 
     def _count(self, chunk: bytes) -> bytes:

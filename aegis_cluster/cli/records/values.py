@@ -56,10 +56,10 @@ class _Decoder(json.JSONDecoder):
         """Remarks about the values since the list was last emptied."""
 
     def _object(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found = dict(pairs)
-        if len(found) != len(pairs):
+        members = dict(pairs)
+        if len(members) != len(pairs):
             self.losses.append(TWICE)
-        return found
+        return members
 
     def _float(self, text: str) -> float:
         value = float(text)
@@ -209,9 +209,9 @@ class _Text:
 
     def takes(self, sign: str) -> bool:
         """Consume this character if it is next; return whether it was."""
-        found = self.has_more() and self._text[self._at] == sign
-        self._at += found
-        return found
+        is_next = self.has_more() and self._text[self._at] == sign
+        self._at += is_next
+        return is_next
 
     def value(self, decoder: _Decoder, number: int) -> tuple[Any, str]:
         """The next value and its text. Raises `BadInput` with this number."""

@@ -61,22 +61,22 @@ class ClusterFigures:
     """The time that it took to collect the figures."""
 
 
-def cluster_metrics(found: ClusterFigures) -> Iterator[Metric]:
+def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
     """All metrics of the cluster."""
     brokers = Metric("kafka_brokers", "Number of nodes that answer.")
-    brokers.add(len(found.brokers))
+    brokers.add(len(cluster.brokers))
     info = Metric("kafka_broker_info", "Address of each node; the value is always 1.")
-    for node, address in found.brokers.items():
+    for node, address in cluster.brokers.items():
         info.add(1, id=node, address=address)
     yield from (brokers, info)
-    yield from _topic_metrics(found)
-    yield from _group_metrics(found)
+    yield from _topic_metrics(cluster)
+    yield from _group_metrics(cluster)
     took = Metric("aegis_metrics_collection_seconds", "Time that it took to collect these metrics.")
-    took.add(round(found.seconds, 4))
+    took.add(round(cluster.seconds, 4))
     yield took
 
 
-def _topic_metrics(found: ClusterFigures) -> Iterator[Metric]:
+def _topic_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
     partitions = Metric("kafka_topic_partitions", "Number of partitions.")
     prefix = "kafka_topic_partition_"
     end = Metric(f"{prefix}current_offset", "Offset after the last message.")
@@ -86,22 +86,22 @@ def _topic_metrics(found: ClusterFigures) -> Iterator[Metric]:
     replicas = Metric(f"{prefix}replicas", "Number of replicas.")
     in_sync = Metric(f"{prefix}in_sync_replica", "Number of replicas that are in sync.")
     lacking = Metric(f"{prefix}under_replicated_partition", "1 if a replica is not in sync.")
-    for topic, numbered in found.topics.items():
+    for topic, numbered in cluster.topics.items():
         partitions.add(len(numbered), topic=topic)
-        for partition, one in numbered.items():
-            place = {"topic": topic, "partition": partition}
-            if one.end is not None and one.oldest is not None:
-                end.add(one.end, **place)
-                oldest.add(one.oldest, **place)
-            leader.add(one.leader, **place)
-            preferred.add(int(one.leader == one.preferred), **place)
-            replicas.add(one.replicas, **place)
-            in_sync.add(one.in_sync, **place)
-            lacking.add(int(one.in_sync < one.replicas), **place)
+        for partition, figures in numbered.items():
+            labels = {"topic": topic, "partition": partition}
+            if figures.end is not None and figures.oldest is not None:
+                end.add(figures.end, **labels)
+                oldest.add(figures.oldest, **labels)
+            leader.add(figures.leader, **labels)
+            preferred.add(int(figures.leader == figures.preferred), **labels)
+            replicas.add(figures.replicas, **labels)
+            in_sync.add(figures.in_sync, **labels)
+            lacking.add(int(figures.in_sync < figures.replicas), **labels)
     yield from (partitions, end, oldest, leader, preferred, replicas, in_sync, lacking)
 
 
-def _group_metrics(found: ClusterFigures) -> Iterator[Metric]:
+def _group_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
     prefix = "kafka_consumergroup_"
     offset = Metric(f"{prefix}current_offset", "Committed offset; -1 if there is none.")
     lag = Metric(f"{prefix}lag", "Number of messages after the committed offset; -1 if not known.")
@@ -112,17 +112,17 @@ def _group_metrics(found: ClusterFigures) -> Iterator[Metric]:
     lag_sum = Metric(f"{prefix}lag_sum", "Sum of the lags of a topic.")
     members = Metric(f"{prefix}members", "Number of members.")
     age = Metric("aegis_consumergroup_offsets_age_seconds", "Time since its offsets were read.")
-    for name, group in found.groups.items():
+    for name, group in cluster.groups.items():
         age.add(round(group.age_s, 3), consumergroup=name)
         members.add(group.members, consumergroup=name)
         for topic, numbered in group.progress.items():
-            for partition, one in numbered.items():
-                place = {"consumergroup": name, "topic": topic, "partition": partition}
-                offset.add(one.offset, **place)
-                lag.add(one.lag, **place)
-                if one.lag_s is not None:
-                    lag_s.add(round(one.lag_s, 3), **place)
+            for partition, progress in numbered.items():
+                labels = {"consumergroup": name, "topic": topic, "partition": partition}
+                offset.add(progress.offset, **labels)
+                lag.add(progress.lag, **labels)
+                if progress.lag_s is not None:
+                    lag_s.add(round(progress.lag_s, 3), **labels)
             sums = {"consumergroup": name, "topic": topic}
-            offset_sum.add(sum(one.offset for one in numbered.values()), **sums)
-            lag_sum.add(sum(max(one.lag, 0) for one in numbered.values()), **sums)
+            offset_sum.add(sum(progress.offset for progress in numbered.values()), **sums)
+            lag_sum.add(sum(max(progress.lag, 0) for progress in numbered.values()), **sums)
     yield from (offset, lag, lag_s, offset_sum, lag_sum, members, age)

@@ -92,17 +92,17 @@ class Collector:
     ) -> dict[str, dict[int, PartitionFigures]]:
         leading, heard = leaders_in(nodes)
         now_ms = _now_ms()
-        found: dict[str, dict[int, PartitionFigures]] = {}
+        topics: dict[str, dict[int, PartitionFigures]] = {}
         for name, info in sorted(self._session.cluster.metadata.topics.items()):
             if is_internal_topic(name):
                 continue
-            found[name] = {}
+            topics[name] = {}
             for placed in info.partitions:
                 led = leading.get(placed.log_id, {})
                 in_sync = [
                     node for node in led.get("in_sync", ()) if (node, placed.log_id) in heard
                 ]
-                found[name][placed.partition] = PartitionFigures(
+                topics[name][placed.partition] = PartitionFigures(
                     led.get("leader") or NO_LEADER,
                     placed.replicas[0].node,
                     len(placed.replicas),
@@ -111,11 +111,11 @@ class Collector:
                     led.get("high_watermark"),
                 )
                 if led:
-                    place = TopicPartition(name, placed.partition)
-                    self._moments[place].note(led["high_watermark"], now_ms)
-        for place in [place for place in self._moments if place.topic not in found]:
-            del self._moments[place]
-        return found
+                    source = TopicPartition(name, placed.partition)
+                    self._moments[source].note(led["high_watermark"], now_ms)
+        for source in [source for source in self._moments if source.topic not in topics]:
+            del self._moments[source]
+        return topics
 
     # ---- groups
 
@@ -124,14 +124,14 @@ class Collector:
         cluster = self._session.cluster
         deadline = cluster.deadline_in(GROUPS_S)
         try:
-            listed = {one.name: one.members for one in await list_groups(cluster, deadline)}
+            listed = {group.name: group.members for group in await list_groups(cluster, deadline)}
         except AegisError:
             for name in list(self._groups):
                 self._forget_if_old(name)
             return
         ahead = [name for name in listed if name not in self._groups]
         ahead += [name for name in self._groups if name in listed]
-        self._groups = {name: one for name, one in self._groups.items() if name in listed}
+        self._groups = {name: known for name, known in self._groups.items() if name in listed}
         names = iter(ahead)
 
         async def work() -> None:
@@ -141,7 +141,7 @@ class Collector:
                 except AegisError:
                     self._forget_if_old(name)
                     continue
-                offsets = {place: one.offset for place, one in positions.items() if one.offset >= 0}
+                offsets = {source: at.offset for source, at in positions.items() if at.offset >= 0}
                 self._groups.pop(name, None)
                 self._groups[name] = _Group(listed[name], offsets, cluster.now())
 
@@ -175,31 +175,31 @@ class Collector:
         deadline: float,
     ) -> dict[str, dict[int, Progress]]:
         """The progress of a group in all partitions of the topics in which it has committed."""
-        found: dict[str, dict[int, Progress]] = {}
-        for topic in sorted({place.topic for place in committed} & topics.keys()):
-            found[topic] = {}
+        progress: dict[str, dict[int, Progress]] = {}
+        for topic in sorted({source.topic for source in committed} & topics.keys()):
+            progress[topic] = {}
             for partition, figures in topics[topic].items():
-                place = TopicPartition(topic, partition)
-                offset = committed.get(place, NOT_COMMITTED)
+                source = TopicPartition(topic, partition)
+                offset = committed.get(source, NOT_COMMITTED)
                 if offset < 0 or figures.end is None:
-                    found[topic][partition] = Progress(offset, NOT_COMMITTED, None)
+                    progress[topic][partition] = Progress(offset, NOT_COMMITTED, None)
                     continue
                 lag, lag_s = max(0, figures.end - offset), 0.0
                 if lag:  # its next messages may be deleted, or all of them
                     kept = min(max(offset, figures.oldest or 0), figures.end - 1)
-                    lag_s = max(0, _now_ms() - await self._appended(place, kept, deadline)) / 1000
-                found[topic][partition] = Progress(offset, lag, lag_s)
-        return found
+                    lag_s = max(0, _now_ms() - await self._appended(source, kept, deadline)) / 1000
+                progress[topic][partition] = Progress(offset, lag, lag_s)
+        return progress
 
-    async def _appended(self, place: TopicPartition, offset: int, deadline: float) -> int:
+    async def _appended(self, partition: TopicPartition, offset: int, deadline: float) -> int:
         """The time at which a message was appended; the latest possible one if it is not known."""
-        moments, key = self._moments[place], (place, offset)
+        moments, key = self._moments[partition], (partition, offset)
         time_ms = moments.appended(offset) or self._times.get(key) or self._earlier_times.get(key)
         may_read = self._lookups < LOOKUPS_MAX and self._session.cluster.now() < deadline
         if time_ms is None and may_read:
             self._lookups += 1
             try:
-                time_ms = await self._read_time(place, offset, deadline)
+                time_ms = await self._read_time(partition, offset, deadline)
             except AegisError as error:
                 time_ms = moments.first_ms if isinstance(error, OffsetOutOfRange) else None
         if time_ms is None:
@@ -207,14 +207,16 @@ class Collector:
         self._times[key] = time_ms
         return time_ms
 
-    async def _read_time(self, place: TopicPartition, offset: int, deadline: float) -> int | None:
+    async def _read_time(
+        self, partition: TopicPartition, offset: int, deadline: float
+    ) -> int | None:
         """Read the batch with a message, whose frame has the time."""
         cluster = self._session.cluster
-        info: TopicInfo = cluster.metadata.topic(place.topic)
-        leader = cluster.metadata.address_of(info, place.partition)
+        info: TopicInfo = cluster.metadata.topic(partition.topic)
+        leader = cluster.metadata.address_of(info, partition.partition)
         if leader is None:
             return None
-        item = FetchItem(info.partitions[place.partition].log_id, RecordOffset(offset), 1)
+        item = FetchItem(info.partitions[partition.partition].log_id, RecordOffset(offset), 1)
         _, frames = await fetch_once(cluster, leader, item, deadline)
         return next((header.time_ms for _, header in iter_frames(frames)), None)
 

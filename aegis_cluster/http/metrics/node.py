@@ -27,14 +27,14 @@ def node_metrics(shards: Sequence[ShardStatus | None], load: dict[str, Any]) -> 
         up.add(int(shard is not None), shard=number)
         if shard is None:
             continue
-        identity, found = shard["identity"], shard["replicas"]
+        identity, reports = shard["identity"], shard["replicas"]
         syncs.add(identity.get("syncs", 0), shard=number)
         violations.add(identity.get("violations", 0), shard=number)
         linked.add(len(set(shard["linked"]) - {identity["node"]}), shard=number)
         for role in ("leader", "follower", "learner", "candidate"):
-            replicas.add(sum(one["role"] == role for one in found), shard=number, role=role)
-        if found and "bytes" in found[0]:
-            size.add(sum(one["bytes"] for one in found), shard=number)
+            replicas.add(sum(report["role"] == role for report in reports), shard=number, role=role)
+        if reports and "bytes" in reports[0]:
+            size.add(sum(report["bytes"] for report in reports), shard=number)
         problems.add(len(shard["damaged"]), shard=number)
     yield from (up, syncs, violations, linked, replicas, size, problems)
     for name, text in (

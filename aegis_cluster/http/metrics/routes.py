@@ -63,8 +63,8 @@ class MetricRoutes:
         load: dict[str, Any] = {}
         try:
             view = (await cluster.ask(self._node.shards[0], AskView(), deadline)).view
-            own = (one for one in view["nodes"] if one["node"] == self._node.id)
-            load = next((one.get("load", {}) for one in own), {})
+            own = (node for node in view["nodes"] if node["node"] == self._node.id)
+            load = next((node.get("load", {}) for node in own), {})
         except (AegisError, KeyError, TypeError):  # an embedded node has no view
             load = {}
         return render(node_metrics(shards, load))

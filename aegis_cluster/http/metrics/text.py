@@ -21,7 +21,7 @@ class Metric:
     samples: list[tuple[dict[str, str], float]] = field(default_factory=list)
 
     def add(self, value: float, **labels: object) -> None:
-        self.samples.append(({name: str(one) for name, one in labels.items()}, value))
+        self.samples.append(({name: str(label) for name, label in labels.items()}, value))
 
 
 def render(metrics: Iterable[Metric]) -> str:

@@ -124,16 +124,16 @@ def _ordered(schema: Any) -> Any:
         return schema
     if schema.keys() == {"type"}:
         return _ordered(schema["type"])
-    found = {}
+    ordered = {}
     for key in (*ATTRIBUTES, *schema):
-        if key in schema and key not in found:
+        if key in schema and key not in ordered:
             value = schema[key]
             if key in ("type", "items", "values"):
                 value = _ordered(value)
             elif key == "fields" and isinstance(value, list):
                 value = [_ordered_field(each) for each in value]
-            found[key] = value
-    return found
+            ordered[key] = value
+    return ordered
 
 
 def _ordered_field(each: Any) -> Any:
@@ -174,10 +174,10 @@ class _Parser:
     def _known(self, name: str, namespace: str) -> Type:
         if name in PRIMITIVES:
             return Type(name)
-        found = self._names.get(_full(name, namespace)) or self._names.get(name)
-        if found is None:
+        known = self._names.get(_full(name, namespace)) or self._names.get(name)
+        if known is None:
             raise InvalidSchema(f"The type {name!r} is not defined.")
-        return found
+        return known
 
     def _union(self, branches: list[Any], namespace: str) -> Type:
         parts = [self.type_of(branch, namespace) for branch in branches]
@@ -195,46 +195,46 @@ class _Parser:
         if name in self._names or name in PRIMITIVES:
             raise InvalidSchema(f"The type {name!r} is defined twice.")
         aliases = frozenset(_full(alias, space) for alias in self._aliases(schema))
-        found = Type("record" if kind == "error" else kind, name, aliases)
-        self._names[name] = found
+        named = Type("record" if kind == "error" else kind, name, aliases)
+        self._names[name] = named
         if kind == "fixed":
-            found.size, found.logical = _needed(schema, "size"), _logical(schema)
-            if type(found.size) is not int or found.size < 0:
-                raise InvalidSchema(f"The size of {name!r} is {_short(found.size)}.")
+            named.size, named.logical = _needed(schema, "size"), _logical(schema)
+            if type(named.size) is not int or named.size < 0:
+                raise InvalidSchema(f"The size of {name!r} is {_short(named.size)}.")
         elif kind == "enum":
-            self._symbols(found, schema)
+            self._symbols(named, schema)
         else:
-            self._fields(found, schema, space)
-        return found
+            self._fields(named, schema, space)
+        return named
 
-    def _symbols(self, found: Type, schema: dict[str, Any]) -> None:
+    def _symbols(self, named: Type, schema: dict[str, Any]) -> None:
         _needed(schema, "symbols")
         symbols = _texts(schema, "symbols")
-        found.symbols = frozenset(symbols)
-        found.has_default = schema.get("default") in symbols
-        if len(found.symbols) < len(symbols) or not all(map(_NAME.fullmatch, symbols)):
-            self.faults.append(f"A symbol of {found.name!r} is no name, or is there twice.")
-        if "default" in schema and not found.has_default:
-            self.faults.append(f"The default of {found.name!r} is not one of its symbols.")
+        named.symbols = frozenset(symbols)
+        named.has_default = schema.get("default") in symbols
+        if len(named.symbols) < len(symbols) or not all(map(_NAME.fullmatch, symbols)):
+            self.faults.append(f"A symbol of {named.name!r} is no name, or is there twice.")
+        if "default" in schema and not named.has_default:
+            self.faults.append(f"The default of {named.name!r} is not one of its symbols.")
 
-    def _fields(self, found: Type, schema: dict[str, Any], namespace: str) -> None:
+    def _fields(self, named: Type, schema: dict[str, Any], namespace: str) -> None:
         listed = _needed(schema, "fields")
         if not isinstance(listed, list) or not all(isinstance(each, dict) for each in listed):
-            raise InvalidSchema(f"The fields of {found.name!r} are not a list of objects.")
+            raise InvalidSchema(f"The fields of {named.name!r} are not a list of objects.")
         names = set()
         for each in listed:
             name = self._name(each)
             if name in names:
-                raise InvalidSchema(f"{found.name!r} has two fields {name!r}.")
+                raise InvalidSchema(f"{named.name!r} has two fields {name!r}.")
             names.add(name)
             kind = self.type_of(_needed(each, "type"), namespace)
             has_default = "default" in each and _fits(each["default"], kind)
             if "default" in each and not has_default:
                 self.faults.append(
                     f"The default {_short(each['default'])} of the field {name!r} in"
-                    f" {found.name!r} is not of type {kind}."
+                    f" {named.name!r} is not of type {kind}."
                 )
-            found.fields.append(Field(name, kind, frozenset(self._aliases(each)), has_default))
+            named.fields.append(Field(name, kind, frozenset(self._aliases(each)), has_default))
 
     def _name(self, schema: dict[str, Any], *, dots: bool = False) -> str:
         name = _needed(schema, "name")
@@ -271,7 +271,7 @@ def _needed(schema: dict[str, Any], key: str) -> Any:
 
 def _texts(schema: dict[str, Any], key: str) -> list[str]:
     values = schema.get(key, [])
-    if not isinstance(values, list) or not all(isinstance(one, str) for one in values):
+    if not isinstance(values, list) or not all(isinstance(value, str) for value in values):
         raise InvalidSchema(f"{key!r} in {_short(schema)} is not a list of texts.")
     return values
 
@@ -298,82 +298,82 @@ def _fits(value: Any, kind: Type) -> bool:
         case "enum":
             return value in kind.symbols if isinstance(value, str) else False
         case "array":
-            return isinstance(value, list) and all(_fits(one, kind.parts[0]) for one in value)
+            return isinstance(value, list) and all(_fits(item, kind.parts[0]) for item in value)
         case "map":
             return isinstance(value, dict) and all(
-                _fits(one, kind.parts[0]) for one in value.values()
+                _fits(item, kind.parts[0]) for item in value.values()
             )
         case "union":
             return any(_fits(value, part) for part in kind.parts)
     return isinstance(value, dict) and all(
-        _fits(value[one.name], one.type) if one.name in value else one.has_default
-        for one in kind.fields
+        _fits(value[field.name], field.type) if field.name in value else field.has_default
+        for field in kind.fields
     )
 
 
-def _compare(compared: Comparison[Type], reader: Type, writer: Type, place: str) -> Iterator[str]:
+def _compare(compared: Comparison[Type], reader: Type, writer: Type, path: str) -> Iterator[str]:
     if writer.kind == "union":
         for part in writer.parts:
-            yield from compared.inner(reader, part, place)
+            yield from compared.inner(reader, part, path)
     elif reader.kind == "union":
         branches = _branches(reader, writer)
         if not branches:
-            yield f"{at(place)}no type of the reader's union can read {writer}."
+            yield f"{at(path)}no type of the reader's union can read {writer}."
         for part in branches:
-            yield from compared.inner(part, writer, place)
+            yield from compared.inner(part, writer, path)
     elif not _matches(reader, writer):
-        yield f"{at(place)}the reader expects {reader}, but {writer} was written."
+        yield f"{at(path)}the reader expects {reader}, but {writer} was written."
     elif reader.logical != writer.logical and (reader.logical or "decimal" in writer.logical):
-        expected, written = (one.logical or one.kind for one in (reader, writer))
-        yield f"{at(place)}the reader expects {expected}, but {written} was written."
+        expected, written = (side.logical or side.kind for side in (reader, writer))
+        yield f"{at(path)}the reader expects {expected}, but {written} was written."
     elif reader.kind != writer.kind:
         return
     elif reader.kind == "record":
-        yield from _compare_fields(compared, reader, writer, place)
+        yield from _compare_fields(compared, reader, writer, path)
     elif reader.kind == "enum":
         missing = sorted(writer.symbols - reader.symbols)
         if missing and not reader.has_default:
             names = ", ".join(missing)
-            yield f"{at(place)}{reader} has no default and lacks the symbols {names}."
+            yield f"{at(path)}{reader} has no default and lacks the symbols {names}."
     elif reader.kind == "fixed":
         if reader.size != writer.size:
-            yield f"{at(place)}{reader} has {reader.size} bytes, but {writer.size} were written."
+            yield f"{at(path)}{reader} has {reader.size} bytes, but {writer.size} were written."
     else:
         for mine, theirs in zip(reader.parts, writer.parts, strict=True):
-            yield from compared.inner(mine, theirs, f"{place}/{reader.kind}")
+            yield from compared.inner(mine, theirs, f"{path}/{reader.kind}")
 
 
 def _compare_fields(
-    compared: Comparison[Type], reader: Type, writer: Type, place: str
+    compared: Comparison[Type], reader: Type, writer: Type, path: str
 ) -> Iterator[str]:
-    written = {one.name: one for one in writer.fields}
-    claimed = Counter(name for one in reader.fields for name in {one.name, *one.aliases})
-    for one in reader.fields:
-        names, here = sorted({one.name, *one.aliases} & written.keys()), f"{place}/{one.name}"
+    written = {theirs.name: theirs for theirs in writer.fields}
+    claimed = Counter(name for own in reader.fields for name in {own.name, *own.aliases})
+    for own in reader.fields:
+        names, here = sorted({own.name, *own.aliases} & written.keys()), f"{path}/{own.name}"
         for name in names:
-            yield from compared.inner(one.type, written[name].type, here)
+            yield from compared.inner(own.type, written[name].type, here)
         if len(names) > 1:
             yield f"{at(here)}{' and '.join(names)} were written, and both would be this field."
-        elif not one.has_default and not names:
+        elif not own.has_default and not names:
             yield f"{at(here)}{writer} was written without this field, and it has no default."
-        elif not one.has_default and claimed[names[0]] > 1:
+        elif not own.has_default and claimed[names[0]] > 1:
             yield f"{at(here)}another field may take {names[0]}, and this one has no default."
 
 
 def _branches(union: Type, writer: Type) -> list[Type]:
     """The branches that readers take: some the one with the same type and full name, others the
     first one that matches."""
-    same = [one for one in union.parts if (one.kind, one.name) == (writer.kind, writer.name)]
+    same = [part for part in union.parts if (part.kind, part.name) == (writer.kind, writer.name)]
     if same and not writer.name:
         return same
-    return same + [one for one in union.parts if _may_take(one, writer)][:1]
+    return same + [branch for branch in union.parts if _may_take(branch, writer)][:1]
 
 
 def _may_take(branch: Type, writer: Type) -> bool:
     """Some readers do not tell records, enums and fixed types apart when they choose a branch."""
     if branch.name and writer.name:
         return writer.local_name in (
-            one.rpartition(".")[2] for one in (branch.name, *branch.aliases)
+            name.rpartition(".")[2] for name in (branch.name, *branch.aliases)
         )
     return _matches(branch, writer)
 

@@ -39,7 +39,7 @@ class Comparison(Generic[T]):
     ) -> None:
         self._compare = compare
         self._key = key
-        self._found: dict[tuple[Hashable, Hashable], list[str]] = {}
+        self._reasons: dict[tuple[Hashable, Hashable], list[str]] = {}
         self._failed: dict[tuple[Hashable, Hashable], list[str]] = {}
         """The pairs with problems."""
         self._known = 0
@@ -50,31 +50,31 @@ class Comparison(Generic[T]):
         """The reasons why the reader cannot read what the writer has written; none if it can.
         Raises `InvalidSchema` for schemas that are too large to compare."""
         while True:
-            found = self.inner(reader, writer, "")
-            if found or len(self._failed) == self._known:
-                return found
-            self._known, self._found = len(self._failed), dict(self._failed)
+            reasons = self.inner(reader, writer, "")
+            if reasons or len(self._failed) == self._known:
+                return reasons
+            self._known, self._reasons = len(self._failed), dict(self._failed)
 
-    def inner(self, reader: T, writer: T, place: str) -> list[str]:
+    def inner(self, reader: T, writer: T, path: str) -> list[str]:
         """The problems of two parts, which are at this place in the schemas."""
         pair = self._key(reader), self._key(writer)
-        if pair not in self._found:
+        if pair not in self._reasons:
             self._pairs += 1
             if self._pairs > PAIRS_MAX:
                 raise InvalidSchema("The schemas are too large to be compared.")
-            self._found[pair] = []
-            reasons = self._compare(self, reader, writer, place[-REASON_CHARS_MAX // 2 :])
-            self._found[pair] = few(reasons)
-            if self._found[pair]:
-                self._failed[pair] = self._found[pair]
-        return self._found[pair]
+            self._reasons[pair] = []
+            reasons = self._compare(self, reader, writer, path[-REASON_CHARS_MAX // 2 :])
+            self._reasons[pair] = few(reasons)
+            if self._reasons[pair]:
+                self._failed[pair] = self._reasons[pair]
+        return self._reasons[pair]
 
 
 def few(reasons: Iterable[str]) -> list[str]:
     """The first reasons, each once."""
-    return list(dict.fromkeys(one[:REASON_CHARS_MAX] for one in islice(reasons, REASONS_MAX)))
+    return list(dict.fromkeys(reason[:REASON_CHARS_MAX] for reason in islice(reasons, REASONS_MAX)))
 
 
-def at(place: str) -> str:
+def at(path: str) -> str:
     """The beginning of a sentence about a place in a schema."""
-    return f"{place}: " if place else ""
+    return f"{path}: " if path else ""

@@ -88,10 +88,10 @@ def latest_with(
     registry: Registry, subject: str, properties: dict[str, str], *, deleted: bool = False
 ) -> Version:
     """The newest version whose metadata has these properties. Raises `RegistryError`."""
-    for one in reversed(known(registry, subject, deleted=deleted).values()):
-        match read_json(one.schema.metadata or "null"):
+    for version in reversed(known(registry, subject, deleted=deleted).values()):
+        match read_json(version.schema.metadata or "null"):
             case {"properties": dict(have)} if properties.items() <= have.items():
-                return one
+                return version
     raise RegistryError(40403, f"The subject {subject!r} has no version with this metadata.")
 
 
@@ -115,10 +115,10 @@ def find(
     registry: Registry, ask: Ask, subject: str, posted: Posted, *, deleted: bool = False
 ) -> Version:
     """The newest version of a subject with this schema. Raises `RegistryError`."""
-    found = _equal(registry, ask, known(registry, subject, deleted=deleted), posted)
-    if found is None:
+    equal = _equal(registry, ask, known(registry, subject, deleted=deleted), posted)
+    if equal is None:
         raise RegistryError(40403, f"The subject {subject!r} has no version with this schema.")
-    return found
+    return equal
 
 
 def _as_stored(registry: Registry, ask: Ask, posted: Posted) -> Schema:
@@ -143,17 +143,17 @@ def _equal(
     """The newest of these versions that has this schema."""
     given = registry.pinned(posted.schema)
     like = [
-        one for one in reversed(versions.values()) if replace(one.schema, text=given.text) == given
+        old for old in reversed(versions.values()) if replace(old.schema, text=given.text) == given
     ]
-    texts = [one.schema.text for one in like]
+    texts = [version.schema.text for version in like]
     text = given.text if given.text in texts else _as_stored(registry, ask, posted).text
     if text in texts:
         return like[texts.index(text)]
     # Clients send Protobuf as text or as a descriptor, so its texts say little.
     if like and (posted.normalize or given.kind == PROTOBUF):
         source = source_of(given, registry)
-        sources = [source, *(source._replace(text=one) for one in texts)]
-        wanted, *normal = ask([Question("normal", (one,)) for one in sources])
+        sources = [source, *(source._replace(text=text) for text in texts)]
+        wanted, *normal = ask([Question("normal", (each,)) for each in sources])
         if wanted.result() and wanted in normal:
             return like[normal.index(wanted)]
     return None
@@ -165,8 +165,8 @@ def _equal(
 def register(registry: Registry, ask: Ask, subject: str, posted: Posted) -> Decision[Version]:
     """Add a schema to a subject, unless it is there. Raises `RegistryError`."""
     versions = registry.versions(subject)
-    if posted.id is None and (found := _equal(registry, ask, versions, posted)):
-        return Decision(found)
+    if posted.id is None and (equal := _equal(registry, ask, versions, posted)):
+        return Decision(equal)
     schema = _checked(registry, ask, posted)
     _check_writable(registry, subject, is_import=posted.id is not None)
     if posted.id is not None:
@@ -209,7 +209,7 @@ def _imported(registry: Registry, subject: str, schema: Schema, posted: Posted) 
         )
     is_gone = registry.version(subject, number) is None
     users = registry.references_to(subject, number, deleted=True) if is_gone else []
-    if any(one.is_deleted for one in users):
+    if any(user.is_deleted for user in users):
         raise RegistryError(42205, f"A deleted schema refers to an earlier version {number}.")
     return new
 
@@ -217,8 +217,8 @@ def _imported(registry: Registry, subject: str, schema: Schema, posted: Posted) 
 def level_of(registry: Registry, subject: str) -> str:
     """The compatibility level that applies to a subject."""
     for name in (subject, GLOBAL):
-        if found := registry.setting("CONFIG", name):
-            return str(found["compatibilityLevel"])
+        if config := registry.setting("CONFIG", name):
+            return str(config["compatibilityLevel"])
     return LEVEL_DEFAULT
 
 
@@ -230,7 +230,7 @@ def incompatibilities(
     rule = LEVELS[level]
     if not rule.is_backward and not rule.is_forward:
         return []
-    earlier = sorted(versions, key=lambda one: -one.number)
+    earlier = sorted(versions, key=lambda version: -version.number)
     new, problems, asked = source_of(schema, registry), [], {}
     for old in earlier if rule.is_transitive else earlier[:1]:
         if old.schema.kind != schema.kind:
@@ -243,7 +243,7 @@ def incompatibilities(
             asked[f"Version {old.number} cannot read its data"] = source, new
     answers = ask([Question("problems", pair) for pair in asked.values()])
     for what, answer in zip(asked, answers, strict=True):
-        problems += [f"{what}: {one}" for one in answer.result()]
+        problems += [f"{what}: {reason}" for reason in answer.result()]
     return problems[:REASONS_MAX]
 
 
@@ -288,29 +288,29 @@ def delete_version(
     registry: Registry, subject: str, wanted: str, *, permanent: bool
 ) -> Decision[int]:
     """Delete a version; permanent: remove a deleted one for good. Raises `RegistryError`."""
-    found = version_of(registry, subject, wanted, deleted=permanent or wanted.isdecimal())
-    if permanent and not found.is_deleted:
+    version = version_of(registry, subject, wanted, deleted=permanent or wanted.isdecimal())
+    if permanent and not version.is_deleted:
         raise RegistryError(
             40407,
-            f"Delete version {found.number} of {subject!r} first, and then again with"
+            f"Delete version {version.number} of {subject!r} first, and then again with"
             " permanent=true.",
         )
-    if not permanent and found.is_deleted:
+    if not permanent and version.is_deleted:
         raise RegistryError(
             40406,
-            f"Version {found.number} of {subject!r} is deleted; permanent=true removes it for"
+            f"Version {version.number} of {subject!r} is deleted; permanent=true removes it for"
             " good.",
         )
     _check_writable(registry, subject)
-    return Decision(found.number, tuple(_deletions(registry, [found], permanent=permanent)))
+    return Decision(version.number, tuple(_deletions(registry, [version], permanent=permanent)))
 
 
 def _deletions(registry: Registry, versions: list[Version], *, permanent: bool) -> list[Record]:
     """The records that delete versions of one subject. Raises `RegistryError`."""
     _check_unused(registry, versions, permanent=permanent)
     if not permanent:
-        return [version_record(replace(one, is_deleted=True)) for one in versions]
-    users = {one: registry.references_to(one.subject, one.number, deleted=True) for one in versions}
+        return [version_record(replace(version, is_deleted=True)) for version in versions]
+    users = {old: registry.references_to(old.subject, old.number, deleted=True) for old in versions}
     first = TopologicalSorter(users).static_order()  # no version is removed while it is in use
     return [last_id_record(registry.last_id, registry.forgotten), *map(removal, first)]
 
@@ -320,7 +320,9 @@ def _check_unused(registry: Registry, versions: list[Version], *, permanent: boo
     going = set(versions)
     for version in versions:
         users = registry.references_to(version.subject, version.number, deleted=permanent)
-        if names := [f"{one.subject} version {one.number}" for one in users if one not in going]:
+        if names := [
+            f"{user.subject} version {user.number}" for user in users if user not in going
+        ]:
             raise RegistryError(
                 42206,
                 f"Version {version.number} of {version.subject!r} is used by"
@@ -334,10 +336,10 @@ def _check_unused(registry: Registry, versions: list[Version], *, permanent: boo
 def mode_of(registry: Registry, subject: str) -> str:
     """The mode that applies to a subject."""
     everywhere = registry.setting("MODE", GLOBAL) or {}
-    found = registry.setting("MODE", subject) or everywhere
+    mode = registry.setting("MODE", subject) or everywhere
     if everywhere.get("mode") == "READONLY_OVERRIDE":
-        found = everywhere
-    return str(found.get("mode", MODES[0]))
+        mode = everywhere
+    return str(mode.get("mode", MODES[0]))
 
 
 def _check_writable(registry: Registry, subject: str, *, is_import: bool = False) -> None:
@@ -390,14 +392,14 @@ def remove_setting(registry: Registry, name: str, subject: str) -> Decision[dict
         return Decision(
             {"compatibilityLevel": LEVEL_DEFAULT} if name == "CONFIG" else {"mode": MODES[0]}
         )
-    found = setting(registry, name, subject)
-    return Decision(found, (setting_record(name, subject, None),))
+    value = setting(registry, name, subject)
+    return Decision(value, (setting_record(name, subject, None),))
 
 
 def setting(registry: Registry, name: str, subject: str) -> dict[str, Any]:
     """A setting of exactly this subject, without its name. Raises `RegistryError`."""
-    found = registry.setting(name, subject)
-    if found is None:
+    stored = registry.setting(name, subject)
+    if stored is None:
         code, what = (40408, "compatibility level") if name == "CONFIG" else (40409, "mode")
         raise RegistryError(code, f"The subject {subject!r} has no {what} of its own.")
-    return {key: value for key, value in found.items() if key != "subject"}
+    return {key: value for key, value in stored.items() if key != "subject"}

@@ -39,19 +39,19 @@ class Examiner:
         known: dict[Question, Answer] = {}
 
         def ask(questions: Sequence[Question]) -> list[Answer]:
-            known.update({one: self._cached[one] for one in questions if one in self._cached})
-            if missing := [one for one in dict.fromkeys(questions) if one not in known]:
+            known.update({job: self._cached[job] for job in questions if job in self._cached})
+            if missing := [job for job in dict.fromkeys(questions) if job not in known]:
                 raise _Unanswered(missing)
-            return [known[one] for one in questions]
+            return [known[job] for job in questions]
 
         while True:
             try:
                 return await attempt(ask)
             except _Unanswered as unanswered:
                 questions = unanswered.questions
-            for one in questions:
-                known[one] = await self._answer(one)
-                self._keep(one, known[one])
+            for job in questions:
+                known[job] = await self._answer(job)
+                self._keep(job, known[job])
 
     def _keep(self, question: Question, answer: Answer) -> None:
         if not answer.is_final or question in self._cached:

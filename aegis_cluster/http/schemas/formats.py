@@ -57,7 +57,7 @@ def _texts(question: Question) -> list[str]:
     schema = _parsed(question.sources[0])
     match question.about:
         case "faults":
-            return [one[:REASON_CHARS_MAX] for one in schema.faults()[:1]]
+            return [fault[:REASON_CHARS_MAX] for fault in schema.faults()[:1]]
         case "normal":
             return [schema.normal()]
         case "serialized" if isinstance(schema, ProtobufSchema):

@@ -34,9 +34,11 @@ VALIDATORS: Final[dict[int, Any]] = {
     2019: jsonschema.Draft201909Validator,
     2020: jsonschema.Draft202012Validator,
 }
-_ADDRESSES: Final = {draft: one.META_SCHEMA["$schema"] for draft, one in VALIDATORS.items()}
-_DRAFTS: Final = {one.rstrip("#").partition("//")[2]: draft for draft, one in _ADDRESSES.items()}
-_SPECIFICATIONS: Final = {draft: specification_with(one) for draft, one in _ADDRESSES.items()}
+_ADDRESSES: Final = {draft: kind.META_SCHEMA["$schema"] for draft, kind in VALIDATORS.items()}
+_DRAFTS: Final = {url.rstrip("#").partition("//")[2]: draft for draft, url in _ADDRESSES.items()}
+_SPECIFICATIONS: Final = {
+    draft: specification_with(address) for draft, address in _ADDRESSES.items()
+}
 _SINCE: Final = {
     **dict.fromkeys(("const", "contains", "propertyNames"), 6),
     **dict.fromkeys(("if", "then", "else"), 7),
@@ -87,12 +89,12 @@ def draft_of(raw: Any) -> int | None:
 def text_of(value: Any) -> str:
     """A text that is equal for equal values: 1 is 1.0, and is not true."""
 
-    def plain(one: Any) -> Any:
-        if isinstance(one, dict):
-            return {key: plain(each) for key, each in one.items()}
-        if isinstance(one, list):
-            return list(map(plain, one))
-        return int(one) if isinstance(one, float) and one.is_integer() else one
+    def plain(part: Any) -> Any:
+        if isinstance(part, dict):
+            return {key: plain(each) for key, each in part.items()}
+        if isinstance(part, list):
+            return list(map(plain, part))
+        return int(part) if isinstance(part, float) and part.is_integer() else part
 
     return write_json(plain(value), is_sorted=True)
 
@@ -102,7 +104,7 @@ def in_place(node: Node) -> Iterator[Node]:
     for key in ("allOf", "anyOf", "oneOf"):
         yield from node.get(key, ())
     yield from (node[key] for key in ("not", "if", "then", "else") if key in node)
-    yield from (one for _, one in node.get("dependent", ()))
+    yield from (dependent for _, dependent in node.get("dependent", ()))
 
 
 class Linker:
@@ -115,9 +117,9 @@ class Linker:
         self._ahead: list[tuple[Node, dict[str, Any], int, Any]] = []
         self._registry: Registry[Any] = Registry()
         base = _address(document)
-        for name, one in [*others.items(), ("", document)]:
-            resource = _SPECIFICATIONS[draft_of(one) or draft].create_resource(one)
-            for address in (_address(one) or name, name, _joined(base, name)):
+        for name, schema in [*others.items(), ("", document)]:
+            resource = _SPECIFICATIONS[draft_of(schema) or draft].create_resource(schema)
+            for address in (_address(schema) or name, name, _joined(base, name)):
                 self._registry = self._registry.with_resource(address, resource)
         with suppress(*_MALFORMED):  # pointers lead into such a document all the same
             self._registry = self._registry.crawl()
@@ -125,7 +127,8 @@ class Linker:
         while self._ahead:
             self._fill(*self._ahead.pop())
         try:
-            TopologicalSorter({one: list(in_place(one)) for one in self._nodes.values()}).prepare()
+            graph = {node: list(in_place(node)) for node in self._nodes.values()}
+            TopologicalSorter(graph).prepare()
         except CycleError:
             self.faults.append("A reference leads back to itself.")
             self.root = Node(opaque=[self._whole])
@@ -157,11 +160,11 @@ class Linker:
             node["opaque"] = [self._whole, text_of(raw)]
             return
 
-        def child(one: Any) -> Node:
+        def child(subschema: Any) -> Node:
             inner = resolver
-            if isinstance(one, dict):
-                inner = resolver.in_subresource(_SPECIFICATIONS[draft].create_resource(one))
-            return self._node(one, draft, inner)
+            if isinstance(subschema, dict):
+                inner = resolver.in_subresource(_SPECIFICATIONS[draft].create_resource(subschema))
+            return self._node(subschema, draft, inner)
 
         for key in ["$ref"] if draft < 2019 and "$ref" in raw else raw:
             try:
@@ -200,7 +203,7 @@ def _take(
             names = [value] if isinstance(value, str) else _of(list, value)
             node[key] = frozenset(kind for name in names for kind in _kinds(name, draft))
         case "enum":
-            node[key] = {text_of(one): one for one in _of(list, value)}
+            node[key] = {text_of(item): item for item in _of(list, value)}
         case "const":
             node.setdefault("allOf", []).append(Node(enum={text_of(value): value}))
         case "exclusiveMaximum" | "exclusiveMinimum" if isinstance(value, bool):
@@ -221,15 +224,15 @@ def _take(
         case "required":
             node[key] = _names(value)
         case "properties" | "patternProperties":
-            node[key] = {name: child(one) for name, one in _of(dict, value).items()}
+            node[key] = {name: child(member) for name, member in _of(dict, value).items()}
         case "definitions" | "$defs":
-            for one in _of(dict, value).values():
-                child(one)  # only for its faults
+            for member in _of(dict, value).values():
+                child(member)  # only for its faults
         case "dependencies" if draft >= 2019:
             pass
         case "dependencies" | "dependentRequired" | "dependentSchemas":
-            for name, one in sorted(_of(dict, value).items()):
-                needed = Node(required=_names(one)) if isinstance(one, list) else child(one)
+            for name, need in sorted(_of(dict, value).items()):
+                needed = Node(required=_names(need)) if isinstance(need, list) else child(need)
                 node.setdefault("dependent", []).append((name, needed))
         case "allOf" | "anyOf" | "oneOf" | "prefixItems":
             node[key] = [*node.get(key, ()), *map(child, _of(list, value))]
@@ -261,7 +264,7 @@ def _number(value: Any) -> Any:
 
 
 def _names(value: Any) -> frozenset[str]:
-    return frozenset(_of(str, one) for one in _of(list, value))
+    return frozenset(_of(str, name) for name in _of(list, value))
 
 
 def _address(document: Any) -> str:

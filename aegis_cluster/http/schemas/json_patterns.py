@@ -23,9 +23,9 @@ def matches(pattern: str, text: str) -> bool | None:
     return compiled.search(text) is not None
 
 
-def are_apart(one: str, other: str) -> bool:
+def are_apart(pattern: str, other: str) -> bool:
     """Whether no text can match both, because they begin with other letters."""
-    first, second = _LITERAL_START.fullmatch(one), _LITERAL_START.fullmatch(other)
+    first, second = _LITERAL_START.fullmatch(pattern), _LITERAL_START.fullmatch(other)
     if first is None or second is None:
         return False
     return not first[1].startswith(second[1]) and not second[1].startswith(first[1])

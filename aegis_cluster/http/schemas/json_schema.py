@@ -33,7 +33,7 @@ class JsonSchema:
         """references: the texts of the schemas that this one refers to, by the address that it
         uses. Raises `InvalidSchema`."""
         self._value = _parsed(text)
-        self._others = {name: _parsed(one) for name, one in references.items()}
+        self._others = {name: _parsed(other) for name, other in references.items()}
         self._draft = draft_of(self._value)
         self.text = write_json(self._value)
 
@@ -42,7 +42,7 @@ class JsonSchema:
         """The schema in each draft in which it makes sense, or in all if it makes none."""
         drafts = [self._draft] if self._draft else USUAL_DRAFTS
         linked = {draft: Linker(self._value, self._others, draft) for draft in drafts}
-        return {draft: one for draft, one in linked.items() if not one.faults} or linked
+        return {draft: reading for draft, reading in linked.items() if not reading.faults} or linked
 
     def faults(self) -> list[str]:
         faults = next(iter(self._readings.values())).faults
@@ -64,7 +64,7 @@ class JsonSchema:
         """The reasons why this schema may refuse documents of another one; none if it never
         does."""
         mine, theirs = self._readings, written._readings
-        drafts = [(one, one) for one in mine if one in theirs]
+        drafts = [(draft, draft) for draft in mine if draft in theirs]
         if self._draft or written._draft or not drafts:
             drafts = list(product(mine, theirs))
         for reader, writer in drafts:

@@ -53,14 +53,14 @@ def problems_reading(
     """The problems with the messages of these names."""
 
     def compare(
-        compared: Comparison[Message], reader: Message, writer: Message, place: str
+        compared: Comparison[Message], reader: Message, writer: Message, path: str
     ) -> Iterator[str]:
         if reader.scope:
             yield from _compare(compared, reader, writer)
             return
         for name in names:
             if name in readers and isinstance(readers[name].proto, DescriptorProto):
-                yield from compared.inner(Message(name, readers), Message(name, writers), place)
+                yield from compared.inner(Message(name, readers), Message(name, writers), path)
             else:
                 yield f"{name[1:]}: the message was removed."
 
@@ -69,29 +69,29 @@ def problems_reading(
 
 
 def _compare(compared: Comparison[Message], reader: Message, writer: Message) -> Iterator[str]:
-    place = reader.scope[1:]
+    path = reader.scope[1:]
     mine = {field.number: field for field in reader.proto.field}
     theirs = {field.number: field for field in writer.proto.field}
-    kept = {_oneof(writer, one) for number, one in theirs.items() if number in mine}
+    kept = {_oneof(writer, field) for number, field in theirs.items() if number in mine}
     kept = (kept | _oneofs(reader).keys()) - {None}
     for number in sorted(mine.keys() | theirs.keys()):
         expected, written = mine.get(number), theirs.get(number)
         if expected is not None and written is not None:
-            here = f"{at(place)}the field {expected.name!r} (number {number})"
+            here = f"{at(path)}the field {expected.name!r} (number {number})"
             yield from (f"{here} {why}." for why in _changes(reader, writer, expected, written))
             yield from _compare_types(compared, reader, writer, expected, written, here)
         elif expected is not None and _is_required(expected):
-            yield f"{at(place)}the required field {expected.name!r} was added."
+            yield f"{at(path)}the required field {expected.name!r} was added."
         elif written is not None and _is_required(written):
-            yield f"{at(place)}the required field {written.name!r} was removed."
+            yield f"{at(path)}the required field {written.name!r} was removed."
         elif written is not None and _oneof(writer, written) in kept:
-            yield f"{at(place)}the field {written.name!r} was removed from its oneof."
+            yield f"{at(path)}the field {written.name!r} was removed from its oneof."
     for name, fields in _oneofs(reader).items():
         # A reader keeps only the last field of a oneof, so two that could be set together before
         # must not meet in one.
-        before = [theirs[one.number] for one in fields if one.number in theirs]
-        if len({_oneof(writer, one) or one.number for one in before}) > 1:
-            yield f"{at(place)}several fields were moved into the oneof {name!r}."
+        before = [theirs[field.number] for field in fields if field.number in theirs]
+        if len({_oneof(writer, field) or field.number for field in before}) > 1:
+            yield f"{at(path)}several fields were moved into the oneof {name!r}."
 
 
 def _changes(reader: Message, writer: Message, expected: Any, written: Any) -> Iterator[str]:
@@ -101,7 +101,7 @@ def _changes(reader: Message, writer: Message, expected: Any, written: Any) -> I
         yield f"was of type {theirs}, and {mine} does not read all its values"
     if _is_required(expected) and not _is_required(written):
         yield "has become required"
-    is_list, was_list = (one.label == FieldProto.LABEL_REPEATED for one in (expected, written))
+    is_list, was_list = (field.label == FieldProto.LABEL_REPEATED for field in (expected, written))
     if is_list != was_list and (was_list or mine not in ("string", "bytes", "message")):
         yield "was changed between a single value and a list"
     if _features(reader, expected) != _features(writer, written):
@@ -149,11 +149,11 @@ def _is_required(field: Any) -> bool:
 
 def _features(message: Message, field: Any) -> list[Any]:
     """In an edition, these decide about labels and encodings."""
-    return [message.file.edition, *(one.options.features for one in (message.file, field))]
+    return [message.file.edition, *(part.options.features for part in (message.file, field))]
 
 
 def _numbers(enum: Declared) -> set[int]:
-    return {one.number for one in enum.proto.value}
+    return {value.number for value in enum.proto.value}
 
 
 def _oneof(message: Message, field: Any) -> str | None:
@@ -165,8 +165,8 @@ def _oneof(message: Message, field: Any) -> str | None:
 
 def _oneofs(message: Message) -> dict[str, list[Any]]:
     """The fields of each oneof."""
-    found: dict[str, list[Any]] = {}
+    oneofs: dict[str, list[Any]] = {}
     for field in message.proto.field:
         if name := _oneof(message, field):
-            found.setdefault(name, []).append(field)
-    return found
+            oneofs.setdefault(name, []).append(field)
+    return oneofs

@@ -83,11 +83,11 @@ class _Reader:
         return self._tokens[self._next][1]
 
     def _take(self, *wanted: str) -> str:
-        kind, found = self._tokens[self._next]
-        if wanted and found not in wanted and kind not in wanted:
-            raise InvalidSchema(f"{found[:40] or 'The end'!r} stands where {wanted[0]!r} should.")
+        kind, token = self._tokens[self._next]
+        if wanted and token not in wanted and kind not in wanted:
+            raise InvalidSchema(f"{token[:40] or 'The end'!r} stands where {wanted[0]!r} should.")
         self._next += 1
-        return found
+        return token
 
     def _skip(self, mark: str) -> bool:
         """Take this token if it comes next."""
@@ -106,18 +106,18 @@ class _Reader:
         return self._bytes().decode(errors="replace")
 
     def _bytes(self) -> bytes:
-        found = _unescaped(self._take("text"))
+        data = _unescaped(self._take("text"))
         while self._tokens[self._next][0] == "text":
-            found += _unescaped(self._take())
-        return found
+            data += _unescaped(self._take())
+        return data
 
     def _whole(self, most: int = ENUM_NUMBER_MAX) -> int:
         sign = -1 if self._skip("-") else 1
-        found = self._take("number")
+        digits = self._take("number")
         try:
-            number = sign * int(found, 8 if re.fullmatch(r"0\d+", found) else 0)
+            number = sign * int(digits, 8 if re.fullmatch(r"0\d+", digits) else 0)
         except ValueError:
-            raise InvalidSchema(f"{found[:40]!r} is not a whole number.") from None
+            raise InvalidSchema(f"{digits[:40]!r} is not a whole number.") from None
         if abs(number) > most + 1:
             raise InvalidSchema(f"{number} is too large here.")
         return number
@@ -390,10 +390,10 @@ class _Reader:
         if len(names) == 1 and not names[0][1] and known is not None and is_plain(known):
             self._known_option(options, known)
             return
-        one = options.uninterpreted_option.add()
+        option = options.uninterpreted_option.add()
         for part, is_extension in names:
-            one.name.add(name_part=part, is_extension=is_extension)
-        self._value(one)
+            option.name.add(name_part=part, is_extension=is_extension)
+        self._value(option)
 
     def _option_name(self) -> tuple[str, bool]:
         if self._skip("("):
@@ -415,54 +415,54 @@ class _Reader:
             value = self._text()
         setattr(options, known.name, value)
 
-    def _value(self, one: Any) -> None:
-        kind, found = self._tokens[self._next]
+    def _value(self, option: Any) -> None:
+        kind, token = self._tokens[self._next]
         if kind == "text":
-            one.string_value = self._bytes()
+            option.string_value = self._bytes()
         elif self._skip("{"):
-            one.aggregate_value = self._aggregate()
+            option.aggregate_value = self._aggregate()
         elif kind == "word":
-            one.identifier_value = self._take()
+            option.identifier_value = self._take()
         else:
             sign = "-" if self._skip("-") else ""
-            found = self._take("number")
-            if re.fullmatch(r"\d+|0[xX][0-9a-fA-F]+", found):
-                number = int(found, 8 if re.fullmatch(r"0\d+", found) else 0)
+            token = self._take("number")
+            if re.fullmatch(r"\d+|0[xX][0-9a-fA-F]+", token):
+                number = int(token, 8 if re.fullmatch(r"0\d+", token) else 0)
                 if number >= 2**63:
-                    raise InvalidSchema(f"{found[:40]} is too large.")
+                    raise InvalidSchema(f"{token[:40]} is too large.")
                 if sign:
-                    one.negative_int_value = -number
+                    option.negative_int_value = -number
                 else:
-                    one.positive_int_value = number
+                    option.positive_int_value = number
             else:
-                one.double_value = _decimal(sign + found)
+                option.double_value = _decimal(sign + token)
 
     def _aggregate(self) -> str:
         """The tokens up to the closing brace, which only the option's own file can interpret."""
         parts: list[str] = []
         depth = 1
         while True:
-            found = self._take()
-            if not found:
+            token = self._take()
+            if not token:
                 raise InvalidSchema("An option does not end.")
-            depth += (found == "{") - (found == "}")
+            depth += (token == "{") - (token == "}")
             if depth == 0:
                 return " ".join(parts)
-            parts.append(found)
+            parts.append(token)
 
 
 def _tokens(text: str) -> Iterator[tuple[str, str, int]]:
     """The kind, text and position of each token, and empty ones at the end."""
     position = int(text.startswith("\ufeff"))
     while position < len(text):
-        found = _TOKEN.match(text, position)
-        if found is None:
+        match = _TOKEN.match(text, position)
+        if match is None:
             raise InvalidSchema(
                 f"The text is no .proto file at {text[position : position + 40]!r}."
             )
-        position = found.end()
-        if found.lastgroup != "space":
-            yield str(found.lastgroup), found.group(), found.start()
+        position = match.end()
+        if match.lastgroup != "space":
+            yield str(match.lastgroup), match.group(), match.start()
     yield from [("end", "", position)] * 2
 
 
@@ -478,8 +478,8 @@ def _decimal(text: str) -> float:
 
 
 def _unescaped(token: str) -> bytes:
-    def one(found: re.Match[bytes]) -> bytes:
-        octal, hexadecimal, short, long, other = found.groups()
+    def unescape(match: re.Match[bytes]) -> bytes:
+        octal, hexadecimal, short, long, other = match.groups()
         if octal is not None:
             return bytes([int(octal, 8) & 255])
         if hexadecimal is not None:
@@ -488,4 +488,4 @@ def _unescaped(token: str) -> bytes:
             return chr(min(int(short or long, 16), 0x10FFFF)).encode(errors="replace")
         return _ESCAPES.get(other, other)
 
-    return _ESCAPE.sub(one, token[1:-1].encode())
+    return _ESCAPE.sub(unescape, token[1:-1].encode())

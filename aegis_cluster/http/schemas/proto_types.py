@@ -34,7 +34,7 @@ def types_of(files: Iterable[Any]) -> dict[str, Declared]:
 def messages_of(file: Any) -> Iterator[tuple[str, Any]]:
     """The messages of a file with their full names, also those that stand for maps."""
     declared = _declared(_scope(file), file.message_type, ())
-    return ((name, one) for name, one in declared if isinstance(one, DescriptorProto))
+    return ((name, proto) for name, proto in declared if isinstance(proto, DescriptorProto))
 
 
 def link(file: Any, types: Mapping[str, Declared]) -> None:
@@ -42,7 +42,7 @@ def link(file: Any, types: Mapping[str, Declared]) -> None:
     `InvalidSchema` for what could not be compared."""
     for scope, owner in [(_scope(file), file), *messages_of(file)]:
         fields = () if owner is file else owner.field
-        if len({one.number for one in fields}) < len(fields):
+        if len({field.number for field in fields}) < len(fields):
             raise InvalidSchema(f"{scope[1:]} has two fields with one number.")
         for field in fields:
             is_member = field.HasField("oneof_index")
@@ -60,7 +60,7 @@ def link(file: Any, types: Mapping[str, Declared]) -> None:
                     declared or not field.HasField("type")
                 ):
                     field.type = FieldProto.TYPE_MESSAGE
-    for method in (one for service in file.service for one in service.method):
+    for method in (method for service in file.service for method in service.method):
         method.input_type = _full(method.input_type, _scope(file), types)
         method.output_type = _full(method.output_type, _scope(file), types)
 

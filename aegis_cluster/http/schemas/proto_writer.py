@@ -28,7 +28,7 @@ def write_proto(file: Any) -> str:
         kind = "public " if number in file.public_dependency else ""
         kind = "weak " if number in file.weak_dependency else kind
         lines.append(f"import {kind}{_quoted(name)};")
-    lines += [f"option {one};" for one in _written_options(file.options)]
+    lines += [f"option {option};" for option in _written_options(file.options)]
     for enum in file.enum_type:
         lines += ["", *_written_enum(enum)]
     for message in file.message_type:
@@ -40,12 +40,12 @@ def write_proto(file: Any) -> str:
 
 
 def _written_message(message: Any, syntax: str) -> Iterator[str]:
-    maps = {one.name: one for one in message.nested_type if one.options.map_entry}
+    maps = {nested.name: nested for nested in message.nested_type if nested.options.map_entry}
     yield f"message {message.name} {{"
-    inner: list[str] = [f"option {one};" for one in _written_options(message.options)]
-    reserved = [_range(one, 1, FIELD_NUMBER_MAX) for one in message.reserved_range]
+    inner: list[str] = [f"option {option};" for option in _written_options(message.options)]
+    reserved = [_range(span, 1, FIELD_NUMBER_MAX) for span in message.reserved_range]
     inner += _reserved_lines(reserved, message.reserved_name)
-    inner += [f"extensions {_range(one, 1, FIELD_NUMBER_MAX)};" for one in message.extension_range]
+    inner += [f"extensions {_range(ids, 1, FIELD_NUMBER_MAX)};" for ids in message.extension_range]
     oneofs: dict[int, list[Any]] = {}
     for field in message.field:
         if field.HasField("oneof_index"):
@@ -55,8 +55,8 @@ def _written_message(message: Any, syntax: str) -> Iterator[str]:
             inner.append(_written_field(field, maps, syntax))
         elif fields := oneofs.pop(field.oneof_index, None):
             oneof = message.oneof_decl[field.oneof_index]
-            members = [_written_field(one, maps, syntax, is_bare=True) for one in fields]
-            options = [f"option {one};" for one in _written_options(oneof.options)]
+            members = [_written_field(member, maps, syntax, is_bare=True) for member in fields]
+            options = [f"option {option};" for option in _written_options(oneof.options)]
             inner += [f"oneof {oneof.name} {{", *_indented([*options, *members]), "}"]
     for enum in message.enum_type:
         inner += _written_enum(enum)
@@ -99,12 +99,12 @@ def _type_text(field: Any) -> str:
 
 def _written_enum(enum: Any) -> Iterator[str]:
     yield f"enum {enum.name} {{"
-    inner = [f"option {one};" for one in _written_options(enum.options)]
+    inner = [f"option {option};" for option in _written_options(enum.options)]
     inner += [
-        f"{one.name} = {one.number}{_bracketed(_written_options(one.options))};"
-        for one in enum.value
+        f"{value.name} = {value.number}{_bracketed(_written_options(value.options))};"
+        for value in enum.value
     ]
-    reserved = [_range(one, 0, ENUM_NUMBER_MAX) for one in enum.reserved_range]
+    reserved = [_range(span, 0, ENUM_NUMBER_MAX) for span in enum.reserved_range]
     inner += _reserved_lines(reserved, enum.reserved_name)
     yield from _indented(inner)
     yield "}"
@@ -112,11 +112,11 @@ def _written_enum(enum: Any) -> Iterator[str]:
 
 def _written_service(service: Any) -> Iterator[str]:
     yield f"service {service.name} {{"
-    inner = [f"option {one};" for one in _written_options(service.options)]
+    inner = [f"option {option};" for option in _written_options(service.options)]
     for method in service.method:
         takes = f"{'stream ' * method.client_streaming}{method.input_type}"
         gives = f"{'stream ' * method.server_streaming}{method.output_type}"
-        options = [f"option {one};" for one in _written_options(method.options)]
+        options = [f"option {option};" for option in _written_options(method.options)]
         end = [" {", *_indented(options), "}"] if options else [";"]
         inner += [f"rpc {method.name} ({takes}) returns ({gives}){end[0]}", *end[1:]]
     yield from _indented(inner)
@@ -131,15 +131,15 @@ def _written_extensions(fields: Any, syntax: str) -> Iterator[str]:
 
 
 def _written_options(options: Any) -> list[str]:
-    found = []
+    written = []
     for known, value in options.ListFields():
         if known.name == "uninterpreted_option":
-            found += [_uninterpreted(one) for one in value]
+            written += [_uninterpreted(option) for option in value]
         elif known.name != "map_entry":
             name = f"({known.full_name})" if known.is_extension else known.name
             values = value if known.is_repeated else [value]
-            found += [f"{name} = {_written_value(known, one)}" for one in values]
-    return found
+            written += [f"{name} = {_written_value(known, item)}" for item in values]
+    return written
 
 
 def _written_value(known: Any, value: Any) -> str:
@@ -152,11 +152,11 @@ def _written_value(known: Any, value: Any) -> str:
     return _quoted(value) if isinstance(value, str) else str(value).lower()
 
 
-def _uninterpreted(one: Any) -> str:
+def _uninterpreted(option: Any) -> str:
     name = ".".join(
-        f"({part.name_part})" if part.is_extension else part.name_part for part in one.name
+        f"({part.name_part})" if part.is_extension else part.name_part for part in option.name
     )
-    known, value = next(pair for pair in one.ListFields() if pair[0].name != "name")
+    known, value = next(pair for pair in option.ListFields() if pair[0].name != "name")
     if known.name == "aggregate_value":
         value = f"{{ {value} }}"
     elif known.name == "string_value":
@@ -171,8 +171,8 @@ def _reserved_lines(ranges: list[str], names: Any) -> Iterator[str]:
         yield f"reserved {', '.join(map(_quoted, names))};"
 
 
-def _range(one: Any, beyond: int, most: int) -> str:
-    start, end = one.start, one.end - beyond
+def _range(span: Any, beyond: int, most: int) -> str:
+    start, end = span.start, span.end - beyond
     if start == end:
         return str(start)
     return f"{start} to {'max' if end == most else end}"
@@ -185,7 +185,7 @@ def json_name(name: str) -> str:
 
 def _quoted(text: str) -> str:
     escapes = {"\\": r"\\", '"': r"\"", "\n": r"\n", "\r": r"\r", "\t": r"\t"}
-    return f'"{"".join(escapes.get(one, one) for one in text)}"'
+    return f'"{"".join(escapes.get(character, character) for character in text)}"'
 
 
 def _bracketed(options: list[str]) -> str:

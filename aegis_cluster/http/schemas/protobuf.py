@@ -79,7 +79,7 @@ class ProtobufSchema:
         mine, theirs = self._file.package, written._file.package
         if mine != theirs:
             return [f"The package was {theirs!r:.200}, and is {mine!r:.200} now."]
-        names = [name for name, one in messages_of(written._file) if not one.options.map_entry]
+        names = [name for name, proto in messages_of(written._file) if not proto.options.map_entry]
         return problems_reading(self._types, written._types, names)
 
     # ---- parsing
@@ -118,15 +118,16 @@ class ProtobufSchema:
             elif not name.startswith(("google/type/", "confluent/")):  # newer clients have more
                 raise InvalidSchema(f"The import {name!r} needs a reference with this name.")
 
-        for one in names:
-            add(one)
+        for needed in names:
+            add(needed)
         return files
 
     def _pool(self) -> Any:
         """A pool with the file and its imports. Raises `TypeError` if they are not valid."""
         pool = descriptor_pool.DescriptorPool()
-        for name, one in (self._needed([_DESCRIPTOR]) | self._imported | {"": self._file}).items():
-            file = _without_uninterpreted(one)
+        files = self._needed([_DESCRIPTOR]) | self._imported | {"": self._file}
+        for name, descriptor in files.items():
+            file = _without_uninterpreted(descriptor)
             file.name = name or "aegis.schema"
             pool.AddSerializedFile(file.SerializeToString())
         return pool
@@ -161,7 +162,7 @@ def _decoded(text: str) -> Any:
     for part in _parts(file):
         for known, value in part.ListFields():
             values = value if known.is_repeated else [value]
-            if known.type == known.TYPE_STRING and any(isinstance(one, bytes) for one in values):
+            if known.type == known.TYPE_STRING and any(isinstance(item, bytes) for item in values):
                 raise InvalidSchema(f"A {known.name} in the descriptor is not UTF-8.")
     return file
 
@@ -171,8 +172,8 @@ def _parts(proto: Any) -> Iterator[Any]:
     yield proto
     for known, value in proto.ListFields():
         if known.message_type is not None and not known.is_extension:
-            for one in value if known.is_repeated else [value]:
-                yield from _parts(one)
+            for item in value if known.is_repeated else [value]:
+                yield from _parts(item)
 
 
 def _copy(file: Any) -> Any:
@@ -208,5 +209,5 @@ def _essence(file: Any) -> bytes:
     _forget_defaults(plain)
     for part in _parts(plain):
         if hasattr(part, "nested_type"):  # the types of maps stand where their fields were written
-            part.nested_type.sort(key=lambda one: one.name if one.options.map_entry else "")
+            part.nested_type.sort(key=lambda kind: kind.name if kind.options.map_entry else "")
     return bytes(plain.SerializeToString(deterministic=True))

@@ -72,14 +72,15 @@ def compiled(text: str, imported: Mapping[str, Any]) -> Any:
     """The descriptor of a file. imported: those of all that it needs, by name. Raises
     `InvalidSchema` with protoc's words."""
     files = descriptor_pb2.FileDescriptorSet()
-    for name, one in imported.items():
+    for name, dependency in imported.items():
         file = files.file.add()
-        file.CopyFrom(one)
-        file.name, file.dependency[:] = _FOLDER + name, [_FOLDER + each for each in one.dependency]
+        file.CopyFrom(dependency)
+        file.name = _FOLDER + name
+        file.dependency[:] = [_FOLDER + each for each in dependency.dependency]
     starts = [start for start, _ in imports_in(text)]
     pieces = (text[start:end] for start, end in zip([0, *starts], [*starts, None], strict=True))
     with TemporaryDirectory(prefix="aegis-") as temporary:
-        source, given, made, said = (Path(temporary, one) for one in (_NAME, "in", "out", "said"))
+        source, given, made, said = (Path(temporary, name) for name in (_NAME, "in", "out", "said"))
         source.write_bytes(f'"{_FOLDER}" '.join(pieces).encode())
         given.write_bytes(files.SerializeToString())
         options = f"--descriptor_set_in={given}", f"--descriptor_set_out={made}", "--retain_options"
@@ -87,11 +88,11 @@ def compiled(text: str, imported: Mapping[str, Any]) -> Any:
             code = protoc.main(["protoc", f"-I{_NAME}={source}", *options, _NAME])
         if code:
             lines = said.read_text(errors="replace").replace(_FOLDER, "").splitlines()
-            errors = [one.replace(str(source), "line") for one in lines if "warning: " not in one]
+            errors = [row.replace(str(source), "line") for row in lines if "warning: " not in row]
             raise InvalidSchema(f"protoc refuses the schema: {' '.join(errors[:3])}")
         (file,) = descriptor_pb2.FileDescriptorSet.FromString(made.read_bytes()).file
     file.ClearField("name")
-    file.dependency[:] = [one.removeprefix(_FOLDER) for one in file.dependency]
+    file.dependency[:] = [name.removeprefix(_FOLDER) for name in file.dependency]
     return file
 
 

@@ -55,19 +55,19 @@ Ask: TypeAlias = "Callable[[Sequence[Question]], list[Answer]]"
 def source_of(schema: Schema, registry: Registry) -> Source:
     """Raises `InvalidSchema` if a reference leads to no version."""
     texts: dict[str, str] = {}
-    ahead = [(one, False) for one in reversed(schema.references)]
+    ahead = [(wanted, False) for wanted in reversed(schema.references)]
     while ahead:
-        one, is_ready = ahead.pop()
-        version = registry.version(one.subject, one.version)
+        wanted, is_ready = ahead.pop()
+        version = registry.version(wanted.subject, wanted.version)
         if version is None:
             raise InvalidSchema(
-                f"The reference {one.name!r} needs version {one.version or 'latest'} of the subject"
-                f" {one.subject!r}, which does not exist."
+                f"The reference {wanted.name!r} needs version {wanted.version or 'latest'} of the"
+                f" subject {wanted.subject!r}, which does not exist."
             )
         if is_ready:
-            texts.setdefault(one.name, version.schema.text)
-        elif one.name not in texts:
-            ahead.append((one, True))
+            texts.setdefault(wanted.name, version.schema.text)
+        elif wanted.name not in texts:
+            ahead.append((wanted, True))
             ahead += [(other, False) for other in reversed(version.schema.references)]
         if len(texts) > REFERENCES_MAX or len(ahead) > REFERENCES_MAX:
             raise InvalidSchema(f"The schema needs more than {REFERENCES_MAX} others.")

@@ -42,7 +42,7 @@ def version_record(version: Version) -> Record:
 def version_in(value: dict[str, Any]) -> Version:
     """The version in the value of a record. Raises `KeyError`, `TypeError` or `ValueError`."""
     subject, text, kind = value["subject"], value["schema"], value.get("schemaType") or AVRO
-    if not all(isinstance(one, str) for one in (subject, text, kind)):
+    if not all(isinstance(value, str) for value in (subject, text, kind)):
         raise TypeError("subject, schema and schemaType are texts")
     schema = Schema(
         text,
@@ -83,7 +83,7 @@ def setting_record(name: str, subject: str, value: dict[str, Any] | None) -> Rec
 
 def references_to_json(references: tuple[Reference, ...]) -> list[dict[str, Any]]:
     return [
-        {"name": one.name, "subject": one.subject, "version": one.version} for one in references
+        {"name": ref.name, "subject": ref.subject, "version": ref.version} for ref in references
     ]
 
 
@@ -91,11 +91,11 @@ def references_from_json(values: Any) -> tuple[Reference, ...]:
     """Raises `KeyError`, `TypeError` or `ValueError`."""
     return tuple(
         Reference(
-            str(one["name"]),
-            str(one["subject"]),
-            -1 if one["version"] == "latest" else int(one["version"]),
+            str(reference["name"]),
+            str(reference["subject"]),
+            -1 if reference["version"] == "latest" else int(reference["version"]),
         )
-        for one in values or ()
+        for reference in values or ()
     )
 
 

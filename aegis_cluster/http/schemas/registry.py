@@ -26,7 +26,7 @@ GLOBAL: Final = ""
 _VALUES: Final = {"CONFIG": ("compatibilityLevel", tuple(LEVELS)), "MODE": ("mode", MODES)}
 _MALFORMED: Final = (ValueError, KeyError, TypeError, AttributeError, OverflowError)
 
-Place = tuple[str, int]
+VersionKey = tuple[str, int]
 """A subject and the number of a version."""
 
 
@@ -39,10 +39,10 @@ class Registry:
         self.forgotten = 0
         """Ids up to this one may have stood for schemas whose records release 0.2 has removed."""
         self._subjects: dict[str, dict[int, Version]] = {}
-        self._users: dict[int, dict[Place, Version]] = {}
+        self._users: dict[int, dict[VersionKey, Version]] = {}
         """The versions of each id."""
         self._ids: dict[Schema, int] = {}
-        self._referrers: dict[str, dict[int, set[Place]]] = {}
+        self._referrers: dict[str, dict[int, set[VersionKey]]] = {}
         """By subject and number, the versions whose schemas use that one."""
         self._erased: dict[int, bytes] = {}
         """The meanings of the ids that were removed for good."""
@@ -59,8 +59,8 @@ class Registry:
 
     def versions(self, subject: str, *, deleted: bool = False) -> dict[int, Version]:
         """The versions of a subject in order. deleted: also those that are deleted."""
-        found = sorted(self._subjects.get(subject, {}).items())
-        return {number: one for number, one in found if deleted or not one.is_deleted}
+        numbered = sorted(self._subjects.get(subject, {}).items())
+        return {number: kept for number, kept in numbered if deleted or not kept.is_deleted}
 
     def version(self, subject: str, number: int) -> Version | None:
         """A version, also a deleted one."""
@@ -72,25 +72,27 @@ class Registry:
 
     def users_of(self, schema_id: int) -> list[Version]:
         """The versions with this id, also deleted ones; none if the id does not exist."""
-        found = self._users.get(schema_id, {})
-        return [found[place] for place in sorted(found)]
+        users = self._users.get(schema_id, {})
+        return [users[key] for key in sorted(users)]
 
     def id_of(self, schema: Schema) -> int | None:
         return self._ids.get(schema)
 
     def references_to(self, subject: str, number: int, *, deleted: bool = False) -> list[Version]:
         """The versions whose schemas use this one. deleted: also those that are deleted."""
-        places = sorted(self._referrers.get(subject, {}).get(number, ()))
-        versions = (self._subjects[name][at] for name, at in places)
-        return [one for one in versions if deleted or not one.is_deleted]
+        referrers = sorted(self._referrers.get(subject, {}).get(number, ()))
+        versions = (self._subjects[name][at] for name, at in referrers)
+        return [version for version in versions if deleted or not version.is_deleted]
 
     def pinned(self, schema: Schema) -> Schema:
         """The schema with a number for each reference to the latest version of a subject."""
 
-        def pin(one: Reference) -> Reference:
-            is_latest = one.version == -1
+        def pin(reference: Reference) -> Reference:
+            is_latest = reference.version == -1
             return (
-                replace(one, version=max(self.versions(one.subject) or [0])) if is_latest else one
+                replace(reference, version=max(self.versions(reference.subject) or [0]))
+                if is_latest
+                else reference
             )
 
         return replace(schema, references=tuple(map(pin, schema.references)))
@@ -127,11 +129,12 @@ class Registry:
             more = self._referrers.get(subject, {}).get(number, set()) - needing
             needing |= more
             ahead += more
-        return any((one.subject, one.version) in needing for one in new.schema.references)
+        return any((ref.subject, ref.version) in needing for ref in new.schema.references)
 
     def _meaning(self, schema: Schema) -> bytes:
-        used = [self.version(one.subject, one.version) for one in schema.references]
-        return sha256(repr((schema, [one and one.id for one in used])).encode()).digest()
+        used = [self.version(ref.subject, ref.version) for ref in schema.references]
+        ids = [version and version.id for version in used]
+        return sha256(repr((schema, ids)).encode()).digest()
 
     # ---- applying records
 
@@ -165,9 +168,9 @@ class Registry:
             case "CONFIG" | "MODE" as name:
                 return self._set(name, key.get("subject") or GLOBAL, value)
             case "DELETE_SUBJECT" if value is not None:  # only Confluent's registry writes these
-                for number, one in self.versions(key["subject"]).items():
+                for number, version in self.versions(key["subject"]).items():
                     if number <= value["version"]:
-                        self._add(replace(one, is_deleted=True))
+                        self._add(replace(version, is_deleted=True))
             case "LAST_ID" if value is not None:
                 self.last_id = max(self.last_id, counted(value["id"]))
                 self.forget_up_to(min(int(value.get("forgotten", value["id"])), self.last_id))
@@ -189,29 +192,30 @@ class Registry:
     def _add(self, version: Version) -> str | None:
         if conflict := self.conflict(version):
             return conflict
-        place = version.subject, version.number
+        key = version.subject, version.number
         self._subjects.setdefault(version.subject, {})[version.number] = version
-        self._users.setdefault(version.id, {})[place] = version
+        self._users.setdefault(version.id, {})[key] = version
         self._ids.setdefault(version.schema, version.id)
-        for one in version.schema.references:
-            self._referrers.setdefault(one.subject, {}).setdefault(one.version, set()).add(place)
+        for reference in version.schema.references:
+            by_version = self._referrers.setdefault(reference.subject, {})
+            by_version.setdefault(reference.version, set()).add(key)
         self.last_id = max(self.last_id, version.id)
         return None
 
     def _remove(self, subject: str, number: int) -> str | None:
-        old, place = self.version(subject, number), (subject, number)
+        old, key = self.version(subject, number), (subject, number)
         if old is None:
             return None
         if not self._is_earlier_removal:
-            if not old.is_deleted or self.references_to(*place, deleted=True):
+            if not old.is_deleted or self.references_to(*key, deleted=True):
                 return f"Version {number} of {subject!r} is in use, and cannot be removed."
             self._erased[old.id] = self._meaning(old.schema)
         _drop(self._subjects, subject, number)
-        _drop(self._users, old.id, place)
+        _drop(self._users, old.id, key)
         if old.id not in self._users and self._ids.get(old.schema) == old.id:
             del self._ids[old.schema]
-        for name, at in {(one.subject, one.version) for one in old.schema.references}:
-            self._referrers[name][at].remove(place)
+        for name, at in {(ref.subject, ref.version) for ref in old.schema.references}:
+            self._referrers[name][at].remove(key)
             if not self._referrers[name][at]:
                 _drop(self._referrers, name, at)
         return None

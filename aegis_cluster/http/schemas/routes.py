@@ -82,9 +82,9 @@ class SchemaRoutes:
             "DELETE": self._remove_setting,
         }
         table += [
-            (f"/{name}{place}", settings)
+            (f"/{name}{suffix}", settings)
             for name in ("config", "mode")
-            for place in ("", "/{subject}")
+            for suffix in ("", "/{subject}")
         ]
         return [Route(path, partial(_respond, each), methods=list(each)) for path, each in table]
 
@@ -125,11 +125,11 @@ class SchemaRoutes:
         registry, deleted = await self._current(), flag(request, "deleted")
         first = -1 if flag(request, "latestOnly") else 0
         versions = [
-            one
+            version
             for subject in _with_prefix(registry.subjects(deleted=deleted), request)
-            for one in list(registry.versions(subject, deleted=deleted).values())[first:]
+            for version in list(registry.versions(subject, deleted=deleted).values())[first:]
         ]
-        return [await self._described_version(one, registry, request) for one in versions]
+        return [await self._described_version(version, registry, request) for version in versions]
 
     # ---- schemas by id
 
@@ -150,71 +150,73 @@ class SchemaRoutes:
         return Response((await self._schema(request))["schema"], media_type=MEDIA_TYPE)
 
     async def _subjects_of_schema(self, request: Request) -> list[str]:
-        return sorted({one.subject for one in await self._users(request)})
+        return sorted({version.subject for version in await self._users(request)})
 
     async def _versions_of_schema(self, request: Request) -> list[dict[str, Any]]:
         return [
-            {"subject": one.subject, "version": one.number} for one in await self._users(request)
+            {"subject": user.subject, "version": user.number} for user in await self._users(request)
         ]
 
     async def _users(self, request: Request) -> list[Version]:
         registry, schema_id = await self._current(), _schema_id(request)
         decisions.schema_of(registry, schema_id)
         deleted = flag(request, "deleted")
-        return [one for one in registry.users_of(schema_id) if deleted or not one.is_deleted]
+        return [user for user in registry.users_of(schema_id) if deleted or not user.is_deleted]
 
     # ---- subjects
 
     async def _subjects(self, request: Request) -> list[str]:
         registry, only = await self._current(), _wants_only_deleted(request)
-        found = registry.subjects(deleted=only or flag(request, "deleted"))
+        subjects = registry.subjects(deleted=only or flag(request, "deleted"))
         return [
-            one for one in _with_prefix(found, request) if not (only and registry.versions(one))
+            name
+            for name in _with_prefix(subjects, request)
+            if not (only and registry.versions(name))
         ]
 
     async def _versions(self, request: Request) -> list[int]:
         registry, only = await self._current(), _wants_only_deleted(request)
-        found = decisions.known(
+        versions = decisions.known(
             registry, _subject(request), deleted=only or flag(request, "deleted")
         )
-        return [number for number, one in found.items() if one.is_deleted or not only]
+        return [number for number, version in versions.items() if version.is_deleted or not only]
 
     async def _latest_with_metadata(self, request: Request) -> dict[str, Any]:
         query, registry = request.query_params, await self._current()
         wanted = dict(zip(query.getlist("key"), query.getlist("value"), strict=False))
         deleted = flag(request, "deleted")
-        found = decisions.latest_with(registry, _subject(request), wanted, deleted=deleted)
-        return await self._described_version(found, registry, request)
+        version = decisions.latest_with(registry, _subject(request), wanted, deleted=deleted)
+        return await self._described_version(version, registry, request)
 
     async def _version(self, request: Request) -> dict[str, Any]:
         registry = await self._current()
         wanted, deleted = in_path(request, "version"), flag(request, "deleted")
-        found = decisions.version_of(registry, _subject(request), wanted, deleted=deleted)
-        return await self._described_version(found, registry, request)
+        version = decisions.version_of(registry, _subject(request), wanted, deleted=deleted)
+        return await self._described_version(version, registry, request)
 
     async def _version_text(self, request: Request) -> Any:
         return Response((await self._version(request))["schema"], media_type=MEDIA_TYPE)
 
     async def _referenced_by(self, request: Request) -> list[int]:
         registry = await self._current()
-        found = decisions.version_of(registry, _subject(request), in_path(request, "version"))
-        return sorted({one.id for one in registry.references_to(found.subject, found.number)})
+        version = decisions.version_of(registry, _subject(request), in_path(request, "version"))
+        return sorted({user.id for user in registry.references_to(version.subject, version.number)})
 
     async def _find(self, request: Request) -> dict[str, Any]:
         subject, posted = _subject(request), await _posted(request)
         registry, deleted = await self._current(), flag(request, "deleted")
-        found = await self._examined(
+        version = await self._examined(
             lambda ask: decisions.find(registry, ask, subject, posted, deleted=deleted)
         )
-        return await self._described_version(found, registry, request)
+        return await self._described_version(version, registry, request)
 
     async def _register(self, request: Request) -> dict[str, Any]:
         subject, posted = _subject(request), await _posted(request)
-        found = await self._examiner.run(
+        version = await self._examiner.run(
             lambda ask: self._change(decisions.register, ask, subject, posted)
         )
         # Clients keep a schema that stands here, also if they need it in another form.
-        return {"id": found.id, "version": found.number}
+        return {"id": version.id, "version": version.number}
 
     async def _delete_subject(self, request: Request) -> Any:
         permanent = flag(request, "permanent")
@@ -269,21 +271,21 @@ class SchemaRoutes:
         if request.query_params.get("format") == "serialized" and schema.kind == PROTOBUF:
             question = Question("serialized", (source_of(schema, registry),))
             (text,) = await self._examined(lambda ask: ask([question])[0].result())
-        found: dict[str, Any] = {"schema": text}
+        described: dict[str, Any] = {"schema": text}
         if schema.kind != AVRO:
-            found["schemaType"] = schema.kind
+            described["schemaType"] = schema.kind
         if schema.references:
-            found["references"] = references_to_json(schema.references)
+            described["references"] = references_to_json(schema.references)
         for name, value in (("metadata", schema.metadata), ("ruleSet", schema.rules)):
             if value:
-                found[name] = read_json(value)
-        return found
+                described[name] = read_json(value)
+        return described
 
     async def _described_version(
-        self, found: Version, registry: Registry, request: Request
+        self, version: Version, registry: Registry, request: Request
     ) -> dict[str, Any]:
-        place = {"subject": found.subject, "version": found.number, "id": found.id}
-        return place | await self._described(found.schema, registry, request)
+        identity = {"subject": version.subject, "version": version.number, "id": version.id}
+        return identity | await self._described(version.schema, registry, request)
 
 
 async def _respond(methods: Methods, request: Request) -> Response:
@@ -301,7 +303,7 @@ def _count(request: Request, name: str) -> int | None:
 
 def _with_prefix(subjects: list[str], request: Request) -> list[str]:
     prefix = request.query_params.get("subjectPrefix", "").removeprefix(":*:")
-    return [one for one in subjects if one.startswith(prefix)]
+    return [subject for subject in subjects if subject.startswith(prefix)]
 
 
 def _wants_only_deleted(request: Request) -> bool:

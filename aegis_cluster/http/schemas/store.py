@@ -200,8 +200,8 @@ class SchemaStore:
             async with transaction:
                 decided = decide(await self.current(deadline))
                 self._seen_as_owner = self._records
-                keys = [one.key.encode() for one in decided.records]
-                values = [one.value.encode() if one.value else None for one in decided.records]
+                keys = [record.key.encode() for record in decided.records]
+                values = [row.value.encode() if row.value else None for row in decided.records]
                 self._refusals = dict.fromkeys(zip(keys, values, strict=True))
                 if keys:
                     await transaction.send_many(SCHEMAS_TOPIC, values, keys, partition=0)

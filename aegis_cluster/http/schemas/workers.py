@@ -33,13 +33,13 @@ class Workers:
     """The workers of one door. They are started when they are needed."""
 
     def __init__(self) -> None:
-        self._places = asyncio.Semaphore(WORKERS_MAX)
+        self._free_workers = asyncio.Semaphore(WORKERS_MAX)
         self._idle: dict[Process, asyncio.TimerHandle] = {}
         self._ending: set[asyncio.Future[object]] = set()
 
     async def answer(self, question: Question) -> Answer:
         """Raises `RegistryError` if no worker can run."""
-        async with self._places:
+        async with self._free_workers:
             worker = await self._take()
             assert worker.stdin is not None
             assert worker.stdout is not None

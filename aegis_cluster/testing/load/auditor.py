@@ -27,25 +27,27 @@ class Auditor(Client):
     """Reads committed records, and regularly notes its position in all partitions."""
 
     def __init__(
-        self, *, places: list[TopicPartition], record: TransactionHistory, **rest: Any
+        self, *, partitions: list[TopicPartition], record: TransactionHistory, **rest: Any
     ) -> None:
-        self._positions = dict.fromkeys(places, 0)
+        self._positions = dict.fromkeys(partitions, 0)
         self._record = record
         super().__init__(**rest)
 
     async def work(self, engine: StreamingEngine) -> None:
-        topics = list(dict.fromkeys(place.topic for place in self._positions))
+        topics = list(dict.fromkeys(source.topic for source in self._positions))
         config = SubscribeConfig(start=Offset.EARLIEST)
         async with engine.subscribe(topics, config) as subscriber:
-            for place, offset in self._positions.items():
-                await subscriber.seek(place, offset)
+            for source, offset in self._positions.items():
+                await subscriber.seek(source, offset)
             noted_us = 0
             while True:
-                for one in await subscriber.poll(self._rng.choice((1, 10, 500)), timeout=0.4):
-                    place = TopicPartition(one.topic, one.partition)
-                    seen = Seen(self.number, place, one.offset, key_of(one), one.payload)
+                for message in await subscriber.poll(self._rng.choice((1, 10, 500)), timeout=0.4):
+                    source = TopicPartition(message.topic, message.partition)
+                    seen = Seen(
+                        self.number, source, message.offset, key_of(message), message.payload
+                    )
                     self._record.seen.append(seen)
-                self._positions = {place: subscriber.position(place) for place in self._positions}
+                self._positions = {p: subscriber.position(p) for p in self._positions}
                 if self.now_us - noted_us >= ROUND_US:
                     noted_us = self.now_us
                     self._record.rounds.append(Round(self.number, self._positions))
@@ -79,20 +81,21 @@ class LastReader(Client):
         while self.left:
             topic = self.left[0]
             offsets = await engine.offsets(topic, timeout=READ_S)
-            places = {TopicPartition(topic, number): one for number, one in offsets.items()}
+            ends = {TopicPartition(topic, number): bounds for number, bounds in offsets.items()}
             self.hanging = {
-                place: f"{place} is stable up to {one.last_stable_offset}, and ends at"
-                f" {one.high_watermark}"
-                for place, one in places.items()
-                if one.last_stable_offset < one.high_watermark and self.now_us >= settled_by_us
+                source: f"{source} is stable up to {bounds.last_stable_offset}, and ends at"
+                f" {bounds.high_watermark}"
+                for source, bounds in ends.items()
+                if bounds.last_stable_offset < bounds.high_watermark
+                and self.now_us >= settled_by_us
             }
-            if any(one.last_stable_offset < one.high_watermark for one in offsets.values()):
+            if any(end.last_stable_offset < end.high_watermark for end in offsets.values()):
                 await asyncio.sleep(0.1)
                 continue
-            rows: dict[TopicPartition, Rows] = {place: [] for place in places}
-            for one in await engine.history_after(topic, EPOCH, timeout=READ_S):
-                place = TopicPartition(topic, one.partition)
-                rows[place].append((one.offset, key_of(one), one.payload))
+            rows: dict[TopicPartition, Rows] = {source: [] for source in ends}
+            for message in await engine.history_after(topic, EPOCH, timeout=READ_S):
+                source = TopicPartition(topic, message.partition)
+                rows[source].append((message.offset, key_of(message), message.payload))
             into = self._record.inputs if topic == self._inputs else self._record.final
             into.update(rows)
             self.left.remove(topic)

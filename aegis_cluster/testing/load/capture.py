@@ -184,10 +184,10 @@ class Fold:
 
     def rows(self) -> dict[str, list[Row]]:
         """The sorted rows of each table."""
-        found: dict[str, list[Row]] = {table: [] for table in TABLES}
+        tables: dict[str, list[Row]] = {table: [] for table in TABLES}
         for (_, table), known in self._known.items():
-            found[table] += [row for row in known.values() if row is not None]
-        return {table: sorted(rows, key=repr) for table, rows in found.items()}
+            tables[table] += [row for row in known.values() if row is not None]
+        return {table: sorted(rows, key=repr) for table, rows in tables.items()}
 
     def take(self, change: ChangeEvent) -> None:
         """Apply a change. Its old row must be the one that we have, if we have one."""
@@ -211,12 +211,12 @@ def _row(table: str, values: Mapping[str, Any] | None) -> Row | None:
 
 def _rows_of(path: Any) -> dict[str, list[Row]]:
     """The sorted rows of each table."""
-    found: dict[str, list[Row]] = {}
+    tables: dict[str, list[Row]] = {}
     with contextlib.closing(sqlite3.connect(path)) as database:
         for table, columns in TABLES.items():
             try:
                 rows = database.execute(f"SELECT {', '.join(columns)} FROM {table}").fetchall()
             except sqlite3.OperationalError:  # the mirror creates a table with its first row
                 rows = []
-            found[table] = sorted(rows, key=repr)
-    return found
+            tables[table] = sorted(rows, key=repr)
+    return tables

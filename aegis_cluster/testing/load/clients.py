@@ -60,8 +60,8 @@ class Topic:
     def take(self, metadata: Metadata) -> None:
         """Take the logs and replicas from a client's metadata."""
         info = metadata.topic(self.name)
-        self.log_ids = [one.log_id for one in info.partitions]
-        self.replicas = [[member.node for member in one.replicas] for one in info.partitions]
+        self.log_ids = [placed.log_id for placed in info.partitions]
+        self.replicas = [[member.node for member in placed.replicas] for placed in info.partitions]
 
 
 class Client:
@@ -92,17 +92,17 @@ class Client:
         """Sentences about tasks, requests and messages that an idle client still holds."""
         if self.closed or self._engine is None:
             return []
-        found = [
+        leftovers = [
             f"client {self.number} waits for {len(link._pending)} answers of {link.endpoint}"
             for link in self._engine.cluster._links.values()
             if len(link._pending) > ANSWERS_MAX
         ]
         tasks = len(asyncio.all_tasks(self.program.loop))
         if tasks > TASKS_MAX:
-            found.append(f"client {self.number} has {tasks} tasks under way")
+            leftovers.append(f"client {self.number} has {tasks} tasks under way")
         if self._engine.cluster and sum(p.buffered_bytes for p in self._engine.session.producers):
-            found.append(f"client {self.number} holds messages that have all ended")
-        return found
+            leftovers.append(f"client {self.number} holds messages that have all ended")
+        return leftovers
 
     @property
     def closed(self) -> bool:
@@ -207,11 +207,11 @@ class Reader(Client):
                 await subscriber.seek(partition, offset)
             while True:
                 try:
-                    found = await subscriber.poll(self._rng.choice((1, 10, 500)), timeout=5)
+                    messages = await subscriber.poll(self._rng.choice((1, 10, 500)), timeout=5)
                 except OffsetOutOfRange as error:
                     await self._out_of_range(subscriber, error)
                     continue
-                for message in found:
+                for message in messages:
                     partition, offset = message.partition, message.offset
                     read = Read(self.number, partition, offset, message.payload, self.now_us)
                     self._history.reads.append(read)
@@ -250,11 +250,11 @@ class Asker(Client):
         while True:
             asked_us = self.now_us
             try:
-                found = await engine.offsets(self._topic.name, timeout=REQUEST_S)
+                bounds = await engine.offsets(self._topic.name, timeout=REQUEST_S)
             except AegisError:
                 await asyncio.sleep(RETRY_S)
                 continue
-            for partition, offsets in found.items():
+            for partition, offsets in bounds.items():
                 mark = Watermark(
                     self.number,
                     partition,
@@ -295,9 +295,9 @@ class TopicMaker(Client):
 
 def keys_for(partitions: int) -> list[str]:
     """One key for each partition, whose messages go to it."""
-    found: dict[int, str] = {}
+    keys: dict[int, str] = {}
     for number in itertools.count():
-        if len(found) == partitions:
-            return [found[partition] for partition in range(partitions)]
-        found.setdefault(partition_for(b"%d" % number, partitions), str(number))
+        if len(keys) == partitions:
+            return [keys[partition] for partition in range(partitions)]
+        keys.setdefault(partition_for(b"%d" % number, partitions), str(number))
     raise AssertionError("there is a key for every partition")

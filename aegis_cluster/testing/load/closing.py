@@ -59,7 +59,7 @@ class Closing(Workload):
                 if self.rng.random() < 0.5:
                     await producer.close()
         finally:  # a cancelled sender must get an answer for each message, too
-            missing = [number for number, one in sent.items() if not await self._is_stored(one)]
+            missing = [number for number, call in sent.items() if not await self._is_stored(call)]
             self._stored |= sent.keys() - set(missing)
         return missing
 
@@ -100,15 +100,15 @@ class Closing(Workload):
             self.broken(f"nothing failed, and {len(missing)} messages were not stored")
         self._stored |= set(await self._post_and_close())
         messages = await engine.history(TOPIC, 100_000)
-        found = [message.payload for message in messages]
-        if lost := self._stored - set(found):
+        payloads = [message.payload for message in messages]
+        if lost := self._stored - set(payloads):
             self.broken(f"messages were acknowledged and are not there: {sorted(lost)}")
-        if len(found) != len(set(found)):
+        if len(payloads) != len(set(payloads)):
             self.broken("messages are stored twice")
-        places = {one.payload: (one.partition, one.offset) for one in messages}
+        positions = {message.payload: (message.partition, message.offset) for message in messages}
         for posted in self._posted:
             for partition in (0, 1):
-                kept = [places[number] for number in posted if number in places]
+                kept = [positions[number] for number in posted if number in positions]
                 mine = [offset for where, offset in kept if where == partition]
                 if mine != sorted(mine):
                     self.broken("the messages of one producer are stored in another order")

@@ -111,21 +111,21 @@ async def answered(call: Callable[[], Awaitable[object]]) -> None:
 def stored_events(log: Sequence[tuple[int, int, bytes]]) -> dict[tuple[str, int], bytes]:
     """(stream, version) -> value of every event in a log, whose entries are (index, term,
     frame)."""
-    found: dict[tuple[str, int], bytes] = {}
+    events: dict[tuple[str, int], bytes] = {}
     for _, _, frame in log:
         header = decode_header(frame)
         if header.kind is not FrameKind.DATA:
             continue
         payload = frame_payload(frame, header)
-        places = [
-            (one.stream, one.first + number)
-            for one in decode_annotation(frame_annotation(frame, header))
-            for number in range(one.count)
+        versions = [
+            (span.stream, span.first + number)
+            for span in decode_annotation(frame_annotation(frame, header))
+            for number in range(span.count)
         ]
         base_offset = batch_header(payload).base_offset
         for record in decode_batch(payload):
-            found[places[record.offset - base_offset]] = record.value or b""
-    return found
+            events[versions[record.offset - base_offset]] = record.value or b""
+    return events
 
 
 def lost_event(
@@ -136,8 +136,8 @@ def lost_event(
     for who, there in sorted(logs.items()):
         for stream in streams:
             for version, value in enumerate(stream.values):
-                found = there.get((stream.name, version))
-                if found is None and version >= stream.first_shown:
+                stored = there.get((stream.name, version))
+                if stored is None and version >= stream.first_shown:
                     yield f"{who} has lost event {version} of stream {stream.name!r}"
-                elif found not in (None, value):
+                elif stored not in (None, value):
                     yield f"{who} has another event {version} of stream {stream.name!r}"

@@ -116,7 +116,7 @@ class Joins(Workload):
         for pause_s in (0.0, 1.0):  # results that are written twice would appear by then
             await asyncio.sleep(pause_s)
             while True:
-                results = [one.payload for one in await engine.history(JOINED, 10_000)]
+                results = [message.payload for message in await engine.history(JOINED, 10_000)]
                 rows, orders = await _stored(engine, ROWS), await _stored(engine, ORDERS)
                 if len(results) >= len(orders):
                     break
@@ -132,9 +132,11 @@ class Joins(Workload):
         latest: dict[int, float] = {}
         """The latest time that each message may count as stored at."""
         time_ms = 0
-        for one in sorted([*rows, *orders], key=lambda one: one.value["number"]):
-            time_ms = max(one.time_ms, time_ms + APART_MS)
-            latest[one.value["number"]] = inf if one.value["number"] in self._in_doubt else time_ms
+        for stored in sorted([*rows, *orders], key=lambda stored: stored.value["number"]):
+            time_ms = max(stored.time_ms, time_ms + APART_MS)
+            latest[stored.value["number"]] = (
+                inf if stored.value["number"] in self._in_doubt else time_ms
+            )
         for order in orders:
             number = order.value["number"]
             own = [row for row in rows if row.value["customer"] == order.value["customer"]]
@@ -152,9 +154,9 @@ def _row(value: dict[str, Any]) -> Any:
 
 async def _stored(engine: StreamingEngine, topic: str) -> list[Stored]:
     """All messages of a topic, in the order of each partition."""
-    found = []
+    stored = []
     async with engine.subscribe(topic, start="earliest") as subscriber:
         while any((await subscriber.lag()).values()):
             while batch := await subscriber.poll_batch(0.05):
-                found += [Stored(value, batch.columns.appended_ms or 0) for value in batch.values]
-    return found
+                stored += [Stored(value, batch.columns.appended_ms or 0) for value in batch.values]
+    return stored

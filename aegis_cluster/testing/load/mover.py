@@ -138,15 +138,15 @@ class Mover(Client):
         """Send the records, one partition after the other, so that they end up in one batch for
         each partition."""
         at_once = self._rng.random() < 0.7
-        by_place: defaultdict[TopicPartition, list[Append]] = defaultdict(list)
-        for one in appends:
-            by_place[one.place].append(one)
-        for (topic, partition), some in by_place.items():
-            for one in some:
-                key = self._keys[topic][partition] if one.key is None else one.key.decode()
-                transaction.appends.append(one)
-                pending = await block.send(topic, Message(key=key, payload=one.value))
-                sent.append((one, pending))
+        by_partition: defaultdict[TopicPartition, list[Append]] = defaultdict(list)
+        for append in appends:
+            by_partition[append.partition].append(append)
+        for (topic, partition), some in by_partition.items():
+            for append in some:
+                key = self._keys[topic][partition] if append.key is None else append.key.decode()
+                transaction.appends.append(append)
+                pending = await block.send(topic, Message(key=key, payload=append.value))
+                sent.append((append, pending))
             if not at_once:
                 await pending
 
@@ -160,10 +160,10 @@ class Mover(Client):
 
     async def _settled(self, block: Block) -> Outcome:
         try:
-            found = await block.outcome(timeout=CALL_S)
+            outcome = await block.outcome(timeout=CALL_S)
         except AegisError:
             return Outcome.UNKNOWN
-        return Outcome.OK if found is TransactionOutcome.COMMITTED else Outcome.REFUSED
+        return Outcome.OK if outcome is TransactionOutcome.COMMITTED else Outcome.REFUSED
 
     # ---- contents
 
@@ -172,38 +172,38 @@ class Mover(Client):
         self._record.transactions.append(made)
         return made
 
-    def places(self, topic: str) -> list[TopicPartition]:
+    def partitions(self, topic: str) -> list[TopicPartition]:
         return [TopicPartition(topic, number) for number in range(len(self._keys[topic]))]
 
     def transfer(self, transaction: Transaction, order: bytes) -> list[Append]:
         """The two records of a transfer; each account is a partition."""
-        places = self.places(ACCOUNTS)
+        partitions = self.partitions(ACCOUNTS)
         drawn = crc32(order)
-        here = drawn % len(places)
-        there = (here + 1 + drawn // 7 % (len(places) - 1)) % len(places)
+        here = drawn % len(partitions)
+        there = (here + 1 + drawn // 7 % (len(partitions) - 1)) % len(partitions)
         amount = 1 + drawn // 64 % 100
         tag = b"%d.%s" % (transaction.number, order)
         return [
-            Append(places[here], tag + b".from", amount=-amount),
-            Append(places[there], tag + b".to", amount=amount),
+            Append(partitions[here], tag + b".from", amount=-amount),
+            Append(partitions[there], tag + b".to", amount=amount),
         ]
 
     async def poll(
         self, transaction: Transaction, engine: StreamingEngine, accounts: Subscriber
     ) -> None:
         """Read an account to its present end, and record the whole list."""
-        place = self._rng.choice(self.places(ACCOUNTS))
+        partition = self._rng.choice(self.partitions(ACCOUNTS))
         try:
             async with asyncio.timeout(CALL_S):
-                end = (await engine.offsets(ACCOUNTS, timeout=1))[place.partition]
-                while accounts.position(place) < end.last_stable_offset:
-                    for one in await accounts.poll(timeout=1):
-                        self._lists[one.partition].append((one.offset, one.payload))
+                end = (await engine.offsets(ACCOUNTS, timeout=1))[partition.partition]
+                while accounts.position(partition) < end.last_stable_offset:
+                    for message in await accounts.poll(timeout=1):
+                        self._lists[message.partition].append((message.offset, message.payload))
         except (AegisError, TimeoutError):
             return
-        there = self._lists[place.partition]
+        there = self._lists[partition.partition]
         values = tuple(value for offset, value in there if offset < end.last_stable_offset)
-        transaction.polls.append(Poll(place, values))
+        transaction.polls.append(Poll(partition, values))
 
 
 _FROM_THE_START: Final = SubscribeConfig(start=Offset.EARLIEST)

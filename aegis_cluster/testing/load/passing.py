@@ -101,33 +101,33 @@ class PassingTopic(Client):
         return acknowledged
 
     async def _read(self, engine: StreamingEngine, written: Sequence[Sequence[bytes]]) -> None:
-        found: list[list[bytes]] = [[] for _ in written]
+        read: list[list[bytes]] = [[] for _ in written]
         try:
             for message in await engine.history_after(PASSING, EPOCH, timeout=CALL_S):
-                found[message.partition].append(message.payload)
+                read[message.partition].append(message.payload)
         except AegisError as error:
             self.problems.append(f"topic {self.made} cannot be read: {error}")
             return
-        for partition, (values, there) in enumerate(zip(written, found, strict=True)):
+        for partition, (values, there) in enumerate(zip(written, read, strict=True)):
             self.problems += wrong_records(self.made, partition, values, there)
 
 
 def wrong_records(
-    made: int, partition: int, written: Sequence[bytes], found: Sequence[bytes]
+    made: int, partition: int, written: Sequence[bytes], read: Sequence[bytes]
 ) -> list[str]:
     """Check that a topic has all acknowledged records in order, and none of an earlier topic."""
     mine = b"%d.%d." % (made, partition)
     problems = [
         f"topic {made} holds {value!r} in partition {partition}"
-        for value in found
+        for value in read
         if not value.startswith(mine)
     ]
     problems += [
         f"topic {made} has lost {value!r} from partition {partition}"
         for value in written
-        if value not in found
+        if value not in read
     ]
-    first = [value for place, value in enumerate(found) if value not in found[:place]]
+    first = [value for index, value in enumerate(read) if value not in read[:index]]
     if not problems and first != sorted(first, key=lambda value: int(value.split(b".")[2])):
         problems.append(f"partition {partition} of topic {made} is out of order: {first}")
     return problems

@@ -137,9 +137,9 @@ class Processors(Workload):
         while self._moves:
             await asyncio.sleep(self.rng.random() / 5)
             with suppress(AegisError):
-                for one in await engine.list_transactions():
-                    if one.state == "open":
-                        await engine.abort_transaction(one.transactional_id)
+                for transaction in await engine.list_transactions():
+                    if transaction.state == "open":
+                        await engine.abort_transaction(transaction.transactional_id)
 
     # ---- the end
 
@@ -149,13 +149,13 @@ class Processors(Workload):
         await asyncio.sleep(max(PAUSES_US) / SECOND + 1)  # paused senders end, too
         last = [_message(0, END_S, sensor, ROOMS[0]) for sensor in SENSORS]
         await engine.publish_many(READINGS, last)
-        while not (await _found(engine)).is_whole:  # noqa: ASYNC110 - other processes write it
+        while not (await _stored(engine)).is_whole:  # noqa: ASYNC110 - other processes write it
             await asyncio.sleep(0.3)
         await asyncio.sleep(1)  # results that are written twice would appear by then
-        found = await _found(engine)
-        self._check_totals(found)
-        self._check_windows(found)
-        self.counts["readings"] = len(found.readings)
+        stored = await _stored(engine)
+        self._check_totals(stored)
+        self._check_windows(stored)
+        self.counts["readings"] = len(stored.readings)
 
     async def _move_state(self) -> None:
         """Stop workers again and again, each time shortly after every partition has a worker. While
@@ -177,28 +177,28 @@ class Processors(Workload):
         names = {task for running in self._running.values() for task in running.stats.tasks}
         return sum(name.startswith(READINGS) for name in names)
 
-    def _check_totals(self, found: Found) -> None:
+    def _check_totals(self, stored: Stored) -> None:
         totals: defaultdict[str, list[int]] = defaultdict(list)
-        for total in found.totals:
+        for total in stored.totals:
             totals[total.key].append(total.payload)
-        for sensor, count in Counter(one.key for one in found.readings).items():
+        for sensor, count in Counter(reading.key for reading in stored.readings).items():
             if totals[sensor] != list(range(1, count + 1)):
                 self.broken(f"{count} readings of {sensor} have the totals {totals[sensor]}")
 
-    def _check_windows(self, found: Found) -> None:
-        late = Counter(number for one in found.late for number in one.payload)
-        if wrong := late.keys() - _may_be_late(found.readings):
+    def _check_windows(self, stored: Stored) -> None:
+        late = Counter(number for message in stored.late for number in message.payload)
+        if wrong := late.keys() - _may_be_late(stored.readings):
             self.broken(f"readings came in time, and were late: {sorted(wrong)}")
         if late.total() > len(late):
             self.broken(f"readings were late twice: {late}")
         numbers: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
-        for one in found.in_windows:
-            if (number := one.payload["number"]) not in late:
-                numbers[one.payload[self._by], _window(one.payload["at"])].append(number)
+        for reading in stored.in_windows:
+            if (number := reading.payload["number"]) not in late:
+                numbers[reading.payload[self._by], _window(reading.payload["at"])].append(number)
         expected = [(*window, sorted(those)) for window, those in numbers.items()]
         sent = [
-            (one.key, _window(one.timestamp.timestamp()), sorted(one.payload))
-            for one in found.windows
+            (message.key, _window(message.timestamp.timestamp()), sorted(message.payload))
+            for message in stored.windows
         ]
         if sorted(sent) != sorted(expected):
             missing = [window for window in expected if window not in sent]
@@ -206,7 +206,7 @@ class Processors(Workload):
             self.broken(f"windows are {wrong_ones or 'sent twice'}, and should be {missing}")
 
 
-class Found(NamedTuple):
+class Stored(NamedTuple):
     """The committed messages of each topic, in the order of each partition."""
 
     readings: list[Any]
@@ -217,21 +217,21 @@ class Found(NamedTuple):
     @property
     def in_windows(self) -> list[Any]:
         """The readings whose window is closed."""
-        return [one for one in self.readings if one.payload["number"] and not _is_ahead(one)]
+        return [each for each in self.readings if each.payload["number"] and not _is_ahead(each)]
 
     @property
     def is_whole(self) -> bool:
         """Whether there are at least as many results as expected."""
-        results = sum(len(one.payload) for one in (*self.windows, *self.late))
+        results = sum(len(message.payload) for message in (*self.windows, *self.late))
         return len(self.totals) >= len(self.readings) and results >= len(self.in_windows)
 
 
-async def _found(engine: StreamingEngine) -> Found:
-    found = []
+async def _stored(engine: StreamingEngine) -> Stored:
+    topics = []
     for topic in (READINGS, TOTALS, WINDOWS, LATE):
         messages = await engine.history(topic, 10_000)
-        found.append(sorted(messages, key=lambda one: (one.partition, one.offset)))
-    return Found(*found)
+        topics.append(sorted(messages, key=lambda message: (message.partition, message.offset)))
+    return Stored(*topics)
 
 
 def _message(number: int, at: float, sensor: str, room: str) -> Message:
@@ -253,12 +253,12 @@ def _may_be_late(readings: list[Any]) -> set[int]:
     """The readings whose window was closed by an earlier reading of their partition with a correct
     date."""
     newest: defaultdict[int, float] = defaultdict(float)
-    found = set()
-    for one in readings:
-        number, at = one.payload["number"], one.payload["at"]
-        if _is_ahead(one):
+    numbers = set()
+    for reading in readings:
+        number, at = reading.payload["number"], reading.payload["at"]
+        if _is_ahead(reading):
             continue
-        if (_window(at) + 1) * SIZE_S + GRACE_S <= newest[one.partition]:
-            found.add(number)
-        newest[one.partition] = max(newest[one.partition], at)
-    return found
+        if (_window(at) + 1) * SIZE_S + GRACE_S <= newest[reading.partition]:
+            numbers.add(number)
+        newest[reading.partition] = max(newest[reading.partition], at)
+    return numbers

@@ -97,7 +97,7 @@ class Projections(Workload):
         may_be_there = False
         while not append.first and not append.is_refused:
             try:
-                found = await store.append_many(append.events, expected, timeout=2)
+                results = await store.append_many(append.events, expected, timeout=2)
             except OutcomeUnknown:
                 may_be_there = True
             except RequestTimeout:
@@ -105,7 +105,7 @@ class Projections(Workload):
             except WrongExpectedVersion:
                 append.is_refused = True
             else:
-                append.first = {name: one.first_version for name, one in found.items()}
+                append.first = {name: appended.first_version for name, appended in results.items()}
         for name, first in append.first.items():
             if first != expected[name] + 1:
                 self.broken(f"{name} was to be at {expected[name]}, and {first} was appended")
@@ -158,17 +158,17 @@ class Projections(Workload):
     def _check(self, number: int, append: Append, streams: Mapping[str, Sequence[Event]]) -> None:
         """Check that an append is stored as its writer was told, or whole or not at all if its
         outcome is unknown."""
-        found = {
+        loaded = {
             name: [event for event in streams[name] if event.data["append"] == number]
             for name in append.events
         }
-        is_there = any(found.values())
+        is_there = any(loaded.values())
         if is_there and append.is_refused:
-            self.broken(f"append {number} was refused, and is there: {found}")
+            self.broken(f"append {number} was refused, and is there: {loaded}")
         if append.first and not is_there:
             self.broken(f"append {number} was acknowledged, and is not there")
-        for name, events in found.items() if is_there else ():
-            if [one.event_id for one in events] != [one.event_id for one in append.events[name]]:
+        for name, events in loaded.items() if is_there else ():
+            if [got.event_id for got in events] != [own.event_id for own in append.events[name]]:
                 self.broken(f"append {number} is there in part, or twice: {events}")
             elif append.first and events[0].version != append.first[name]:
                 self.broken(f"append {number} is not where its writer was told: {events}")

@@ -64,12 +64,14 @@ class Seeking(Workload):
             try:
                 while not self._stored <= self._read or not self.is_calm:
                     for message in await pages.poll(self.rng.choice((1, 7, 100)), timeout=0.2):
-                        place, offset = message.partition, message.offset
-                        if place in paused:
-                            self.broken(f"partition {place} is paused, and {offset} comes")
-                        if offset != next_of[place]:
-                            self.broken(f"{offset} of {place} comes in place of {next_of[place]}")
-                        next_of[place] = offset + 1
+                        partition, offset = message.partition, message.offset
+                        if partition in paused:
+                            self.broken(f"partition {partition} is paused, and {offset} comes")
+                        if offset != next_of[partition]:
+                            self.broken(
+                                f"{offset} of {partition} comes in place of {next_of[partition]}"
+                            )
+                        next_of[partition] = offset + 1
                         self._read.add(message.payload)
             finally:
                 turning.cancel()
@@ -80,17 +82,17 @@ class Seeking(Workload):
         """Seek, pause or resume at random moments."""
         while not self.is_calm:
             await asyncio.sleep(self.rng.random() / 10)
-            place = self.rng.randrange(PARTITIONS)
-            if place in paused:
-                pages.resume([place])
-                paused.remove(place)
+            partition = self.rng.randrange(PARTITIONS)
+            if partition in paused:
+                pages.resume([partition])
+                paused.remove(partition)
             elif self.rng.random() < 0.5:
-                pages.pause([place])
-                paused.add(place)
+                pages.pause([partition])
+                paused.add(partition)
             else:
-                target = self.rng.randint(0, next_of[place])
-                await pages.seek(place, target)
-                next_of[place] = target
+                target = self.rng.randint(0, next_of[partition])
+                await pages.seek(partition, target)
+                next_of[partition] = target
         pages.resume()
         paused.clear()
 
@@ -111,7 +113,7 @@ class Seeking(Workload):
                     await pages.commit(timeout=3)
                 if messages and not self.is_calm and self.rng.random() < 0.1:
                     last = messages[-1]
-                    if any(place.partition == last.partition for place in pages.assignment):
+                    if any(assigned.partition == last.partition for assigned in pages.assignment):
                         await pages.seek(last.partition, max(0, last.offset - 5))
 
     async def finish(self, engine: StreamingEngine) -> None:

@@ -208,9 +208,11 @@ class Subscription(Workload):
         while any((await subscription.lag()).values()):  # noqa: ASYNC110 - consumers settle them
             await asyncio.sleep(0.1)
         while True:
-            aside = [one.message.payload for one in await subscription.parked() if one.message]
+            aside = [
+                parked.message.payload for parked in await subscription.parked() if parked.message
+            ]
             if self._rules.dead_letter:
-                aside += [one.payload for one in await engine.history(DEAD, 10_000)]
+                aside += [letter.payload for letter in await engine.history(DEAD, 10_000)]
             settled = {n for n, job in self._jobs.items() if job.is_unsure} | set(aside)
             if self._stored <= settled:
                 break

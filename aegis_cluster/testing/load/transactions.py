@@ -62,7 +62,7 @@ class _Watcher(Client):
         while True:
             with suppress(AegisError):
                 offsets = await engine.offsets(ORDERS, timeout=1)
-                self.ends = {number: one.high_watermark for number, one in offsets.items()}
+                self.ends = {number: bounds.high_watermark for number, bounds in offsets.items()}
             await asyncio.sleep(0.2)
 
     async def _watch(self, engine: StreamingEngine) -> None:
@@ -70,10 +70,10 @@ class _Watcher(Client):
             asked_us, stable = self.now_us, self._rng.random() < 0.5
             with suppress(AegisError):
                 deadline = engine.deadline(1)
-                found = await positions_of(engine.cluster, GROUP, None, deadline, stable=stable)
-                for place, one in found.items():
-                    offset = self.positions[place] = max(0, one.offset)
-                    position = Position(place, offset, asked_us, self.now_us, stable=stable)
+                positions = await positions_of(engine.cluster, GROUP, None, deadline, stable=stable)
+                for partition, committed in positions.items():
+                    offset = self.positions[partition] = max(0, committed.offset)
+                    position = Position(partition, offset, asked_us, self.now_us, stable=stable)
                     self._record.positions.append(position)
             await asyncio.sleep(0.2)
 
@@ -140,7 +140,7 @@ class TransactionRun:
             "aborted": self.load.aborted,
         }
 
-    def _places(self, *topics: str) -> list[TopicPartition]:
+    def _partitions(self, *topics: str) -> list[TopicPartition]:
         return [
             TopicPartition(topic, number)
             for topic in topics
@@ -151,8 +151,8 @@ class TransactionRun:
         """Start all clients."""
         load, record = self.load, self.record
         self._active = True
-        record.lists = set(self._places(ACCOUNTS))
-        record.compacted = set(self._places(BALANCES))
+        record.lists = set(self._partitions(ACCOUNTS))
+        record.compacted = set(self._partitions(BALANCES))
         record.one_writer_at_a_time = load.inputs == 1 and not load.tellers
         for number in range(load.workers):
             self._new_life(f"worker-{number}")
@@ -160,8 +160,8 @@ class TransactionRun:
             self._new_life(f"teller-{number}")
         rest = {**self._client(), "history": self.orders, "topic": self.topics[ORDERS]}
         self._producer = Producer(deadline_s=3.0, **rest)
-        places = self._places(RESULTS, ACCOUNTS)
-        self._auditor = Auditor(places=places, record=record, **self._client())
+        partitions = self._partitions(RESULTS, ACCOUNTS)
+        self._auditor = Auditor(partitions=partitions, record=record, **self._client())
         self._watcher = _Watcher(record=record, **self._client())
         self._scheduler.after(0, self._send_order)
         self._scheduler.after(SECOND // 2, self._make_trouble)
@@ -210,13 +210,13 @@ class TransactionRun:
     def stop_trouble(self) -> None:
         """Send no more orders. Tellers end; workers continue until every order is handled."""
         self._active = False
-        for name, one in sorted(self._now.items()):
-            if isinstance(one, Teller):
-                one.stopping = True
-            elif one.closed:
+        for name, mover in sorted(self._now.items()):
+            if isinstance(mover, Teller):
+                mover.stopping = True
+            elif mover.closed:
                 self._new_life(name)
-        for one in self._movers:
-            one.hurries = True
+        for mover in self._movers:
+            mover.hurries = True
 
     def is_drained(self) -> bool:
         """Whether the group has committed the position after every order."""
@@ -229,16 +229,16 @@ class TransactionRun:
 
     def stop(self) -> None:
         """Let all workers and tellers end after their present transaction."""
-        for one in self._movers:
-            one.stopping = True
+        for mover in self._movers:
+            mover.stopping = True
 
     def has_stopped(self) -> bool:
-        return all(one.closed for one in self._movers)
+        return all(mover.closed for mover in self._movers)
 
     def go(self) -> None:
         """End the processes of all clients."""
-        for one in (*self._movers, self._watcher, self._auditor, self._producer):
-            one.close()
+        for client in (*self._movers, self._watcher, self._auditor, self._producer):
+            client.close()
 
     def read_back(self) -> None:
         """Read all topics. A transaction that is still open after its timeout is reported by

@@ -72,22 +72,22 @@ class Worker(Mover):
             producer, appends, self._orders, transaction=transaction, think_s=think_s
         )
         if transaction.outcome is Outcome.OK:
-            behind = {TopicPartition(ORDERS, one.partition): one.offset + 1 for one in orders}
-            for place, offset in behind.items():
-                position = Position(place, offset, -1, transaction.ended_us)
+            behind = {TopicPartition(ORDERS, order.partition): order.offset + 1 for order in orders}
+            for partition, offset in behind.items():
+                position = Position(partition, offset, -1, transaction.ended_us)
                 self._record.positions.append(position)
 
     def _appends(
         self, transaction: Transaction, orders: Sequence[ReceivedMessage]
     ) -> Iterator[Append]:
-        results, balances = self.places(RESULTS), self.places(BALANCES)
+        results, balances = self.partitions(RESULTS), self.partitions(BALANCES)
         for message in orders:
             order: bytes = message.payload
             sides = self.transfer(transaction, order)
             yield from sides
             for side in sides:
-                key = b"%d" % side.place.partition
-                at = balances[side.place.partition % len(balances)]
+                key = b"%d" % side.partition.partition
+                at = balances[side.partition.partition % len(balances)]
                 yield Append(at, side.value + b".balance" + self._padding, key)
             at = results[crc32(order) % len(results)]
             yield Append(at, b"%d.%s.result" % (transaction.number, order), order=order)

@@ -72,15 +72,15 @@ class _Directory:
 
 
 _Node: TypeAlias = _Inode | _Directory
-_Place: TypeAlias = tuple[_Directory, str]
+_Entry: TypeAlias = tuple[_Directory, str]
 
 
 @dataclass(slots=True)
 class _NameChange:
     """A link, an unlink or a rename, until one of its directories is synced."""
 
-    old: _Place | None
-    new: _Place | None
+    old: _Entry | None
+    new: _Entry | None
     node: _Node
 
     def touches(self, directory: _Directory) -> bool:
@@ -304,7 +304,7 @@ class SimulatedDisk:
     def lose_pages(self, inode: _Inode) -> None:
         """Forget pending writes after a failed sync: pages count as clean, so no later sync writes
         them."""
-        inode.pending = [one for one in inode.pending if isinstance(one, _Truncate)]
+        inode.pending = [change for change in inode.pending if isinstance(change, _Truncate)]
 
     # The end of a process
 
@@ -335,15 +335,15 @@ class SimulatedDisk:
 
     def _walk(self) -> list[tuple[str, _Inode]]:
         """Every file with its path, ordered by path."""
-        found: list[tuple[str, _Inode]] = []
+        entries: list[tuple[str, _Inode]] = []
         rest: list[tuple[str, _Node]] = [("", self._root)]
         while rest:
             path, node = rest.pop()
             if isinstance(node, _Inode):
-                found.append((path, node))
+                entries.append((path, node))
             else:
                 rest += [(f"{path}/{name}", child) for name, child in node.names.items()]
-        return sorted(found, key=lambda one: one[0])
+        return sorted(entries, key=lambda entry: entry[0])
 
     def _find(self, path: str) -> _Node | None:
         node: _Node = self._root
@@ -371,11 +371,11 @@ class SimulatedDisk:
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
         return node
 
-    def _place(self, path: str) -> _Place:
+    def _entry(self, path: str) -> _Entry:
         parent, name = posixpath.split(path)
         return self._directory(parent), name
 
-    def _change(self, old: _Place | None, new: _Place | None, node: _Node) -> None:
+    def _change(self, old: _Entry | None, new: _Entry | None, node: _Node) -> None:
         if old is not None:
             del old[0].names[old[1]]
         if new is not None:
@@ -387,13 +387,13 @@ class SimulatedDisk:
         if not self.inspected and not self._may_open(1):
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), path)
         if create and self._find(path) is None:
-            self._change(None, self._place(path), _Inode())
+            self._change(None, self._entry(path), _Inode())
         return SimulatedFile(self, path, self._inode(path))
 
     def make_dir(self, path: str) -> None:
         self.operate("make_dir", path)
         if self._find(path) is None:
-            self._change(None, self._place(path), _Directory())
+            self._change(None, self._entry(path), _Directory())
 
     def list_dir(self, path: str) -> list[str]:
         self.operate("list_dir", path)
@@ -408,18 +408,18 @@ class SimulatedDisk:
         there = self._find(new)
         if isinstance(there, _Directory) and there.names:
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), new)
-        self._change(self._place(old), self._place(new), node)
+        self._change(self._entry(old), self._entry(new), node)
 
     def remove(self, path: str) -> None:
         self.operate("remove", path)
-        self._change(self._place(path), None, self._inode(path))
+        self._change(self._entry(path), None, self._inode(path))
 
     def remove_dir(self, path: str) -> None:
         self.operate("remove_dir", path)
         node = self._directory(path)
         if node.names:
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
-        self._change(self._place(path), None, node)
+        self._change(self._entry(path), None, node)
 
     def sync_dir(self, path: str) -> None:
         directory = self._directory(path)
@@ -455,8 +455,8 @@ class SimulatedDisk:
     def directories(self, path: str = "") -> list[str]:
         """The paths of all directories below this one."""
         names = self._directory(path).names
-        found = [f"{path}/{name}" for name in names if isinstance(names[name], _Directory)]
-        return found + [below for one in found for below in self.directories(one)]
+        children = [f"{path}/{name}" for name in names if isinstance(names[name], _Directory)]
+        return children + [below for child in children for below in self.directories(child)]
 
     def files(self) -> dict[str, bytes]:
         """The content of every file, as readers see it."""
@@ -467,9 +467,9 @@ def _forget_names(directory: _Directory) -> None:
     """Show only stored names after a power loss, in every directory that can still be reached."""
     rest = [directory]
     while rest:
-        one = rest.pop()
-        one.names = dict(one.stored)
-        rest += [node for node in one.names.values() if isinstance(node, _Directory)]
+        current = rest.pop()
+        current.names = dict(current.stored)
+        rest += [node for node in current.names.values() if isinstance(node, _Directory)]
 
 
 def _write(content: bytearray, data: bytes, position: int) -> None:

@@ -72,11 +72,11 @@ class Adversary:
         dead = self._rng.sample(range(len(self._nodes)), self._plan.down_after_heal)
         self._network.mend()
         self._network.faults = type(self._network.faults)()
-        for place, node in enumerate(self._nodes):
+        for index, node in enumerate(self._nodes):
             node.disk.forget_faults()
             node.disk.capacity = None
             node.traits.sync_slow = 0.0
-            if place in dead:
+            if index in dead:
                 node.restart_after_us = _never
                 node.kill("stays down for a while")
                 node.held_down = True
@@ -193,16 +193,16 @@ class Adversary:
 
     def _kill_coordinator(self) -> None:
         """Kill a node that coordinates groups or transactions."""
-        found = self._operations.coordinating_nodes()
-        if found:
-            self._rng.choice(found).kill("killed as a coordinator")
+        nodes = self._operations.coordinating_nodes()
+        if nodes:
+            self._rng.choice(nodes).kill("killed as a coordinator")
 
     def _pause_coordinator(self) -> None:
         """Pause a node that coordinates groups or transactions. It continues in the belief that it
         still does."""
-        found = self._operations.coordinating_nodes()
-        if found:
-            node = self._rng.choice(found)
+        nodes = self._operations.coordinating_nodes()
+        if nodes:
+            node = self._rng.choice(nodes)
             node.pause()
             self._scheduler.after(self._rng.choice((700, 2_000)) * MS, node.resume)
 
@@ -272,9 +272,9 @@ class Adversary:
         self._cut(self._between([n for n in self._numbers() if self._rng.random() < 0.5]))
 
     def _cut_one_way(self) -> None:
-        one = self._some_node().number
+        source = self._some_node().number
         side = 1 if self._rng.random() < 0.5 else 0
-        self._cut([pair for pair in self._between([one]) if pair[side] == one])
+        self._cut([pair for pair in self._between([source]) if pair[side] == source])
 
     def _cut_leader(self) -> None:
         """Cut a node that leads a partition from all others; for a while, it does not know that it
@@ -286,9 +286,9 @@ class Adversary:
     def _cut_coordinator(self) -> None:
         """Cut a coordinator from the other replicas of its log. It still reaches the other
         nodes."""
-        found = self._operations.coordinators()
-        if found:
-            replica = self._rng.choice(found).replica
+        coordinators = self._operations.coordinators()
+        if coordinators:
+            replica = self._rng.choice(coordinators).replica
             members = {int(member.node) for member in replica.membership.members}
             ways = self._between([int(replica.me.node)])
             self._cut([way for way in ways if members.issuperset(way)])
@@ -322,18 +322,18 @@ class Adversary:
 
     def _rot(self) -> None:
         """Flip a bit of stored data."""
-        found = self._some_settled()
-        if found is not None:
-            path, position = found
+        victim = self._some_settled()
+        if victim is not None:
+            path, position = victim
             self._victim.disk.flip_bit(path, position, self._rng.randrange(8))
             self._maybe_kill()
 
     def _roll_back(self) -> None:
         """Restore the content that a block of a segment had one checkpoint earlier."""
-        found = self._some_settled()
-        if found is None:
+        victim = self._some_settled()
+        if victim is None:
             return
-        path, position = found
+        path, position = victim
         start = position - position % 512
         older = _merged(self._victim.older).get(path, b"")[start : start + 512]
         if older:
@@ -342,9 +342,9 @@ class Adversary:
 
     def _cut_tail(self) -> None:
         """Cut the end of a segment."""
-        found = self._some_settled()
-        if found is not None:
-            path, position = found
+        victim = self._some_settled()
+        if victim is not None:
+            path, position = victim
             self._victim.disk.cut(path, position)
             self._victim.kill("its disk lost the end of a segment")
 

@@ -67,7 +67,7 @@ class SimulatedGateway:
         program.port = Port(node.number, port)
         program.loop.set_exception_handler(self._failed)
         address = node.address_of(node.number)
-        shards = tuple(control_endpoint(*address, one) for one in range(node.shards))
+        shards = tuple(control_endpoint(*address, shard) for shard in range(node.shards))
         arguments = replace(self._arguments, shards=shards)
         factory = cache(lambda: self._serve(arguments))  # in the program's loop
         self._server = self._programs.ports.listen(program, port, lambda: factory()())
@@ -120,7 +120,7 @@ def add_gateways(nodes: Sequence[SimulatedNode], programs: Programs) -> None:
         for port, serve in ((KAFKA_PORT, _kafka), (HTTP_PORT, _http)):
             arguments = GatewayArguments(
                 node=NodeId(node.number),
-                nodes=(endpoints[node], *(endpoints[one] for one in nodes if one is not node)),
+                nodes=(endpoints[node], *(endpoints[peer] for peer in nodes if peer is not node)),
                 advertised=HostPort(node.name, port),
                 first_join_ms=Settings().first_join_ms,
             )

@@ -52,8 +52,8 @@ class Operations:
     @property
     def log_ids(self) -> list[LogId]:
         """The metadata log and the logs of all topics."""
-        found = [placed.log_id for info in self._topics().values() for placed in info.partitions]
-        return [METADATA_LOG, *sorted(found)]
+        logs = [placed.log_id for info in self._topics().values() for placed in info.partitions]
+        return [METADATA_LOG, *sorted(logs)]
 
     def coordinators(self) -> list[Partition]:
         """The leaders of all partitions of internal topics, which coordinate groups and
@@ -64,12 +64,12 @@ class Operations:
 
     def coordinating_nodes(self) -> list[SimulatedNode]:
         """The nodes of these leaders; a node is listed once for each partition that it leads."""
-        return [self._nodes[one.replica.me.node - 1] for one in self.coordinators()]
+        return [self._nodes[coordinator.replica.me.node - 1] for coordinator in self.coordinators()]
 
     def leader(self, log_id: LogId) -> Partition | None:
         """The serving leader with the newest term."""
-        found = [p for node in self._nodes if (p := node.partition(log_id)) is not None]
-        serving = [partition for partition in found if partition.serving]
+        replicas = [p for node in self._nodes if (p := node.partition(log_id)) is not None]
+        serving = [partition for partition in replicas if partition.serving]
         return max(serving, key=lambda partition: partition.replica.term, default=None)
 
     def controller(self) -> Shard | None:
@@ -95,10 +95,10 @@ class Operations:
         """
         replicas = [leader.replica for log_id in self.log_ids if (leader := self.leader(log_id))]
         return self.is_whole() and all(
-            one.membership_at(one.commit_index) == one.membership
-            and len(one.membership.voters) >= WIPE_VOTERS_MIN
-            for one in replicas
-            if node.member in one.membership.voters
+            replica.membership_at(replica.commit_index) == replica.membership
+            and len(replica.membership.voters) >= WIPE_VOTERS_MIN
+            for replica in replicas
+            if node.member in replica.membership.voters
         )
 
     def _is_whole(self, log_id: LogId, controller: Shard) -> bool:
@@ -129,17 +129,17 @@ class Operations:
         if leader is None:
             return []
         members = leader.replica.membership.members
-        found = [node.partition(log_id) for node in self._nodes if node.member in members]
-        return [partition for partition in found if partition is not None]
+        replicas = [node.partition(log_id) for node in self._nodes if node.member in members]
+        return [partition for partition in replicas if partition is not None]
 
     def move_one(self, rng: random.Random) -> str:
         """Ask to add, remove or move one replica; return what was asked for."""
         controller = self.controller()
         partition = rng.randrange(len(self._topic.log_ids))
-        found = controller and controller.table.partition_of(self._topic.log_ids[partition])
-        if controller is None or not found:
+        located = controller and controller.table.partition_of(self._topic.log_ids[partition])
+        if controller is None or not located:
             return "nobody to ask"
-        nodes = [member.node for member in found[1].replicas]
+        nodes = [member.node for member in located[1].replicas]
         wanted = self._other_nodes(nodes, rng)
         name = self._topic.name
         submit = controller.controller

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from concurrent.futures import Executor
 
-    from aegis_cluster.stream.sqlite_store import Place
+    from aegis_cluster.stream.sqlite_store import StateFolder
     from aegis_cluster.testing.simulator.network import Network
     from aegis_cluster.testing.simulator.scheduler import Scheduler
     from aegis_cluster.testing.simulator.surroundings import Surroundings
@@ -86,13 +86,13 @@ class Program:
         self.is_paused = False
         self.at_end: dict[object, Callable[[], object]] = {}
         """By connection, the function to call when the program is killed."""
-        self.files: WeakSet[sqlite3.Connection | Place] = WeakSet()
+        self.files: WeakSet[sqlite3.Connection | StateFolder] = WeakSet()
         """The open databases and locked directories, which are closed when the program is
         killed."""
         self._rng = rng
         self.loops: list[Loop] = []
         self._tasks = 0
-        self._lanes: dict[Executor, deque[tuple[Work, Done]]] = {}
+        self._queues: dict[Executor, deque[tuple[Work, Done]]] = {}
         """The work that waits for each executor with a single thread."""
         self._waiting: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         """The calls that wait until a pause ends."""
@@ -129,7 +129,7 @@ class Program:
         for loop in self.loops:
             self._left += sorted(asyncio.all_tasks(loop), key=hash)
             loop.kill()
-        self._lanes.clear()
+        self._queues.clear()
         self._waiting.clear()
         for end in list(self.at_end.values()):
             end()
@@ -179,20 +179,20 @@ class Program:
         if executor is None or getattr(executor, "_max_workers", None) != 1:
             self._later(self._work, work, done)
             return
-        lane = self._lanes.setdefault(executor, deque())
-        lane.append((work, done))
-        if len(lane) == 1:
-            self._later(self._next_in, lane)
+        queue = self._queues.setdefault(executor, deque())
+        queue.append((work, done))
+        if len(queue) == 1:
+            self._later(self._next_in, queue)
 
-    def _next_in(self, lane: deque[tuple[Work, Done]]) -> None:
-        work, done = lane[0]
+    def _next_in(self, queue: deque[tuple[Work, Done]]) -> None:
+        work, done = queue[0]
         took_us = self._work(work, done)
-        self.scheduler.after(took_us, self.when_running, self._leave, lane)
+        self.scheduler.after(took_us, self.when_running, self._leave, queue)
 
-    def _leave(self, lane: deque[tuple[Work, Done]]) -> None:
-        lane.popleft()
-        if lane:
-            self._next_in(lane)
+    def _leave(self, queue: deque[tuple[Work, Done]]) -> None:
+        queue.popleft()
+        if queue:
+            self._next_in(queue)
 
     def _work(self, work: Work, done: Done) -> int:
         """Run the work; return its simulated time in microseconds."""
@@ -222,14 +222,14 @@ class Program:
             self.scheduler.run(max(loop.blocked_until_us for loop in self.loops))
             return
         tasks = sorted(asyncio.all_tasks(self.loop), key=hash)
-        places = [f"{task.get_name()} at {_place(task)}" for task in tasks]
+        waits = [f"{task.get_name()} at {_waiting_line(task)}" for task in tasks]
         raise TimeoutError(
             f"{self.name} has not come to its end within {within_us // SECOND} simulated seconds."
-            f" Under way: {'; '.join(places) or 'nothing'}."
+            f" Under way: {'; '.join(waits) or 'nothing'}."
         )
 
 
-def _place(task: asyncio.Task[Any]) -> str:
+def _waiting_line(task: asyncio.Task[Any]) -> str:
     """The file, line and function in which a task waits."""
     stack = task.get_stack()
     if not stack:

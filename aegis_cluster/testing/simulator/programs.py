@@ -13,7 +13,7 @@ from aegis_cluster.client.connection import background, cluster, link
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.client.publish import losses
 from aegis_cluster.stream import running
-from aegis_cluster.stream.sqlite_store import Place
+from aegis_cluster.stream.sqlite_store import StateFolder
 from aegis_cluster.testing.simulator import aiokafka_parts
 from aegis_cluster.testing.simulator.event_loop import SimulatedLoop, SimulatedLoopThread
 from aegis_cluster.testing.simulator.links import SimulatedSocket
@@ -71,7 +71,7 @@ class Programs:
             (process_end, "watch", lambda _: None),
             (Leases, "ask", ViewLeases(scheduler).ask),
             (sqlite3, "connect", self._open_file),
-            (running, "Place", self._lock_place),
+            (running, "StateFolder", self._lock_folder),
             *aiokafka_parts.PARTS,
         )
         self.surroundings = Surroundings(scheduler, self._generator(), parts)
@@ -87,14 +87,14 @@ class Programs:
             program.files.add(connection)
         return connection
 
-    def _lock_place(self, parent: Path) -> Place:
+    def _lock_folder(self, parent: Path) -> StateFolder:
         """Lock the directory of a stream processor's worker; the lock ends with the simulated
         process."""
-        place = Place(parent)
+        folder = StateFolder(parent)
         program = self.surroundings.process
         if isinstance(program, Program):
-            program.files.add(place)
-        return place
+            program.files.add(folder)
+        return folder
 
     def _julian_day(self, moment: Any) -> Any:
         """Replaces SQLite's function, which triggers use to get the time."""

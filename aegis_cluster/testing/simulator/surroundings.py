@@ -94,9 +94,9 @@ class Surroundings:
             if self._thread != get_ident():
                 self._thread = get_ident()
                 self._wanted = self._replacements()
-            self._before = [getattr(place, name) for place, name, _ in self._wanted]
-            for place, name, value in self._wanted:
-                setattr(place, name, value)
+            self._before = [getattr(owner, name) for owner, name, _ in self._wanted]
+            for owner, name, value in self._wanted:
+                setattr(owner, name, value)
             self._swap_chance()
             self._had_collector = gc.isenabled()
             gc.disable()
@@ -115,8 +115,8 @@ class Surroundings:
             if self._had_collector:
                 gc.enable()
             self._swap_chance()
-            for (place, name, _), value in zip(self._wanted, self._before, strict=True):
-                setattr(place, name, value)
+            for (owner, name, _), value in zip(self._wanted, self._before, strict=True):
+                setattr(owner, name, value)
 
     def _swap_chance(self) -> None:
         before = random.getstate()
@@ -143,9 +143,9 @@ class Surroundings:
             *self._parts,
         ]
         return [
-            (place, name, self._only_here(value, getattr(place, name)))
-            for place, name, value in wanted
-            if hasattr(place, name)  # Windows lacks some clocks
+            (owner, name, self._only_here(value, getattr(owner, name)))
+            for owner, name, value in wanted
+            if hasattr(owner, name)  # Windows lacks some clocks
         ]
 
     def _only_here(self, simulated: Any, real: Any) -> Any:

@@ -188,10 +188,10 @@ class ReplicaWatch:
             self._violated(log_id, f"node {node.number} {what}")
 
     def _note_kind(self, shard: Shard, log_id: LogId) -> None:
-        found = shard.table.partition_of(log_id)
-        if found is not None and (found[0].settings.compacts or found[0].settings.holds_events):
+        located = shard.table.partition_of(log_id)
+        if located and (located[0].settings.compacts or located[0].settings.holds_events):
             self.compacted.add(log_id)
-            if found[0].settings.compacts and not found[0].settings.deletes:
+            if located[0].settings.compacts and not located[0].settings.deletes:
                 self.tables.add(log_id)
 
     def _note_births(self, log_id: LogId, partition: Partition) -> None:
@@ -259,15 +259,15 @@ class ReplicaWatch:
         """Check that a leader commits entries and changes members only after an entry of its own
         term is committed (Raft §5.4.2, and the bug in single-server changes found in 2015)."""
         replica, log = partition.replica, partition.replica.log
-        place = (node.member, log_id, replica.term)
-        before = self._commits.setdefault(place, replica.commit_index)
+        leadership = (node.member, log_id, replica.term)
+        before = self._commits.setdefault(leadership, replica.commit_index)
         commit, change = replica.commit_index, replica.membership_index
         own_is_committed = commit >= log.first_index and log.term_at(commit) == replica.term
         if commit > before and not own_is_committed:
             self._violated(log_id, f"node {node.number} committed {commit} of an older term")
         if change > commit and log.term_at(change) == replica.term and not own_is_committed:
             self._violated(log_id, f"node {node.number} changes members before its no-op")
-        self._commits[place] = commit
+        self._commits[leadership] = commit
 
     def _check_log_start(self, node: SimulatedNode, log_id: LogId, partition: Partition) -> None:
         """Check that no log starts later than a leader has decided."""
@@ -389,18 +389,18 @@ def _is_rotten(frames: bytes, known: bytes) -> bool:
     """Whether frames differ only by damage. A frame's own checksum does not cover the link of the
     chain."""
     pairs = zip(iter_frames(frames), iter_frames(known), strict=False)
-    return all(one.crc == other.crc for (_, one), (_, other) in pairs)
+    return all(own.crc == other.crc for (_, own), (_, other) in pairs)
 
 
 def _read(partition: Partition, first: int, last: int) -> Iterator[tuple[int, bytes]]:
     """The frames of a log in pieces; it stops where the log cannot be read."""
     while first <= last:
         try:
-            found = partition.log.read(LogIndex(first), LogIndex(last), READ_BYTES)
+            frames = partition.log.read(LogIndex(first), LogIndex(last), READ_BYTES)
         except AegisError:
             return
-        yield found.first, found.data
-        first = found.last + 1
+        yield frames.first, frames.data
+        first = frames.last + 1
 
 
 def whole_logs(
@@ -408,7 +408,7 @@ def whole_logs(
 ) -> dict[str, list[tuple[int, int, bytes]]]:
     """(index, term, frame) of all entries of every replica, uncommitted ones included. For
     compacted logs, the link of the chain replaces the frame."""
-    found: dict[str, list[tuple[int, int, bytes]]] = {}
+    logs: dict[str, list[tuple[int, int, bytes]]] = {}
     for node in nodes:
         partition = node.partition(log_id)
         if partition is None or partition.replica.damaged:
@@ -421,8 +421,8 @@ def whole_logs(
                 if compacted:
                     frame = header.chain
                 frames.append((header.index, header.term, frame))
-        found[f"node {node.number}"] = frames
-    return found
+        logs[f"node {node.number}"] = frames
+    return logs
 
 
 def folded(partition: Partition) -> tuple[object, ...]:
@@ -431,10 +431,10 @@ def folded(partition: Partition) -> tuple[object, ...]:
     position of a feed, and the state of an internal topic."""
     producers = partition.state.producers
     table = [
-        (producer, state.epoch, [(one.first, one.last, one.offset) for one in state.batches])
+        (producer, state.epoch, [(b.first, b.last, b.offset) for b in state.batches])
         for producer, state in producers._table.items()
     ]
-    noted = [piece for one in partition.state.noted.values() for piece in one.slices()]
+    noted = [piece for table in partition.state.noted.values() for piece in table.slices()]
     fold = partition.state.fold
     own = [] if fold is None else list(fold.slices())
     # As snapshots have them: a list in one release may be a tuple in the other.
@@ -446,7 +446,7 @@ def check_folds(nodes: Iterable[SimulatedNode], log_id: LogId) -> list[str]:
     """Check that replicas with the same applied index have built the same state, with or without
     snapshots."""
     known: dict[int, tuple[int, object]] = {}
-    found: list[str] = []
+    problems: list[str] = []
     for node in nodes:
         partition = node.partition(log_id)
         if partition is None or partition.replica.damaged:
@@ -454,8 +454,8 @@ def check_folds(nodes: Iterable[SimulatedNode], log_id: LogId) -> list[str]:
         state = folded(partition)
         other, theirs = known.setdefault(partition.applied, (node.number, state))
         if theirs != state:
-            found.append(
+            problems.append(
                 f"state machine safety: log {log_id}: nodes {other} and {node.number} folded"
                 f" different states from the same log"
             )
-    return found
+    return problems

@@ -94,15 +94,15 @@ class _Judge:
         orders: Mapping[Hashable, Sequence[Hashable]],
         writers_are_ordered: bool,
     ) -> None:
-        self.transactions = {one.name: one for one in transactions}
+        self.transactions = {transaction.name: transaction for transaction in transactions}
         self.writers_are_ordered = writers_are_ordered
         self.writer: dict[tuple[Hashable, Hashable], str] = {}
         self.written: defaultdict[tuple[str, Hashable], list[Hashable]] = defaultdict(list)
         """(transaction, list) -> the values that it appended, in order."""
-        for one in transactions:
-            for op in one.ops:
+        for transaction in transactions:
+            for op in transaction.ops:
                 if isinstance(op, Appended):
-                    self._note_append(one.name, op)
+                    self._note_append(transaction.name, op)
         self.orders = {key: list(values) for key, values in orders.items()}
         for _, op in self._reads():
             if op.key not in orders and len(op.values) > len(self.orders.get(op.key, ())):
@@ -116,10 +116,10 @@ class _Judge:
 
     def _reads(self) -> Iterator[tuple[str, Observed]]:
         """All reads, also those of aborted transactions, which must be correct, too."""
-        for one in self.transactions.values():
-            for op in one.ops:
+        for transaction in self.transactions.values():
+            for op in transaction.ops:
                 if isinstance(op, Observed):
-                    yield one.name, op
+                    yield transaction.name, op
 
     def judge(self) -> Iterator[Anomaly]:
         yield from self._incompatible_orders()
@@ -144,15 +144,17 @@ class _Judge:
                 )
 
     def _aborted_reads(self) -> Iterator[Anomaly]:
-        found = set()
+        anomalies = set()
         for name, op in self._reads():
             for value in op.values:
                 writer = self.writer.get((op.key, value))
                 if writer is None:
-                    found.add((op.key, value, f"{name} has read what nobody wrote"))
+                    anomalies.add((op.key, value, f"{name} has read what nobody wrote"))
                 elif writer != name and self.transactions[writer].status is Status.ABORTED:
-                    found.add((op.key, value, f"{name} has read of {writer}, which was aborted"))
-        for key, value, text in sorted(found, key=repr):
+                    anomalies.add(
+                        (op.key, value, f"{name} has read of {writer}, which was aborted")
+                    )
+        for key, value, text in sorted(anomalies, key=repr):
             yield Anomaly("G1a", f"{text}: {value!r} in {key!r}")
 
     def _intermediate_reads(self) -> Iterator[Anomaly]:
@@ -197,11 +199,11 @@ class _Judge:
         return graph
 
 
-def _merged(one: Graph, other: Graph) -> Graph:
+def _merged(first: Graph, other: Graph) -> Graph:
     """Merge two graphs; if both have an edge between the same transactions, that of `other` is
     kept."""
     graph: Graph = defaultdict(dict)
-    for edges in (one, other):
+    for edges in (first, other):
         for source, targets in edges.items():
             graph[source].update(targets)
     return graph
@@ -218,9 +220,9 @@ def _cycles(graph: Graph, *, through: Graph | None = None) -> Iterator[list[str]
             for target in (through if through is not None else graph).get(source, {})
             if target in part
         ]
-        found = [_way(graph, part, target, source) for source, target in edges[:EDGES_TRIED]]
-        if found:
-            yield min(found, key=len)
+        ways = [_way(graph, part, target, source) for source, target in edges[:EDGES_TRIED]]
+        if ways:
+            yield min(ways, key=len)
 
 
 def _way(graph: Graph, part: set[str], start: str, end: str) -> list[str]:
@@ -261,9 +263,9 @@ def _strong_parts(graph: Graph) -> Iterator[set[str]]:
                 if work:
                     low[work[-1][0]] = min(low[work[-1][0]], low[at])
                 if low[at] == index[at]:
-                    place = stack.index(at)
-                    part = set(stack[place:])
-                    del stack[place:]
+                    depth = stack.index(at)
+                    part = set(stack[depth:])
+                    del stack[depth:]
                     on_stack -= part
                     if len(part) > 1:
                         yield part

@@ -23,16 +23,16 @@ if TYPE_CHECKING:
 
 def check_history(history: History) -> list[str]:
     """Run all checks of what clients can see."""
-    return [f"{check.__name__}: {found}" for check in CHECKS for found in check(history)]
+    return [f"{check.__name__}: {problem}" for check in CHECKS for problem in check(history)]
 
 
 def _observed(history: History) -> Iterator[tuple[int, int, bytes, str]]:
     """(partition, offset, value, source) for each report that a value is at an offset."""
     for write in history.writes:
         if write.outcome is Outcome.OK and write.base_offset >= 0:
-            for place, value in enumerate(write.values):
+            for index, value in enumerate(write.values):
                 who = f"the acknowledgement to producer {write.producer}"
-                yield write.partition, write.base_offset + place, value, who
+                yield write.partition, write.base_offset + index, value, who
     for read in history.reads:
         yield read.partition, read.offset, read.value, f"reader {read.reader}"
     for partition, records in history.final.items():
@@ -53,9 +53,9 @@ def duplicate(history: History) -> Iterator[str]:
     """No value is at two offsets."""
     known: dict[bytes, tuple[int, int]] = {}
     for partition, offset, value, who in _observed(history):
-        place = known.setdefault(value, (partition, offset))
-        if place != (partition, offset):
-            yield f"{value!r} stands at {place} and, for {who}, at {(partition, offset)}"
+        position = known.setdefault(value, (partition, offset))
+        if position != (partition, offset):
+            yield f"{value!r} stands at {position} and, for {who}, at {(partition, offset)}"
 
 
 def lost_write(history: History) -> Iterator[str]:
@@ -68,11 +68,11 @@ def lost_write(history: History) -> Iterator[str]:
                 yield f"{value!r} at {partition}@{offset}, known from {who}, is not there any more"
         if start:
             continue  # a value without an offset may have been deleted by retention
-        found = set(there.values())
+        stored = set(there.values())
         for write in history.writes:
             if write.partition == partition and write.outcome is Outcome.OK:
                 for value in write.values:
-                    if write.base_offset < 0 and value not in found:
+                    if write.base_offset < 0 and value not in stored:
                         yield f"{value!r} was stored in partition {partition} and is not there"
 
 
@@ -90,19 +90,19 @@ def aborted_read(history: History) -> Iterator[str]:
 def nonmonotonic_send(history: History) -> Iterator[str]:
     """The records of a producer are in the order in which it sent them."""
     order = {
-        value: (write.producer, number, place)
+        value: (write.producer, number, index)
         for number, write in enumerate(history.writes)
-        for place, value in enumerate(write.values)
+        for index, value in enumerate(write.values)
     }
     for partition, records in history.final.items():
         last: dict[int, tuple[int, int]] = {}
         for offset, value in records:
             if value not in order:
                 continue  # `aborted_read` reports it
-            producer, number, place = order[value]
-            if (number, place) <= last.get(producer, (-1, -1)):
+            producer, number, index = order[value]
+            if (number, index) <= last.get(producer, (-1, -1)):
                 yield f"{value!r} at {partition}@{offset} stands behind what was sent after it"
-            last[producer] = (number, place)
+            last[producer] = (number, index)
 
 
 def lease_fenced(history: History) -> Iterator[str]:
@@ -131,15 +131,15 @@ def torn_batch(history: History) -> Iterator[str]:
         if write.partition in history.final:
             start = history.starts.get(write.partition, 0)
             there = {value for offset, value in history.final[write.partition] if offset >= start}
-            found = sum(value in there for value in write.values)
-            if 0 < found < len(write.values):
-                yield f"{found} of {len(write.values)} records of {write.values!r} are there"
+            count = sum(value in there for value in write.values)
+            if 0 < count < len(write.values):
+                yield f"{count} of {len(write.values)} records of {write.values!r} are there"
 
 
 def poll_skip(history: History) -> Iterator[str]:
     """A reader gets every offset in order, except those before the present log start."""
     last: dict[tuple[int, int], int] = {}
-    onward = {(one.reader, one.partition, one.offset): one.start for one in history.gone}
+    onward = {(gone.reader, gone.partition, gone.offset): gone.start for gone in history.gone}
     for read in history.reads:
         key = (read.reader, read.partition)
         wanted = last.get(key, -1) + 1
@@ -153,9 +153,10 @@ def poll_skip(history: History) -> Iterator[str]:
 def denied_read(history: History) -> Iterator[str]:
     """No reader is told that an existing offset is out of range."""
     yield from history.denied
-    for one in history.gone:
-        if not history.expires or one.start <= one.offset:
-            yield f"reader {one.reader} was sent from {one.partition}@{one.offset} to @{one.start}"
+    for gone in history.gone:
+        if not history.expires or gone.start <= gone.offset:
+            before = f"{gone.partition}@{gone.offset}"
+            yield f"reader {gone.reader} was sent from {before} to @{gone.start}"
 
 
 def hole(history: History) -> Iterator[str]:
@@ -226,16 +227,16 @@ def check_logs(logs: Mapping[str, Sequence[tuple[int, int, bytes]]]) -> list[str
     If two logs have an entry with the same index and term, all entries up to there that both have
     are the same bytes.
     """
-    found: list[str] = []
+    problems: list[str] = []
     names = sorted(logs)
-    for place, one in enumerate(names):
-        for other in names[place + 1 :]:
-            found += _compare(one, logs[one], other, logs[other])
-    return found
+    for index, first in enumerate(names):
+        for other in names[index + 1 :]:
+            problems += _compare(first, logs[first], other, logs[other])
+    return problems
 
 
 def _compare(
-    one: str,
+    first: str,
     ours: Sequence[tuple[int, int, bytes]],
     other: str,
     theirs: Sequence[tuple[int, int, bytes]],
@@ -245,7 +246,7 @@ def _compare(
     matched = max((i for i, t, _, u, _ in both if t == u), default=0)
     for index, term, frame, other_term, other_frame in both:
         if index <= matched and (term != other_term or frame != other_frame):
-            yield f"log matching: {one} and {other} differ at index {index}"
+            yield f"log matching: {first} and {other} differ at index {index}"
 
 
 def settled(writes: Sequence[Write]) -> bool:

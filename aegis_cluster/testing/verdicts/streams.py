@@ -60,41 +60,41 @@ class StreamHistory:
 
 def check_stream(history: StreamHistory) -> list[str]:
     """Check everything; return a sentence for each violation."""
-    found = [
+    problems = [
         sentence
         for check in (lost_or_twice, wrong_answers, torn_appends)
         for sentence in check(history)
     ]
-    return found or list(not_linearizable(history))
+    return problems or list(not_linearizable(history))
 
 
 def lost_or_twice(history: StreamHistory) -> Iterator[str]:
     """Each acknowledged event is stored once, at its acknowledged version; refused events are not
     stored."""
-    places: dict[str, int] = {}
+    positions: dict[str, int] = {}
     for version, event in enumerate(history.final):
-        if places.setdefault(event, version) != version:
-            yield f"{event} stands at versions {places[event]} and {version}"
+        if positions.setdefault(event, version) != version:
+            yield f"{event} stands at versions {positions[event]} and {version}"
     written = {event for append in history.appends for event in append.ids}
-    for event in places:
+    for event in positions:
         if event not in written:
             yield f"{event} was never appended"
     for append in history.appends:
         for number, event in enumerate(append.ids):
-            place = places.get(event)
-            if append.outcome is Outcome.OK and place != append.version + number:
-                yield f"{event} was acknowledged as {append.version + number}, stands at {place}"
-            if append.outcome is Outcome.REFUSED and place is not None:
-                yield f"{event} was refused and stands at {place}"
+            position = positions.get(event)
+            if append.outcome is Outcome.OK and position != append.version + number:
+                yield f"{event} was acknowledged as {append.version + number}, stands at {position}"
+            if append.outcome is Outcome.REFUSED and position is not None:
+                yield f"{event} was refused and stands at {position}"
 
 
 def wrong_answers(history: StreamHistory) -> Iterator[str]:
     """The expected version of a stored append was correct, and that of a refused one was not."""
-    places = {event: version for version, event in enumerate(history.final)}
+    positions = {event: version for version, event in enumerate(history.final)}
     for append in history.appends:
-        place = places.get(append.ids[0])
-        if place is not None and not _is_met(append.expected, place - 1):
-            yield f"{append.ids} expected {append.expected} and stands at {place}"
+        position = positions.get(append.ids[0])
+        if position is not None and not _is_met(append.expected, position - 1):
+            yield f"{append.ids} expected {append.expected} and stands at {position}"
         if append.outcome is Outcome.REFUSED and _is_met(append.expected, append.version):
             yield f"{append.ids} expected {append.expected}, was refused at {append.version}"
 

@@ -25,7 +25,7 @@ class Append:
     that it is the result of, if any.
     """
 
-    place: TopicPartition
+    partition: TopicPartition
     value: bytes
     key: bytes | None = None
     offset: int = -1
@@ -36,7 +36,7 @@ class Append:
 class Poll(NamedTuple):
     """A list as a transaction has read it, from the beginning to its end at that time."""
 
-    place: TopicPartition
+    partition: TopicPartition
     values: tuple[bytes, ...]
 
 
@@ -62,7 +62,7 @@ class Seen(NamedTuple):
     """One committed record, as a reader received it."""
 
     reader: int
-    place: TopicPartition
+    partition: TopicPartition
     offset: int
     key: bytes | None
     value: bytes
@@ -83,7 +83,7 @@ class Position(NamedTuple):
     answers may miss an acknowledged commit whose marker is still on its way.
     """
 
-    place: TopicPartition
+    partition: TopicPartition
     offset: int
     asked_us: int
     at_us: int
@@ -126,21 +126,21 @@ class TransactionHistory:
     def by_value(self) -> dict[bytes, tuple[Transaction, Append]]:
         """The transaction and the append of each value."""
         return {
-            one.value: (transaction, one)
+            append.value: (transaction, append)
             for transaction in self.transactions
-            for one in transaction.appends
+            for append in transaction.appends
         }
 
     def seen_by_reader(self) -> dict[int, set[bytes]]:
         """The values that each reader has received."""
-        found: defaultdict[int, set[bytes]] = defaultdict(set)
-        for one in self.seen:
-            found[one.reader].add(one.value)
-        return found
+        values: defaultdict[int, set[bytes]] = defaultdict(set)
+        for seen in self.seen:
+            values[seen.reader].add(seen.value)
+        return values
 
     def last_positions(self) -> dict[int, dict[TopicPartition, int]]:
         """The last noted position of each reader in each partition."""
-        found: defaultdict[int, dict[TopicPartition, int]] = defaultdict(dict)
-        for one in self.rounds:
-            found[one.reader].update(one.positions)
-        return found
+        positions: defaultdict[int, dict[TopicPartition, int]] = defaultdict(dict)
+        for read in self.rounds:
+            positions[read.reader].update(read.positions)
+        return positions

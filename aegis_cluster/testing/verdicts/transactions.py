@@ -35,20 +35,20 @@ FINAL: Final = "the last read"
 
 def check_transactions(history: TransactionHistory) -> list[str]:
     """Run all checks of what transactional clients can see."""
-    return [f"{check.__name__}: {found}" for check in CHECKS for found in check(history)]
+    return [f"{check.__name__}: {problem}" for check in CHECKS for problem in check(history)]
 
 
 def _observed(history: TransactionHistory) -> Iterator[tuple[TopicPartition, bytes, str]]:
     """(partition, value, source) for each report that a value is committed."""
-    for one in history.seen:
-        yield one.place, one.value, f"reader {one.reader}"
+    for seen in history.seen:
+        yield seen.partition, seen.value, f"reader {seen.reader}"
     for transaction in history.transactions:
         for poll in transaction.polls:
             for value in poll.values:
-                yield poll.place, value, _name(transaction)
-    for place, rows in history.final.items():
+                yield poll.partition, value, _name(transaction)
+    for partition, rows in history.final.items():
         for _, _, value in rows:
-            yield place, value, FINAL
+            yield partition, value, FINAL
 
 
 def _name(transaction: Transaction) -> str:
@@ -59,15 +59,15 @@ def aborted_read(history: TransactionHistory) -> Iterator[str]:
     """No reader sees an aborted value (G1a), or one that nobody wrote."""
     known = history.by_value()
     reported = set()
-    for place, value, who in _observed(history):
+    for partition, value, who in _observed(history):
         if value in reported:
             continue
-        if value not in known or known[value][1].place != place:
+        if value not in known or known[value][1].partition != partition:
             reported.add(value)
-            yield f"{value!r} in {place} was never written there, says {who}"
+            yield f"{value!r} in {partition} was never written there, says {who}"
         elif known[value][0].outcome is Outcome.REFUSED:
             reported.add(value)
-            yield f"{value!r} in {place} is of {_name(known[value][0])}, aborted; seen by {who}"
+            yield f"{value!r} in {partition} is of {_name(known[value][0])}, aborted; seen by {who}"
 
 
 def torn_transaction(history: TransactionHistory) -> Iterator[str]:
@@ -76,20 +76,22 @@ def torn_transaction(history: TransactionHistory) -> Iterator[str]:
     for reader, positions in history.last_positions().items():
         for transaction in history.transactions:
             passed = [
-                one
-                for one in transaction.appends
-                if 0 <= one.offset < positions.get(one.place, 0)
-                and one.place not in history.compacted
+                append
+                for append in transaction.appends
+                if 0 <= append.offset < positions.get(append.partition, 0)
+                and append.partition not in history.compacted
             ]
-            there = [one for one in passed if one.value in seen[reader]]
+            there = [append for append in passed if append.value in seen[reader]]
             if 0 < len(there) < len(passed):
                 yield _torn(transaction, f"reader {reader}", there, passed)
     if not history.final:
         return
     final = {value for rows in history.final.values() for _, _, value in rows}
     for transaction in history.transactions:
-        mine = [one for one in transaction.appends if one.place not in history.compacted]
-        there = [one for one in mine if one.value in final]
+        mine = [
+            append for append in transaction.appends if append.partition not in history.compacted
+        ]
+        there = [append for append in mine if append.value in final]
         if 0 < len(there) < len(mine):
             yield _torn(transaction, FINAL, there, mine)
 
@@ -97,25 +99,26 @@ def torn_transaction(history: TransactionHistory) -> Iterator[str]:
 def _torn(
     transaction: Transaction, who: str, there: Sequence[Append], mine: Sequence[Append]
 ) -> str:
-    lacking = next(one for one in mine if one not in there)
+    lacking = next(append for append in mine if append not in there)
     return (
         f"{who} has {len(there)} of {len(mine)} records of {_name(transaction)}; not"
-        f" {lacking.value!r} at {lacking.place}@{lacking.offset}"
+        f" {lacking.value!r} at {lacking.partition}@{lacking.offset}"
     )
 
 
 def lost_transaction(history: TransactionHistory) -> Iterator[str]:
     """All records of a committed transaction are at their acknowledged offsets in the last read."""
-    for place, rows in history.final.items():
-        if place in history.compacted:
+    for partition, rows in history.final.items():
+        if partition in history.compacted:
             continue
         there = {value: offset for offset, _, value in rows}
         for transaction in history.transactions:
             if transaction.outcome is not Outcome.OK:
                 continue
-            for one in transaction.appends:
-                if one.place == place and there.get(one.value) != one.offset:
-                    yield f"{one.value!r} of {_name(transaction)} is not at {place}@{one.offset}"
+            for append in transaction.appends:
+                if append.partition == partition and there.get(append.value) != append.offset:
+                    where = f"{partition}@{append.offset}"
+                    yield f"{append.value!r} of {_name(transaction)} is not at {where}"
 
 
 def duplicate(history: TransactionHistory) -> Iterator[str]:
@@ -142,23 +145,28 @@ def processed_once(history: TransactionHistory) -> Iterator[str]:
             yield f"{order!r} was handled {count} times"
         if order not in inputs:
             yield f"{order!r} was handled, and nobody has sent it"
-    for place, rows in history.inputs.items():
-        behind = max((one.offset for one in history.positions if one.place == place), default=0)
+    for partition, rows in history.inputs.items():
+        behind = max(
+            (at.offset for at in history.positions if at.partition == partition), default=0
+        )
         for offset, _, order in rows:
             if offset < behind and order not in counts:
-                yield f"{order!r} at {place}@{offset} is behind the group, and was never handled"
+                where = f"{partition}@{offset}"
+                yield f"{order!r} at {where} is behind the group, and was never handled"
 
 
 def position_goes_back(history: TransactionHistory) -> Iterator[str]:
     """A group's committed offset is not lower than one that was known before the request."""
-    by_place: defaultdict[TopicPartition, list[Position]] = defaultdict(list)
-    for one in history.positions:
-        by_place[one.place].append(one)
-    for place, positions in by_place.items():
-        for one in positions:
-            before = max((known.offset for known in positions if _binds(known, one)), default=0)
-            if one.offset < before:
-                yield f"{place} was said to be at {one.offset}, and was at {before} before"
+    by_partition: defaultdict[TopicPartition, list[Position]] = defaultdict(list)
+    for position in history.positions:
+        by_partition[position.partition].append(position)
+    for partition, positions in by_partition.items():
+        for position in positions:
+            before = max(
+                (known.offset for known in positions if _binds(known, position)), default=0
+            )
+            if position.offset < before:
+                yield f"{partition} was said to be at {position.offset}, and was at {before} before"
 
 
 def _binds(known: Position, later: Position) -> bool:
@@ -174,13 +182,17 @@ def fenced(history: TransactionHistory) -> Iterator[str]:
         if transaction.outcome is not Outcome.OK:
             continue
         client = transaction.client
-        takeovers = [one for one in history.takeovers if one.name == transaction.name]
-        own = max((one.at_us for one in takeovers if one.client == client), default=0)
-        for one in takeovers:
-            if one.client != client and own < one.asked_us and one.at_us < transaction.commit_us:
+        takeovers = [each for each in history.takeovers if each.name == transaction.name]
+        own = max((each.at_us for each in takeovers if each.client == client), default=0)
+        for takeover in takeovers:
+            if (
+                takeover.client != client
+                and own < takeover.asked_us
+                and takeover.at_us < transaction.commit_us
+            ):
                 yield (
                     f"{_name(transaction)} of client {client} was committed after client"
-                    f" {one.client} had taken over"
+                    f" {takeover.client} had taken over"
                 )
 
 
@@ -218,10 +230,10 @@ def _passed(
     transaction: Transaction, positions: dict[TopicPartition, int], seen: set[bytes]
 ) -> int:
     """The sum that a reader has seen of a transfer, or 0 if it has not passed both sides."""
-    sides = [one for one in transaction.appends if one.amount]
-    if any(not 0 <= one.offset < positions.get(one.place, 0) for one in sides):
+    sides = [append for append in transaction.appends if append.amount]
+    if any(not 0 <= append.offset < positions.get(append.partition, 0) for append in sides):
         return 0
-    return sum(one.amount for one in sides if one.value in seen)
+    return sum(append.amount for append in sides if append.value in seen)
 
 
 def latest_of_key(history: TransactionHistory) -> Iterator[str]:
@@ -229,47 +241,49 @@ def latest_of_key(history: TransactionHistory) -> Iterator[str]:
     latest: dict[tuple[TopicPartition, bytes | None], Append] = {}
     for transaction in history.transactions:
         if transaction.outcome is Outcome.OK:
-            for one in transaction.appends:
-                key = (one.place, one.key)
-                if one.place in history.compacted and (
-                    key not in latest or latest[key].offset < one.offset
+            for append in transaction.appends:
+                key = (append.partition, append.key)
+                if append.partition in history.compacted and (
+                    key not in latest or latest[key].offset < append.offset
                 ):
-                    latest[key] = one
-    for (place, name), one in latest.items():
-        if place in history.final:
-            rows = [row for row in history.final[place] if row[1] == name]
+                    latest[key] = append
+    for (partition, name), append in latest.items():
+        if partition in history.final:
+            rows = [row for row in history.final[partition] if row[1] == name]
             # A later record may come from a transaction with an unknown outcome.
-            if not any(offset >= one.offset for offset, _, _ in rows):
-                yield f"{place} has lost {one.value!r}, the latest of key {name!r}"
+            if not any(offset >= append.offset for offset, _, _ in rows):
+                yield f"{partition} has lost {append.value!r}, the latest of key {name!r}"
 
 
 def isolation(history: TransactionHistory) -> Iterator[str]:
     """The reads of transactions have none of Adya's anomalies G1a, G1b and G1c, nor G0 if one
     transaction writes at a time."""
     orders: dict[Hashable, list[Hashable]] = {
-        place: [value for _, _, value in rows]
-        for place, rows in history.final.items()
-        if place in history.lists
+        partition: [value for _, _, value in rows]
+        for partition, rows in history.final.items()
+        if partition in history.lists
     }
     try:
-        found = find_anomalies(
-            [_as_lists(one, history) for one in history.transactions],
+        anomalies = find_anomalies(
+            [_as_lists(transaction, history) for transaction in history.transactions],
             orders,
             writers_are_ordered=history.one_writer_at_a_time,
         )
     except ValueError as error:  # a value was appended twice
         yield str(error)
     else:
-        yield from map(str, found)
+        yield from map(str, anomalies)
 
 
 _STATUS: Final = {Outcome.OK: Status.COMMITTED, Outcome.REFUSED: Status.ABORTED}
 
 
 def _as_lists(transaction: Transaction, history: TransactionHistory) -> ListTransaction:
-    reads = [Observed(poll.place, poll.values) for poll in transaction.polls]
+    reads = [Observed(poll.partition, poll.values) for poll in transaction.polls]
     writes = [
-        Appended(one.place, one.value) for one in transaction.appends if one.place in history.lists
+        Appended(append.partition, append.value)
+        for append in transaction.appends
+        if append.partition in history.lists
     ]
     status = _STATUS.get(transaction.outcome, Status.UNKNOWN)
     return ListTransaction(f"T{transaction.number}", status, (*reads, *writes))

@@ -41,16 +41,16 @@ FROM_BEGINNING: Final = -2
 """As `NO_POSITION`, for a partition that was added after the group began to follow its topic."""
 
 
-def places_from(places: Mapping[str, Iterable[int]]) -> frozenset[TopicPartition]:
+def places_from(partitions: Mapping[str, Iterable[int]]) -> frozenset[TopicPartition]:
     return frozenset(
-        TopicPartition(topic, number) for topic, numbers in places.items() for number in numbers
+        TopicPartition(topic, number) for topic, numbers in partitions.items() for number in numbers
     )
 
 
-def places_to(places: Iterable[TopicPartition]) -> Places:
+def places_to(partitions: Iterable[TopicPartition]) -> Places:
     """Return partition numbers by topic, sorted by topic and number."""
     by_topic: defaultdict[str, list[int]] = defaultdict(list)
-    for topic, partition in sorted(places):
+    for topic, partition in sorted(partitions):
         by_topic[topic].append(partition)
     return {topic: tuple(numbers) for topic, numbers in by_topic.items()}
 

@@ -33,7 +33,7 @@ class User(Message):
 
 def user_to_fields(user: User) -> list[Any]:
     """Return a user as plain lists, which `read` turns back."""
-    return [user.name, [list(one) for one in user.credentials]]
+    return [user.name, [list(credential) for credential in user.credentials]]
 
 
 class SetUser(Request[Changed]):

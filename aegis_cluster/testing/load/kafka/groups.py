@@ -83,7 +83,7 @@ class Listener(ConsumerRebalanceListener):  # type: ignore[misc]
 
     def on_partitions_assigned(self, assigned: Iterable[Any]) -> None:
         self.tenure.assigned_us = self._now_us()
-        self.tenure.partitions = tuple(sorted(place.partition for place in assigned))
+        self.tenure.partitions = tuple(sorted(source.partition for source in assigned))
         self._tenures.append(self.tenure)
 
 
@@ -124,43 +124,45 @@ class KafkaGroups(KafkaWorkload):
         ) as consumer:
             consumer.subscribe([TOPIC], listener=listener)
             while True:
-                found = await consumer.getmany(timeout_ms=1_000, max_records=5)
+                fetched = await consumer.getmany(timeout_ms=1_000, max_records=5)
                 tenure = listener.tenure
-                for records in found.values():
-                    for one in records:
-                        self._handle(tenure, one)
-                if found:
+                for records in fetched.values():
+                    for record in records:
+                        self._handle(tenure, record)
+                if fetched:
                     await asyncio.sleep(self.rng.random() / 5)
-                    await self._commit(consumer, tenure, found)
+                    await self._commit(consumer, tenure, fetched)
 
-    def _handle(self, tenure: Tenure, one: Any) -> None:
-        expected = tenure.positions.get(one.partition)
+    def _handle(self, tenure: Tenure, record: Any) -> None:
+        expected = tenure.positions.get(record.partition)
         if expected is None:
-            self._starts.append(Start(one.partition, one.offset, tenure.joined_us, self.now_us))
-        elif one.offset != expected:
-            self.broken(f"a member got {one.partition}@{one.offset}, not @{expected}")
-        tenure.positions[one.partition] = one.offset + 1
-        self._handled.add((one.partition, one.offset, one.value))
+            self._starts.append(
+                Start(record.partition, record.offset, tenure.joined_us, self.now_us)
+            )
+        elif record.offset != expected:
+            self.broken(f"a member got {record.partition}@{record.offset}, not @{expected}")
+        tenure.positions[record.partition] = record.offset + 1
+        self._handled.add((record.partition, record.offset, record.value))
 
-    async def _commit(self, consumer: Any, tenure: Tenure, places: Iterable[Any]) -> None:
+    async def _commit(self, consumer: Any, tenure: Tenure, partitions: Iterable[Any]) -> None:
         if tenure.ended_us != NEVER:
             return
-        offsets = {place: tenure.positions[place.partition] for place in places}
-        commits = [Commit(tenure, one.partition, at, self.now_us) for one, at in offsets.items()]
+        offsets = {source: tenure.positions[source.partition] for source in partitions}
+        commits = [Commit(tenure, p.partition, at, self.now_us) for p, at in offsets.items()]
         self._commits += commits
         try:
             await consumer.commit(offsets)
         except errors.CommitFailedError:
             return  # an earlier try may have been stored
-        for one in commits:
-            one.stored_us = self.now_us
+        for commit in commits:
+            commit.stored_us = self.now_us
 
     # ---- the end
 
     async def finish(self, engine: StreamingEngine) -> None:
         await self.until(lambda: "sender" not in self.under_way)
         jobs = await engine.history(TOPIC, EVERYTHING)
-        stored = {(one.partition, one.offset, one.payload) for one in jobs}
+        stored = {(job.partition, job.offset, job.payload) for job in jobs}
         await self.until(lambda: self.problems or (stored <= self._handled and self._is_at_rest()))
         self.problems += [*self._wrong_starts(), *self._late_commits()]
         self.counts |= {"kafka_jobs": len(jobs), "kafka_tenures": len(self._tenures)}
@@ -168,30 +170,30 @@ class KafkaGroups(KafkaWorkload):
     def _is_at_rest(self) -> bool:
         """Whether the members have had each partition once, for a while."""
         tenures = [listener.tenure for listener in self._listeners.values()]
-        held = sorted(partition for one in tenures for partition in one.partitions)
-        since_us = max(one.assigned_us for one in tenures)
+        held = sorted(partition for tenure in tenures for partition in tenure.partitions)
+        since_us = max(tenure.assigned_us for tenure in tenures)
         return held == list(range(PARTITIONS)) and self.now_us - since_us > REST_US
 
     def _wrong_starts(self) -> Iterator[str]:
         """A member begins at a commit that no other had replaced when it joined."""
         for start in self._starts:
-            commits = [one for one in self._commits if one.partition == start.partition]
-            before = [one.asked_us for one in commits if one.stored_us < start.asked_us]
+            commits = [commit for commit in self._commits if commit.partition == start.partition]
+            before = [commit.asked_us for commit in commits if commit.stored_us < start.asked_us]
             possible = {
-                one.offset
-                for one in commits
-                if one.asked_us < start.at_us and one.over_us >= max(before, default=0)
+                commit.offset
+                for commit in commits
+                if commit.asked_us < start.at_us and commit.over_us >= max(before, default=0)
             }
             if start.offset not in possible and (before or start.offset):
                 yield f"a member has begun at {start}; the group was at one of {sorted(possible)}"
 
     def _late_commits(self) -> Iterator[str]:
         """No commit is acknowledged once a later generation has given its partition away."""
-        for one in self._commits:
-            if one.stored_us < one.tenure.ended_us and any(
-                one.partition in later.partitions
-                and one.tenure.assigned_us < later.joined_us
-                and later.assigned_us < one.asked_us
+        for commit in self._commits:
+            if commit.stored_us < commit.tenure.ended_us and any(
+                commit.partition in later.partitions
+                and commit.tenure.assigned_us < later.joined_us
+                and later.assigned_us < commit.asked_us
                 for later in self._tenures
             ):
-                yield f"a member has committed {one.partition}@{one.offset}, which another had"
+                yield f"a member committed {commit.partition}@{commit.offset}, which another had"

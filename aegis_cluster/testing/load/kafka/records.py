@@ -49,7 +49,7 @@ class Lookup(NamedTuple):
     partition: int
     time_ms: int
     asked_us: int
-    found: tuple[int, int] | None
+    answer: tuple[int, int] | None
 
 
 class KafkaRecords(KafkaWorkload):
@@ -62,7 +62,7 @@ class KafkaRecords(KafkaWorkload):
 
     async def prepare(self, engine: StreamingEngine) -> None:
         count = self.rng.choice((1, 2, 4))
-        self._places = [TopicPartition(self.topic, number) for number in range(count)]
+        self._partitions = [TopicPartition(self.topic, number) for number in range(count)]
         config = TopicConfig(partitions=count, retention="unlimited", cleanup=self.cleanup)
         await engine.create_topic(self.topic, config)
 
@@ -105,7 +105,7 @@ class KafkaRecords(KafkaWorkload):
             time_ms=self._some_time_ms(),
             headers=((NAME, name), ("empty", b""), ("more", b"\xff"))[: rng.randint(1, 3)],
         )
-        write = Write(number, partition_for(sent.key, len(self._places)), (name,), self.now_us)
+        write = Write(number, partition_for(sent.key, len(self._partitions)), (name,), self.now_us)
         self._history.writes.append(write)
 
         def ended(future: asyncio.Future[Any]) -> None:
@@ -132,26 +132,26 @@ class KafkaRecords(KafkaWorkload):
         number = next(self._numbers)
         isolation = self.rng.choice(("read_committed", "read_uncommitted"))
         async with self.consumer(isolation_level=isolation, **self.fetch_limits()) as consumer:
-            consumer.assign(self._places)
-            reached = dict.fromkeys(range(len(self._places)), 0)
+            consumer.assign(self._partitions)
+            reached = dict.fromkeys(range(len(self._partitions)), 0)
             while self._ends is None or any(reached[at] < end for at, end in self._ends.items()):
-                for place, records in (await consumer.getmany(timeout_ms=500)).items():
-                    for one in records:
-                        self._received(number, one)
-                    reached[place.partition] = end = records[-1].offset + 1
-                    mark = consumer.highwater(place)
-                    self._mark(number, place.partition, mark, self.now_us, linearizable=False)
+                for source, records in (await consumer.getmany(timeout_ms=500)).items():
+                    for record in records:
+                        self._received(number, record)
+                    reached[source.partition] = end = records[-1].offset + 1
+                    mark = consumer.highwater(source)
+                    self._mark(number, source.partition, mark, self.now_us, linearizable=False)
                     if mark < end:
-                        self.broken(f"a fetch has {place}@{end - 1}, and says it ends at {mark}")
+                        self.broken(f"a fetch has {source}@{end - 1}, and says it ends at {mark}")
                 if self._ends is None:  # so that a fetch finds several batches
                     await asyncio.sleep(self.rng.choice((0, 0.1, 0.6)))
 
-    def _received(self, reader: int, one: Any) -> None:
-        name = dict(one.headers).get(NAME, b"")
-        found = Sent(one.key, one.value, one.timestamp, one.headers)
-        if found != self._sent.get(name) or one.timestamp_type:
-            self.broken(f"{self._sent.get(name)} was sent, and reader {reader} got {one}")
-        self._history.reads.append(Read(reader, one.partition, one.offset, name, self.now_us))
+    def _received(self, reader: int, record: Any) -> None:
+        name = dict(record.headers).get(NAME, b"")
+        seen = Sent(record.key, record.value, record.timestamp, record.headers)
+        if seen != self._sent.get(name) or record.timestamp_type:
+            self.broken(f"{self._sent.get(name)} was sent, and reader {reader} got {record}")
+        self._history.reads.append(Read(reader, record.partition, record.offset, name, self.now_us))
 
     def _mark(self, who: int, partition: int, end: int, at_us: int, *, linearizable: bool) -> None:
         mark = Watermark(who, partition, end, at_us, self.now_us, linearizable)
@@ -162,12 +162,12 @@ class KafkaRecords(KafkaWorkload):
         async with self.consumer() as consumer:
             while self._ends is None:
                 asked_us = self.now_us
-                for place, end in (await consumer.end_offsets(self._places)).items():
-                    self._mark(number, place.partition, end, asked_us, linearizable=True)
-                place, time_ms = self.rng.choice(self._places), self._some_time_ms()
+                for source, end in (await consumer.end_offsets(self._partitions)).items():
+                    self._mark(number, source.partition, end, asked_us, linearizable=True)
+                source, time_ms = self.rng.choice(self._partitions), self._some_time_ms()
                 asked_us = self.now_us
-                found = (await consumer.offsets_for_times({place: time_ms}))[place]
-                self._lookups.append(Lookup(place.partition, time_ms, asked_us, found))
+                answer = (await consumer.offsets_for_times({source: time_ms}))[source]
+                self._lookups.append(Lookup(source.partition, time_ms, asked_us, answer))
                 await asyncio.sleep(self.rng.random())
 
     # ---- the end
@@ -175,24 +175,28 @@ class KafkaRecords(KafkaWorkload):
     async def finish(self, engine: StreamingEngine) -> None:
         await self.until(lambda: not any(name.startswith("writer") for name in self.under_way))
         stored = await engine.history(self.topic, EVERYTHING)
-        self._ends = {place.partition: 0 for place in self._places}
-        for one in stored:
-            self._ends[one.partition] = max(self._ends[one.partition], one.offset + 1)
+        self._ends = {source.partition: 0 for source in self._partitions}
+        for message in stored:
+            self._ends[message.partition] = max(self._ends[message.partition], message.offset + 1)
         self.keep_running("last reader", self._read)
         await self.until(lambda: not self.under_way)
         stored = await engine.history(self.topic, EVERYTHING)
-        self._history.final = {place.partition: [] for place in self._places}
-        for one in sorted(stored, key=lambda one: one.offset):
-            self._history.final[one.partition].append((one.offset, self._name_of(one)))
+        self._history.final = {source.partition: [] for source in self._partitions}
+        for message in sorted(stored, key=lambda message: message.offset):
+            self._history.final[message.partition].append((message.offset, self._name_of(message)))
         self.problems += self._check()
         self.counts |= {"kafka_sent": len(self._sent), "kafka_stored": len(stored)}
 
-    def _name_of(self, one: ReceivedMessage) -> bytes:
-        name = str(one.headers.get(NAME)).encode()
+    def _name_of(self, message: ReceivedMessage) -> bytes:
+        name = str(message.headers.get(NAME)).encode()
         sent = self._sent.get(name)
-        found = (one.payload, one.timestamp and to_ms(one.timestamp), len(one.headers))
-        if sent is None or found != (sent.value, sent.time_ms, len(sent.headers)):
-            self.broken(f"{sent} was sent, and our own client reads {one}")
+        seen = (
+            message.payload,
+            message.timestamp and to_ms(message.timestamp),
+            len(message.headers),
+        )
+        if sent is None or seen != (sent.value, sent.time_ms, len(sent.headers)):
+            self.broken(f"{sent} was sent, and our own client reads {message}")
         return name
 
     def _check(self) -> Iterable[str]:
@@ -206,7 +210,9 @@ class KafkaRecords(KafkaWorkload):
 
     def _wrong_times(self) -> Iterator[str]:
         acknowledged_us = {
-            one.values[0]: one.ended_us for one in self._history.writes if one.outcome is Outcome.OK
+            write.values[0]: write.ended_us
+            for write in self._history.writes
+            if write.outcome is Outcome.OK
         }
         for asked in self._lookups:
             right, since_us = None, self.now_us
@@ -214,7 +220,7 @@ class KafkaRecords(KafkaWorkload):
                 if name in self._sent and self._sent[name].time_ms >= asked.time_ms:
                     right = right or (offset, self._sent[name].time_ms)
                     since_us = min(since_us, acknowledged_us.get(name, since_us))
-            if asked.found != right and (asked.found is not None or since_us < asked.asked_us):
+            if asked.answer != right and (asked.answer is not None or since_us < asked.asked_us):
                 yield f"the answer to {asked} is {right}"
 
 
@@ -253,8 +259,8 @@ class KafkaTables(KafkaRecords):
             checkers.nonmonotonic_send,
             checkers.stale_read,
         )
-        found = [what for check in kept for what in check(self._history)]
-        return [*found, *self._ends_too_far(), *self._losses()]
+        problems = [what for check in kept for what in check(self._history)]
+        return [*problems, *self._ends_too_far(), *self._losses()]
 
     def _losses(self) -> Iterator[str]:
         """A reader may only miss a record that compaction has removed, and that only a replaced
@@ -262,11 +268,11 @@ class KafkaTables(KafkaRecords):
         history = self._history
         final = [(at, *row) for at, rows in history.final.items() for row in rows]
         latest = {self._sent[name].key: offset for _, offset, name in final if name in self._sent}
-        for one in history.writes:
-            key = self._sent[one.values[0]].key
-            if one.outcome is Outcome.OK and latest.get(key, -1) < one.base_offset:
-                yield f"{one.partition}@{one.base_offset}, the latest record of {key!r}, is lost"
-        newest = [(partition_for(key, len(self._places)), at) for key, at in latest.items()]
+        for write in history.writes:
+            key = self._sent[write.values[0]].key
+            if write.outcome is Outcome.OK and latest.get(key, -1) < write.base_offset:
+                yield f"{write.partition}@{write.base_offset}, the last record of {key!r}, is lost"
+        newest = [(partition_for(key, len(self._partitions)), at) for key, at in latest.items()]
         last: dict[tuple[int, int], int] = {}
         for read in history.reads:
             before = last.get((read.reader, read.partition), -1)

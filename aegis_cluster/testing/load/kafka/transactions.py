@@ -70,21 +70,21 @@ class KafkaTransactions(KafkaWorkload):
     )
 
     async def prepare(self, engine: StreamingEngine) -> None:
-        for places in (ORDERS, ACCOUNTS):
-            config = TopicConfig(partitions=len(places), retention="unlimited")
-            await engine.create_topic(places[0].topic, config)
+        for partitions in (ORDERS, ACCOUNTS):
+            config = TopicConfig(partitions=len(partitions), retention="unlimited")
+            await engine.create_topic(partitions[0].topic, config)
         await engine.create_topic(BALANCES.topic, TopicConfig(partitions=1, cleanup="compact"))
 
     def begin(self) -> None:
         self._record = TransactionHistory(compacted={BALANCES})
         self._numbers = itertools.count(1)
-        self._asked: dict[TopicPartition, set[int]] = {place: {0} for place in ORDERS}
+        self._asked: dict[TopicPartition, set[int]] = {partition: {0} for partition in ORDERS}
         """The offsets of the transactions whose commit was asked for."""
         self._ends: dict[TopicPartition, int] = {}
         """Where clerks and readers stop, once that is known."""
         self.keep("sender", self._send)
-        for place in ORDERS:
-            self.keep_running(f"clerk-{place.partition}", partial(self._clerk, place))
+        for partition in ORDERS:
+            self.keep_running(f"clerk-{partition.partition}", partial(self._clerk, partition))
         self.keep_running("teller", self._teller)
         self.keep_running("reader", self._read)
 
@@ -95,36 +95,38 @@ class KafkaTransactions(KafkaWorkload):
 
     # ---- transactions
 
-    async def _clerk(self, place: TopicPartition) -> None:
-        name, client, asked_us = f"clerk-{place.partition}", next(self._numbers), self.now_us
-        source = KafkaPartition(*place)
+    async def _clerk(self, partition: TopicPartition) -> None:
+        name, client, asked_us = f"clerk-{partition.partition}", next(self._numbers), self.now_us
+        source = KafkaPartition(*partition)
         async with (
             self.consumer(group_id=GROUP) as consumer,
             self.producer(transactional_id=name, transaction_timeout_ms=TIMEOUT_MS) as producer,
         ):
             self._record.takeovers.append(Takeover(name, client, asked_us, self.now_us))
             consumer.assign([source])
-            others = [one for one in self._record.takeovers if one.name == name][:-1]
-            is_owner = all(one.at_us < asked_us for one in others)  # else markers may be under way
-            offset = await self._committed(consumer, place, stable=is_owner)
-            while offset < self._ends.get(place, offset + 1):
+            others = [takeover for takeover in self._record.takeovers if takeover.name == name][:-1]
+            is_owner = all(
+                other.at_us < asked_us for other in others
+            )  # else markers may be on the way
+            offset = await self._committed(consumer, partition, stable=is_owner)
+            while offset < self._ends.get(partition, offset + 1):
                 consumer.seek(source, offset)
                 orders = (await consumer.getmany(timeout_ms=500, max_records=3)).get(source)
                 if not orders:
                     continue
-                one = self._begin(name, client, [order.value for order in orders])
-                if await self._run(producer, one, {place: orders[-1].offset + 1}):
+                transaction = self._begin(name, client, [order.value for order in orders])
+                if await self._run(producer, transaction, {partition: orders[-1].offset + 1}):
                     offset = orders[-1].offset + 1
-                    self._record.positions.append(Position(place, offset, -1, self.now_us))
+                    self._record.positions.append(Position(partition, offset, -1, self.now_us))
                 else:
-                    await self._committed(consumer, place, stable=False)
+                    await self._committed(consumer, partition, stable=False)
 
-    async def _committed(self, consumer: Any, place: TopicPartition, *, stable: bool) -> int:
+    async def _committed(self, consumer: Any, partition: TopicPartition, *, stable: bool) -> int:
         asked_us = self.now_us
-        offset: int = await consumer.committed(KafkaPartition(*place)) or 0
-        self._record.positions.append(Position(place, offset, asked_us, self.now_us, stable))
-        if offset not in self._asked[place]:
-            self.broken(f"the group is at {place}@{offset}, which no transaction has committed")
+        offset: int = await consumer.committed(KafkaPartition(*partition)) or 0
+        self._record.positions.append(Position(partition, offset, asked_us, self.now_us, stable))
+        if offset not in self._asked[partition]:
+            self.broken(f"the group is at {partition}@{offset}, which no transaction has committed")
         return offset
 
     async def _teller(self) -> None:
@@ -138,70 +140,73 @@ class KafkaTransactions(KafkaWorkload):
 
     def _begin(self, name: str, client: int, orders: list[bytes | None]) -> Transaction:
         """A transaction with a transfer for each order, and a record of the compacted topic."""
-        rng, one = self.rng, Transaction(next(self._numbers), name, client, self.now_us)
+        rng, transaction = self.rng, Transaction(next(self._numbers), name, client, self.now_us)
 
-        def append(place: TopicPartition, padding: int = 0, **rest: Any) -> None:
-            value = b"%d.%d" % (one.number, len(one.appends)) + b" " * padding
-            one.appends.append(Append(place, value, **rest))
+        def append(partition: TopicPartition, padding: int = 0, **rest: Any) -> None:
+            value = b"%d.%d" % (transaction.number, len(transaction.appends)) + b" " * padding
+            transaction.appends.append(Append(partition, value, **rest))
 
         for order in orders:
             amount = rng.randint(1, 9)
             append(rng.choice(ACCOUNTS), amount=amount, order=order)
             append(rng.choice(ACCOUNTS), amount=-amount)
         append(BALANCES, 300, key=b"%d" % rng.randrange(3))
-        self._record.transactions.append(one)
-        return one
+        self._record.transactions.append(transaction)
+        return transaction
 
     async def _run(
-        self, producer: Any, one: Transaction, offsets: dict[TopicPartition, int]
+        self, producer: Any, transaction: Transaction, offsets: dict[TopicPartition, int]
     ) -> bool:
         """Carry a transaction out; return whether it is committed. Raises `Ended`."""
-        rng, one.outcome = self.rng, Outcome.REFUSED  # until its commit is asked for
+        rng, transaction.outcome = self.rng, Outcome.REFUSED  # until its commit is asked for
         try:
             await producer.begin_transaction()
-            await self._write(producer, one)
+            await self._write(producer, transaction)
             if offsets:
-                wanted = {KafkaPartition(*place): offset for place, offset in offsets.items()}
+                wanted = {KafkaPartition(*p): offset for p, offset in offsets.items()}
                 await producer.send_offsets_to_transaction(wanted, GROUP)
             oversleeps = not self.is_calm and rng.random() < OVERSLEPT
             await asyncio.sleep(1.3 * TIMEOUT_MS / 1_000 if oversleeps else rng.random() / 10)
             if not self.is_calm and rng.random() < ABORTED:
                 await producer.abort_transaction()
                 return False
-            one.outcome, one.commit_us = Outcome.UNKNOWN, self.now_us
-            for place, offset in offsets.items():
-                self._asked[place].add(offset)
+            transaction.outcome, transaction.commit_us = Outcome.UNKNOWN, self.now_us
+            for partition, offset in offsets.items():
+                self._asked[partition].add(offset)
             await producer.commit_transaction()
         except (errors.KafkaError, errors.IllegalOperation, AssertionError) as error:
             raise Ended from error
-        one.outcome, one.ended_us = Outcome.OK, self.now_us
+        transaction.outcome, transaction.ended_us = Outcome.OK, self.now_us
         return True
 
-    async def _write(self, producer: Any, one: Transaction) -> None:
+    async def _write(self, producer: Any, transaction: Transaction) -> None:
         """aiokafka would commit although a record has failed, so each is awaited."""
         sent = [
-            await producer.send(each.place.topic, each.value, each.key, each.place.partition)
-            for each in one.appends
+            await producer.send(
+                each.partition.topic, each.value, each.key, each.partition.partition
+            )
+            for each in transaction.appends
         ]
-        for each, stored in zip(one.appends, await asyncio.gather(*sent), strict=True):
+        for each, stored in zip(transaction.appends, await asyncio.gather(*sent), strict=True):
             each.offset = stored.offset
 
     # ---- reading
 
     async def _read(self) -> None:
-        number, places = next(self._numbers), [KafkaPartition(*place) for place in RESULTS]
+        number = next(self._numbers)
+        partitions = [KafkaPartition(*partition) for partition in RESULTS]
         options = {"isolation_level": "read_committed", **self.fetch_limits()}
         async with self.consumer(**options) as consumer:
-            consumer.assign(places)
+            consumer.assign(partitions)
             while True:
-                for place, records in (await consumer.getmany(timeout_ms=500)).items():
+                for partition, records in (await consumer.getmany(timeout_ms=500)).items():
                     self._record.seen += [
-                        Seen(number, TopicPartition(*place), one.offset, one.key, one.value)
-                        for one in records
+                        Seen(number, TopicPartition(*partition), m.offset, m.key, m.value)
+                        for m in records
                     ]
-                at = {TopicPartition(*place): await consumer.position(place) for place in places}
+                at = {TopicPartition(*p): await consumer.position(p) for p in partitions}
                 self._record.rounds.append(Round(number, at))
-                if all(at[place] >= self._ends.get(place, at[place] + 1) for place in RESULTS):
+                if all(at[p] >= self._ends.get(p, at[p] + 1) for p in RESULTS):
                     return
                 if not self.is_calm:  # so that a fetch finds several transactions
                     await asyncio.sleep(self.rng.choice((0, 0.2, 1)))
@@ -212,53 +217,56 @@ class KafkaTransactions(KafkaWorkload):
         record = self._record
         await self.until(lambda: "sender" not in self.under_way)
         record.inputs = await _stored(engine, ORDERS)
-        self._ends |= {place: len(rows) for place, rows in record.inputs.items()}
+        self._ends |= {partition: len(rows) for partition, rows in record.inputs.items()}
         await self.until(lambda: {*self.under_way, *self.replaced} <= {"reader"})
         self._ends |= await self._settled_ends(engine)
         self.keep_running("last reader", self._read)
         await self.until(lambda: not self.under_way)
         record.inputs, record.final = await _stored(engine, ORDERS), await _stored(engine, RESULTS)
         self.problems += [*check_transactions(record), *self._wrong_reads()]
-        outcomes = [one.outcome for one in record.transactions]
+        outcomes = [transaction.outcome for transaction in record.transactions]
         self.counts |= {
-            f"kafka_{one.value}": outcomes.count(one) for one in dict.fromkeys(outcomes)
+            f"kafka_{outcome.value}": outcomes.count(outcome) for outcome in dict.fromkeys(outcomes)
         }
 
     async def _settled_ends(self, engine: StreamingEngine) -> dict[TopicPartition, int]:
         """The ends of the results, once no transaction is open there."""
         while True:
-            found = {
+            offsets = {
                 TopicPartition(topic, partition): ends
                 for topic in (ACCOUNTS[0].topic, BALANCES.topic)
                 for partition, ends in (await engine.offsets(topic)).items()
             }
-            if all(one.last_stable_offset == one.high_watermark for one in found.values()):
-                return {place: one.high_watermark for place, one in found.items()}
+            if all(end.last_stable_offset == end.high_watermark for end in offsets.values()):
+                return {partition: bounds.high_watermark for partition, bounds in offsets.items()}
             await asyncio.sleep(0.2)
 
     def _wrong_reads(self) -> Iterator[str]:
         record = self._record
         for reader, positions in record.last_positions().items():
-            for place in ACCOUNTS:
-                end = positions[place]
-                right = [(at, value) for at, _, value in record.final[place] if at < end]
+            for partition in ACCOUNTS:
+                end = positions[partition]
+                right = [(at, value) for at, _, value in record.final[partition] if at < end]
                 seen = [
-                    (one.offset, one.value)
-                    for one in record.seen
-                    if (one.reader, one.place) == (reader, place) and one.offset < end
+                    (seen.offset, seen.value)
+                    for seen in record.seen
+                    if (seen.reader, seen.partition) == (reader, partition) and seen.offset < end
                 ]
                 if seen != right:
                     odd = sorted(set(seen) ^ set(right))[:5]
-                    yield f"reader {reader} and our own client differ in {place}: {odd}"
+                    yield f"reader {reader} and our own client differ in {partition}: {odd}"
 
 
 async def _stored(
-    engine: StreamingEngine, places: tuple[TopicPartition, ...]
+    engine: StreamingEngine, partitions: tuple[TopicPartition, ...]
 ) -> dict[TopicPartition, Rows]:
     """The committed records of these partitions, which are all of their topics."""
-    found: dict[TopicPartition, Rows] = {place: [] for place in places}
-    for topic in dict.fromkeys(place.topic for place in places):
-        for one in sorted(await engine.history(topic, EVERYTHING), key=lambda one: one.offset):
-            key = one.key.encode() if isinstance(one.key, str) else one.key
-            found[TopicPartition(topic, one.partition)].append((one.offset, key, one.payload))
-    return found
+    rows: dict[TopicPartition, Rows] = {partition: [] for partition in partitions}
+    for topic in dict.fromkeys(partition.topic for partition in partitions):
+        messages = await engine.history(topic, EVERYTHING)
+        for message in sorted(messages, key=lambda message: message.offset):
+            key = message.key.encode() if isinstance(message.key, str) else message.key
+            rows[TopicPartition(topic, message.partition)].append(
+                (message.offset, key, message.payload)
+            )
+    return rows

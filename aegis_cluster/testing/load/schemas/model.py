@@ -63,34 +63,35 @@ class Subject(NamedTuple):
 
     @property
     def alive(self) -> list[Version]:
-        return [one for one in self.versions if not one.is_deleted]
+        return [version for version in self.versions if not version.is_deleted]
 
     def accepts(self, shape: Shape) -> bool:
         level = self.level or "BACKWARD"
         earlier = self.alive if level.endswith("TRANSITIVE") else self.alive[-1:]
         backward, forward = (level.startswith((way, "FULL")) for way in ("BACKWARD", "FORWARD"))
         return all(
-            (not backward or shape.reads(one.shape)) and (not forward or one.shape.reads(shape))
-            for one in earlier
+            (not backward or shape.reads(version.shape))
+            and (not forward or version.shape.reads(shape))
+            for version in earlier
         )
 
     def register(self, shape: Shape) -> tuple[Subject, int]:
-        for one in self.alive:
-            if one.shape == shape:
-                return self, one.number
+        for version in self.alive:
+            if version.shape == shape:
+                return self, version.number
         self._check_writable()
         if not self.accepts(shape):
             raise Refused(INCOMPATIBLE)
-        number = max((one.number for one in self.versions), default=0) + 1
+        number = max((version.number for version in self.versions), default=0) + 1
         return self._replace(versions=(*self.versions, Version(number, shape))), number
 
     def delete_version(self, number: int, *, permanent: bool) -> tuple[Subject, int]:
-        found = [one for one in self.versions if one.number == number]
-        if not found:
+        chosen = [version for version in self.versions if version.number == number]
+        if not chosen:
             raise Refused(40402 if self.versions else 40401)
-        if permanent != found[0].is_deleted:
+        if permanent != chosen[0].is_deleted:
             raise Refused(40407 if permanent else 40406)
-        return self._without(found, permanent=permanent), number
+        return self._without(chosen, permanent=permanent), number
 
     def delete(self, *, permanent: bool) -> tuple[Subject, list[int]]:
         if not self.versions:
@@ -99,16 +100,16 @@ class Subject(NamedTuple):
             raise Refused(40405 if permanent else 40404)
         chosen = list(self.versions) if permanent else self.alive
         after = self._without(chosen, permanent=permanent)
-        return Subject() if permanent else after, [one.number for one in chosen]
+        return Subject() if permanent else after, [version.number for version in chosen]
 
     def _without(self, chosen: list[Version], *, permanent: bool) -> Subject:
         self._check_writable()
-        if any(one.number == self.referred for one in chosen):
+        if any(version.number == self.referred for version in chosen):
             raise Refused(REFERRED_TO)
         kept = (
-            one._replace(is_deleted=True) if one in chosen else one
-            for one in self.versions
-            if not (permanent and one in chosen)
+            version._replace(is_deleted=True) if version in chosen else version
+            for version in self.versions
+            if not (permanent and version in chosen)
         )
         return self._replace(versions=tuple(kept))
 

@@ -89,9 +89,9 @@ class Schemas(GatewayWorkload):
                     raise
             await asyncio.sleep(0.2)
 
-    def _expect(self, what: str, found: Any, right: Any) -> bool:
-        if repr(found) != repr(right):
-            self.broken(f"{what}: {found!r}, not {right!r}")
+    def _expect(self, what: str, answer: Any, right: Any) -> bool:
+        if repr(answer) != repr(right):
+            self.broken(f"{what}: {answer!r}, not {right!r}")
         return not self.problems
 
     def _note(self, schema_id: int, text: str) -> None:
@@ -156,28 +156,28 @@ class Schemas(GatewayWorkload):
         except Refused as refusal:
             after, right = before, refusal
         self._possible[name] = [before, after]
-        for number in {one.number for one in before.versions} - {one[0] for one in after.versions}:
+        for number in {old.number for old in before.versions} - {new[0] for new in after.versions}:
             self._released.append(held := self._held.pop((name, number)))
             held.until_us = self.now_us
-        found = await self._ask(*request)
+        answer = await self._ask(*request)
         self._possible[name] = [after]
-        told = found.get("version", found) if isinstance(found, dict) else found
+        told = answer.get("version", answer) if isinstance(answer, dict) else answer
         self._expect(f"{request} in {before}", told, right)
-        return found
+        return answer
 
     async def _register(self, name: str, shape: Shape) -> Any:
         now, body = self._possible[name][0], {"schema": shape.text}
         if now.alive and self.rng.random() < 0.3:
-            found = await self._ask("POST", f"/compatibility/subjects/{name}/versions", body)
-            self._expect(f"{shape} for {now}", found, {"is_compatible": now.accepts(shape)})
+            answer = await self._ask("POST", f"/compatibility/subjects/{name}/versions", body)
+            self._expect(f"{shape} for {now}", answer, {"is_compatible": now.accepts(shape)})
         model = partial(now.register, shape)
-        found = await self._change(name, model, "POST", f"/subjects/{name}/versions", body)
-        if isinstance(found, dict):
-            self._note(found["id"], shape.text)
-            new = Held(shape.text, found["id"], self.now_us)
-            held = self._held.setdefault((name, found["version"]), new)
-            self._expect(f"the id of {shape}", found["id"], held.id)
-        return found
+        answer = await self._change(name, model, "POST", f"/subjects/{name}/versions", body)
+        if isinstance(answer, dict):
+            self._note(answer["id"], shape.text)
+            new = Held(shape.text, answer["id"], self.now_us)
+            held = self._held.setdefault((name, answer["version"]), new)
+            self._expect(f"the id of {shape}", answer["id"], held.id)
+        return answer
 
     async def _while_read_only(self, name: str, now: Subject) -> None:
         async def set_mode(mode: str) -> None:
@@ -186,12 +186,12 @@ class Schemas(GatewayWorkload):
 
         new, path = Shape("", "", str(next(self._numbers))), f"/subjects/{name}"
         imported = {"schema": new.text, "id": 1_000_000}
-        found = await self._ask("POST", f"{path}/versions", imported)
-        self._expect("an id outside the mode IMPORT", found, Refused(READ_ONLY))
+        answer = await self._ask("POST", f"{path}/versions", imported)
+        self._expect("an id outside the mode IMPORT", answer, Refused(READ_ONLY))
         await set_mode("IMPORT")
         imported["id"] = self._held[name, now.versions[0].number].id
-        found = await self._ask("POST", f"{path}/versions", imported)
-        self._expect("the import of an id that is in use", found, Refused(READ_ONLY))
+        answer = await self._ask("POST", f"{path}/versions", imported)
+        self._expect("the import of an id that is in use", answer, Refused(READ_ONLY))
         await set_mode("READONLY")
         await self._register(name, new)
         delete = partial(self._possible[name][0].delete, permanent=not now.alive)
@@ -203,12 +203,12 @@ class Schemas(GatewayWorkload):
         fields = [{"name": "inner", "type": "R"}]
         text = json.dumps({"type": "record", "name": "User", "doc": user, "fields": fields})
         body = {"schema": text, "references": [{"name": "R", "subject": name, "version": number}]}
-        found = await self._ask("POST", f"{user}/versions", body)
+        answer = await self._ask("POST", f"{user}/versions", body)
         if not self._expect(
-            f"a reference is refused: {found!r}", isinstance(found, Refused), False
+            f"a reference is refused: {answer!r}", isinstance(answer, Refused), False
         ):
             return
-        self._note(found["id"], text)
+        self._note(answer["id"], text)
         used, path = now._replace(referred=number), f"/subjects/{name}"
         delete = partial(used.delete_version, number, permanent=False)
         await self._change(name, delete, "DELETE", f"{path}/versions/{number}")
@@ -221,16 +221,16 @@ class Schemas(GatewayWorkload):
         now, path = self._possible[name][0], f"/subjects/{name}/versions"
         kind = self.rng.randrange(3)
         if kind == 0 or not now.alive:
-            right = [one.number for one in now.alive] or Refused(40401)
+            right = [version.number for version in now.alive] or Refused(40401)
             self._expect(f"the versions of {now}", await self._ask("GET", path), right)
             return
-        one = now.alive[-1] if kind == 1 else self.rng.choice(now.versions)
-        schema_id = self._held[name, one.number].id
-        place = f"{path}/latest" if kind == 1 else f"/schemas/ids/{schema_id}"
-        found = await self._ask("GET", place)
-        if self._expect(f"{place} is refused: {found!r}", isinstance(found, Refused), False):
-            self._note(schema_id, found["schema"])
-            self._expect(f"{place} of {now}", found.get("version", one.number), one.number)
+        version = now.alive[-1] if kind == 1 else self.rng.choice(now.versions)
+        schema_id = self._held[name, version.number].id
+        route = f"{path}/latest" if kind == 1 else f"/schemas/ids/{schema_id}"
+        answer = await self._ask("GET", route)
+        if self._expect(f"{route} is refused: {answer!r}", isinstance(answer, Refused), False):
+            self._note(schema_id, answer["schema"])
+            self._expect(f"{route} of {now}", answer.get("version", version.number), version.number)
 
     # ---- shared subjects
 
@@ -240,13 +240,13 @@ class Schemas(GatewayWorkload):
         name = f"shared-{self.now_us // (2 * SECOND)}"
         text = Shape(self.rng.choice("aab"), "", str(next(self._numbers))).text
         results = self._shared.setdefault(name, {})
-        found = await self._ask("POST", f"/subjects/{name}/versions", {"schema": text})
-        if isinstance(found, Refused):
-            self._expect(f"a schema for {name}", found, Refused(INCOMPATIBLE))
+        answer = await self._ask("POST", f"/subjects/{name}/versions", {"schema": text})
+        if isinstance(answer, Refused):
+            self._expect(f"a schema for {name}", answer, Refused(INCOMPATIBLE))
             results[text] = None
         else:
-            self._note(found["id"], text)
-            results[text] = found["version"]
+            self._note(answer["id"], text)
+            results[text] = answer["version"]
 
     # ---- the end
 
@@ -258,10 +258,13 @@ class Schemas(GatewayWorkload):
         self.keep_running("last writer", self._after_compaction)
         await self.until(lambda: not self.under_way)
         stored: dict[str, dict[int, str]] = {}
-        for one in await self._ask("GET", "/schemas?deleted=true"):
-            self._note(one["id"], one["schema"])
-            stored.setdefault(one["subject"], {})[one["version"]] = one["schema"]
-        alive = [(one["subject"], one["version"]) for one in await self._ask("GET", "/schemas")]
+        for version in await self._ask("GET", "/schemas?deleted=true"):
+            self._note(version["id"], version["schema"])
+            stored.setdefault(version["subject"], {})[version["version"]] = version["schema"]
+        alive = [
+            (version["subject"], version["version"])
+            for version in await self._ask("GET", "/schemas")
+        ]
         self.problems += [*self._lost(stored, alive), *self._lost_races(stored), *self._two_ids()]
         self.counts["schemas"] = len(self._texts)
 
@@ -284,37 +287,40 @@ class Schemas(GatewayWorkload):
         await self._register(name, Shape("", "", f"{name}, again"))
         await self._ask("PUT", f"/mode/{name}-copy", {"mode": "IMPORT"})
         body = {"schema": large.text, "id": removed}
-        found = await self._ask("POST", f"/subjects/{name}-copy/versions", body)
-        self._expect("the import of a removed id", found, Refused(READ_ONLY))
+        answer = await self._ask("POST", f"/subjects/{name}-copy/versions", body)
+        self._expect("the import of a removed id", answer, Refused(READ_ONLY))
 
     def _lost(
         self, stored: dict[str, dict[int, str]], alive: list[tuple[str, int]]
     ) -> Iterator[str]:
         for name, states in self._possible.items():
-            found = [
+            versions = [
                 (number, json.loads(text), (name, number) not in alive)
                 for number, text in stored.get(name, {}).items()
             ]
             if all(
-                found != [(at, json.loads(shape.text), gone) for at, shape, gone in state.versions]
+                versions
+                != [(at, json.loads(shape.text), gone) for at, shape, gone in state.versions]
                 for state in states
             ):
-                yield f"{name} has {found}, and should be one of {states}"
+                yield f"{name} has {versions}, and should be one of {states}"
 
     def _lost_races(self, stored: dict[str, dict[int, str]]) -> Iterator[str]:
         for name, results in self._shared.items():
             versions = {number: json.loads(text) for number, text in stored.get(name, {}).items()}
             if list(versions) != list(range(1, len(versions) + 1)):
                 yield f"{name} has the versions {list(versions)}"
-            if any(one["fields"] != versions[min(versions)]["fields"] for one in versions.values()):
+            if any(
+                each["fields"] != versions[min(versions)]["fields"] for each in versions.values()
+            ):
                 yield f"{name} has schemas that cannot read each other: {versions}"
             for text, number in results.items():
-                found = [at for at, one in versions.items() if one == json.loads(text)]
-                if found != ([] if number is None else [number]):
-                    yield f"{text} has got version {number} of {name}, and is at {found}"
+                numbers = [at for at, schema in versions.items() if schema == json.loads(text)]
+                if numbers != ([] if number is None else [number]):
+                    yield f"{text} has got version {number} of {name}, and is at {numbers}"
 
     def _two_ids(self) -> Iterator[str]:
-        for one, other in itertools.combinations([*self._held.values(), *self._released], 2):
-            at_once = max(one.from_us, other.from_us) < min(one.until_us, other.until_us)
-            if at_once and one.text == other.text and one.id != other.id:
-                yield f"{one.text} has the ids {one.id} and {other.id} at the same time"
+        for first, other in itertools.combinations([*self._held.values(), *self._released], 2):
+            at_once = max(first.from_us, other.from_us) < min(first.until_us, other.until_us)
+            if at_once and first.text == other.text and first.id != other.id:
+                yield f"{first.text} has the ids {first.id} and {other.id} at the same time"

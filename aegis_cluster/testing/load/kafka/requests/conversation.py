@@ -81,9 +81,9 @@ def codes_in(part: Any) -> Iterator[int]:
                 yield from codes_in(inner)
 
 
-def expect(what: str, found: object, right: object) -> None:
-    if found != right:
-        raise WrongAnswer(f"{what}: {found!r}, not {right!r}")
+def expect(what: str, got: object, right: object) -> None:
+    if got != right:
+        raise WrongAnswer(f"{what}: {got!r}, not {right!r}")
 
 
 def in_time(what: str, holds: object) -> None:
@@ -121,10 +121,10 @@ class Line:
     async def receive(self, what: str, *codes: ErrorCode) -> Any:
         """The next response, which has to have these errors and no others."""
         response = await self.receive_any()
-        found = [ErrorCode(code) for code in codes_in(response) if code]
-        if found != list(codes) and not FAULTS.isdisjoint(set(found) - set(codes)):
-            raise Interrupted(f"{what}: {found}")
-        expect(what, found, list(codes))
+        errors = [ErrorCode(code) for code in codes_in(response) if code]
+        if errors != list(codes) and not FAULTS.isdisjoint(set(errors) - set(codes)):
+            raise Interrupted(f"{what}: {errors}")
+        expect(what, errors, list(codes))
         return response
 
     async def receive_any(self) -> Any:
@@ -196,20 +196,24 @@ class Conversation:
     async def leader(self) -> tuple[str, list[int]]:
         """The host that leads most partitions of the topic, and these."""
         wanted = cluster.MetadataRequest([cluster.MetadataRequestTopic(name=self.name)], False)
-        found = await (await self.dial()).insist("metadata", wanted)
-        partitions = found.topics[0].partitions
-        expect("partitions", [one.partition_index for one in partitions], [*range(PARTITIONS)])
+        response = await (await self.dial()).insist("metadata", wanted)
+        partitions = response.topics[0].partitions
+        expect(
+            "partitions",
+            [at.partition_index for at in partitions],
+            [*range(PARTITIONS)],
+        )
         led = [
-            (one.host, [at.partition_index for at in partitions if at.leader_id == one.node_id])
-            for one in found.brokers
+            (node.host, [at.partition_index for at in partitions if at.leader_id == node.node_id])
+            for node in response.brokers
         ]
-        return max(led, key=lambda one: len(one[1]))
+        return max(led, key=lambda pair: len(pair[1]))
 
     async def coordinator(self) -> str:
         """The host of the group's coordinator."""
         wanted = cluster.FindCoordinatorRequest(coordinator_keys=[self.name])
-        found = await (await self.dial()).insist("the coordinator", wanted)
-        return found.coordinators[0].host
+        response = await (await self.dial()).insist("the coordinator", wanted)
+        return response.coordinators[0].host
 
     async def eventually(self, what: str, holds: Callable[[], Awaitable[object]]) -> None:
         deadline = asyncio.get_running_loop().time() + PATIENCE_S
@@ -220,7 +224,7 @@ class Conversation:
     # ---- requests about the topic
 
     def write(self, batches: dict[int, bytes], **options: Any) -> records.ProduceRequest:
-        rows = [records.PartitionProduceData(at, memoryview(one)) for at, one in batches.items()]
+        rows = [records.PartitionProduceData(at, memoryview(data)) for at, data in batches.items()]
         topic = records.TopicProduceData(self.name, rows)
         usual: dict[str, Any] = {"acks": -1, "timeout_ms": 3_000}
         return records.ProduceRequest(topic_data=[topic], **usual | options)
@@ -238,8 +242,8 @@ class Conversation:
         """The offset of a time, or of one of the numbers that stand in its place."""
         rows = [records.ListOffsetsPartition(partition, timestamp=time_ms)]
         topics = [records.ListOffsetsTopic(self.name, rows)]
-        found = await line.ask("offsets", records.ListOffsetsRequest(topics=topics, **options))
-        return found.topics[0].partitions[0].offset
+        response = await line.ask("offsets", records.ListOffsetsRequest(topics=topics, **options))
+        return response.topics[0].partitions[0].offset
 
     # ---- requests about the group's offsets
 
@@ -267,8 +271,8 @@ class Conversation:
         return groups.OffsetFetchRequest(groups=asked, require_stable=stable)
 
     async def committed(self, line: Line) -> groups.OffsetFetchResponsePartition:
-        found = await line.ask("the group's offset", self.position())
-        return found.groups[0].topics[0].partitions[0]
+        response = await line.ask("the group's offset", self.position())
+        return response.groups[0].topics[0].partitions[0]
 
 
 def batch(*times_ms: int, **options: Any) -> bytes:
@@ -277,16 +281,16 @@ def batch(*times_ms: int, **options: Any) -> bytes:
 
 
 def offsets_of(response: records.ProduceResponse) -> list[int]:
-    return [one.base_offset for one in response.responses[0].partition_responses]
+    return [partition.base_offset for partition in response.responses[0].partition_responses]
 
 
 def partitions_of(response: records.FetchResponse) -> Sequence[records.PartitionData]:
     return response.responses[0].partitions
 
 
-def batches_of(found: records.PartitionData) -> dict[int, bytes]:
+def batches_of(fetched: records.PartitionData) -> dict[int, bytes]:
     """The batches of a partition's answer, by their first offsets."""
-    data, batches = found.records or b"", {}
+    data, batches = fetched.records or b"", {}
     assert isinstance(data, bytes | memoryview), "the codec reads records in one piece"
     while data:
         header = batch_header(data)

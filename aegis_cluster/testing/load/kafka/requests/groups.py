@@ -76,7 +76,7 @@ class ClassicMembers(Conversation):
         )
 
     def _sync(self, member: Member, *everybody: Member) -> groups.SyncGroupRequest:
-        given = [groups.SyncGroupRequestAssignment(one.name, one.mark) for one in everybody]
+        given = [groups.SyncGroupRequestAssignment(each.name, each.mark) for each in everybody]
         who = member.epoch, member.name, member.instance
         return groups.SyncGroupRequest(self.name, *who, assignments=given)
 
@@ -93,15 +93,15 @@ class ClassicMembers(Conversation):
         member.line.send(self._join(member))
 
     async def _joined(self, member: Member) -> Any:
-        found = await member.line.receive("a member joins")
-        member.name, member.epoch = found.member_id, found.generation_id
-        return found
+        response = await member.line.receive("a member joins")
+        member.name, member.epoch = response.member_id, response.generation_id
+        return response
 
     async def _lead_alone(self, member: Member) -> None:
         await self._begin_to_join(member)
         expect("the leader", (await self._joined(member)).leader, member.name)
-        found = await member.line.ask("the leader assigns", self._sync(member, member))
-        expect("its assignment", found.assignment, member.mark)
+        response = await member.line.ask("the leader assigns", self._sync(member, member))
+        expect("its assignment", response.assignment, member.mark)
 
     async def _alone(self, member: Member) -> None:
         ask = member.line.ask
@@ -141,23 +141,23 @@ class ClassicMembers(Conversation):
         led, followed = await self._joined(first), await self._joined(second)
         expect("the generations", (first.epoch, second.epoch), (before + 1, before + 1))
         expect("the leaders", (led.leader, followed.leader), (first.name, first.name))
-        told = {one.member_id: one.metadata for one in (*led.members, *followed.members)}
-        expect("the members", told, {one.name: self._data(one) for one in (first, second)})
+        told = {member.member_id: member.metadata for member in (*led.members, *followed.members)}
+        expect("the members", told, {member.name: self._data(member) for member in (first, second)})
         await ask("an early commit", self.commit(8, first.name, first.epoch), REBALANCE)
         second.line.send(self._sync(second))
         expect("a follower waits for its leader", await second.line.is_silent(SILENCE_S), True)
         first.mark, second.mark = b"4", b"5"
         first.line.send(self._sync(first, first, second))
-        for one in (first, second):
-            expect("an assignment", (await one.line.receive("a sync")).assignment, one.mark)
+        for member in (first, second):
+            expect("an assignment", (await member.line.receive("a sync")).assignment, member.mark)
 
     async def _with_another_gateway(self, *members: Member) -> None:
         self.workload.restart_gateways()
-        for one in members:
-            one.line = await self.dial(self._host)
-            await one.line.ask("a heartbeat at the next gateway", self._heartbeat(one))
-            found = await one.line.ask("a repeated sync", self._sync(one))
-            expect("an assignment at the next gateway", found.assignment, one.mark)
+        for member in members:
+            member.line = await self.dial(self._host)
+            await member.line.ask("a heartbeat at the next gateway", self._heartbeat(member))
+            response = await member.line.ask("a repeated sync", self._sync(member))
+            expect("an assignment at the next gateway", response.assignment, member.mark)
 
     async def _outdated(self, member: Member) -> None:
         ask, old = member.line.ask, Member(member.line, b"", member.name, member.epoch - 1)
@@ -180,8 +180,8 @@ class ClassicMembers(Conversation):
         await self._begin_to_join(new)
         await self._joined(new)
         expect("the generation after a restart", new.epoch, old.epoch)
-        found = await new.line.ask("the sync after a restart", self._sync(new))
-        expect("the assignment after a restart", found.assignment, old.mark)
+        response = await new.line.ask("the sync after a restart", self._sync(new))
+        expect("the assignment after a restart", response.assignment, old.mark)
         fenced = ErrorCode.FENCED_INSTANCE_ID
         await old.line.ask("the heartbeat of a replaced process", self._heartbeat(old), fenced)
         last = Member(old.line, b"7", instance=old.instance, session_ms=SESSION_TIMEOUT_MS_MIN)
@@ -189,8 +189,10 @@ class ClassicMembers(Conversation):
         await self._joined(last)
 
         async def is_empty() -> bool:
-            found = await last.line.ask("a description", groups.DescribeGroupsRequest([self.name]))
-            return not found.groups[0].members
+            response = await last.line.ask(
+                "a description", groups.DescribeGroupsRequest([self.name])
+            )
+            return not response.groups[0].members
 
         await self.eventually("a silent member is removed", is_empty)
 
@@ -208,8 +210,8 @@ class ClassicMembers(Conversation):
             await line.ask(what, request)
             expect(what, (await self.committed(line)).committed_offset, right)
         everything = [groups.OffsetFetchRequestGroup(self.name, topics=None)]
-        found = await line.ask("all offsets", groups.OffsetFetchRequest(groups=everything))
-        rows = [row for topic in found.groups[0].topics for row in topic.partitions]
+        response = await line.ask("all offsets", groups.OffsetFetchRequest(groups=everything))
+        rows = [row for topic in response.groups[0].topics for row in topic.partitions]
         expect(
             "all offsets", [(row.partition_index, row.committed_offset) for row in rows], [(0, 3)]
         )
@@ -265,8 +267,8 @@ class ConsumerMembers(Conversation):
             "its offsets in a transaction", within, *() if 0 in kept else [TOO_OLD]
         )
         await member.line.ask("an abort", EndTxnRequest(*producer, False))
-        found = await self.committed(member.line)
-        expect("the group's offset", found.committed_offset, 5 if 0 in kept else 4)
+        response = await self.committed(member.line)
+        expect("the group's offset", response.committed_offset, 5 if 0 in kept else 4)
 
     def _request(self, member: Member, owned: set[int]) -> groups.ConsumerGroupHeartbeatRequest:
         return groups.ConsumerGroupHeartbeatRequest(
@@ -282,11 +284,11 @@ class ConsumerMembers(Conversation):
 
     async def _beat(self, member: Member, owned: set[int]) -> set[int]:
         """Report these partitions, and return those that the member is given."""
-        found = await member.line.ask("a heartbeat", self._request(member, owned))
-        member.epoch = found.member_epoch
-        expect("a full heartbeat gets no assignment", found.assignment is None, False)
+        response = await member.line.ask("a heartbeat", self._request(member, owned))
+        member.epoch = response.member_epoch
+        expect("a full heartbeat gets no assignment", response.assignment is None, False)
         given: set[int] = set()
-        for row in found.assignment.topic_partitions if found.assignment else ():
+        for row in response.assignment.topic_partitions if response.assignment else ():
             self._topic_id = row.topic_id
             given.update(row.partitions)
         return given

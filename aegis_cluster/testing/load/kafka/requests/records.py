@@ -46,8 +46,8 @@ class Writes(Conversation):
         await self._without_a_producer(line)
         expect("the end", await self.offset_at(line, self._led[0], LATEST), 16)
 
-    async def _write(self, line: Line, what: str, one: bytes, *codes: ErrorCode) -> int:
-        request, version = self.write({self._led[0]: one}), self.rng.randint(3, 9)
+    async def _write(self, line: Line, what: str, data: bytes, *codes: ErrorCode) -> int:
+        request, version = self.write({self._led[0]: data}), self.rng.randint(3, 9)
         return offsets_of(await line.ask(what, request, *codes, version=version))[0]
 
     async def _in_sequence(self, line: Line, producer: int) -> None:
@@ -57,8 +57,8 @@ class Writes(Conversation):
         for sequence in range(0, 10, 2):  # the first ones wait for the gateway's route
             line.send(self.write({self._led[0]: numbered(sequence)}))
             await asyncio.sleep(self.rng.choice((0, 0, 0.001)))
-        found = [offsets_of(await line.receive("five batches at once"))[0] for _ in range(5)]
-        expect("five batches at once", found, [0, 2, 4, 6, 8])
+        offsets = [offsets_of(await line.receive("five batches at once"))[0] for _ in range(5)]
+        expect("five batches at once", offsets, [0, 2, 4, 6, 8])
         write = partial(self._write, line)
         expect("a repeated batch", await write("a repeated batch", numbered(4)), 4)
         await write("a gap", numbered(12), ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER)
@@ -69,8 +69,8 @@ class Writes(Conversation):
         first, second = (
             batch(1, producer_id=producer, producer_epoch=0, base_sequence=at) for at in (0, 1)
         )
-        for one in (first[:-1] + b"\xff", second):
-            line.send(self.write({self._led[0]: one}))
+        for data in (first[:-1] + b"\xff", second):
+            line.send(self.write({self._led[0]: data}))
         await line.receive("a damaged batch", ErrorCode.CORRUPT_MESSAGE)
         expect("it is not overtaken", any(codes_in(await line.receive_any())), True)
         # The partition may have forgotten a producer, which goes on with its numbers.
@@ -85,8 +85,8 @@ class Writes(Conversation):
         await self._write(line, "no producer", batch(1, producer_epoch=0, base_sequence=0))
         line.send(self.write({first: batch(1)}, acks=0))
         several = self.write(dict.fromkeys([MISSING, *self._led], batch(1)), acks=1)
-        found = await line.ask("several", several, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
-        expect("several partitions", offsets_of(found), [-1, 15, *[0] * (len(self._led) - 1)])
+        response = await line.ask("several", several, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+        expect("several partitions", offsets_of(response), [-1, 15, *[0] * (len(self._led) - 1)])
 
 
 class Reads(Conversation):
@@ -97,8 +97,10 @@ class Reads(Conversation):
         self._line = line = await self.dial(self._host)
         self._stored: dict[int, bytes] = {}
         for times in TIMES:
-            found = await line.ask("a write", self.write(dict.fromkeys(self._led, batch(*times))))
-            self._stored[offsets_of(found)[0]] = batch(*times)
+            response = await line.ask(
+                "a write", self.write(dict.fromkeys(self._led, batch(*times)))
+            )
+            self._stored[offsets_of(response)[0]] = batch(*times)
         self._end = sum(map(len, TIMES))
         await self._within_limits()
         await self._by_time()
@@ -117,38 +119,38 @@ class Reads(Conversation):
     async def _fetch(self, offsets: dict[int, int], each: int, most: int) -> None:
         """each, most: the limits in bytes for a partition, and for all of them."""
         request = self.read(offsets, each, max_bytes=most, isolation_level=self.rng.randrange(2))
-        found = await self._line.ask("a fetch", request, version=self.rng.randint(5, 12))
-        answers, sent = partitions_of(found), 0
-        expect("partitions", [one.partition_index for one in answers], list(offsets))
-        for one in answers:
-            ends = (one.log_start_offset, one.last_stable_offset, one.high_watermark)
+        response = await self._line.ask("a fetch", request, version=self.rng.randint(5, 12))
+        answers, sent = partitions_of(response), 0
+        expect("partitions", [answer.partition_index for answer in answers], list(offsets))
+        for answer in answers:
+            ends = (answer.log_start_offset, answer.last_stable_offset, answer.high_watermark)
             expect("the ends in a fetch", ends, (0, self._end, self._end))
-            lengths = self._lengths(one, offsets[one.partition_index])
+            lengths = self._lengths(answer, offsets[answer.partition_index])
             expect("nobody gets a batch", not (sent or lengths), False)
             if sent or len(lengths) > 1:  # the very first batch may be larger
                 fits = not lengths or sum(lengths) <= min(each, most - sent)
                 expect(f"{lengths} after {sent} bytes fit {each} and {most}", fits, True)
             sent += sum(lengths)
 
-    def _lengths(self, found: records.PartitionData, offset: int) -> list[int]:
+    def _lengths(self, fetched: records.PartitionData, offset: int) -> list[int]:
         """The sizes of the batches, which are the stored ones from this offset on."""
-        batches, first = batches_of(found), max(at for at in self._stored if at <= offset)
+        batches, first = batches_of(fetched), max(at for at in self._stored if at <= offset)
         right = [at for at in self._stored if at >= first][: len(batches)]
         expect(f"the batches from offset {offset} on", list(batches), right)
-        for at, one in batches.items():
+        for at, data in batches.items():
             sent = self._stored[at]
-            expect("a batch", one[BATCH_UNCOVERED_BYTES:], sent[BATCH_UNCOVERED_BYTES:])
-        return [len(one) for one in batches.values()]
+            expect("a batch", data[BATCH_UNCOVERED_BYTES:], sent[BATCH_UNCOVERED_BYTES:])
+        return [len(data) for data in batches.values()]
 
     async def _by_time(self) -> None:
-        times = [time_ms for one in TIMES for time_ms in one]
+        times = [time_ms for batch_times in TIMES for time_ms in batch_times]
         right = {EARLIEST: 0, LATEST: self._end}
         for time_ms in (0, 30, 31, 41, 90, 91):
-            right[time_ms] = next((at for at, one in enumerate(times) if one >= time_ms), -1)
+            right[time_ms] = next((at for at, stamp in enumerate(times) if stamp >= time_ms), -1)
         if self.rng.random() < 0.5:  # it takes a hundred requests
             right[NEWEST_TIME] = times.index(max(times))
-        found = {at: await self.offset_at(self._line, self._led[0], at) for at in right}
-        expect("offsets by time", found, right)
+        offsets = {at: await self.offset_at(self._line, self._led[0], at) for at in right}
+        expect("offsets by time", offsets, right)
         rows = [records.OffsetForLeaderPartition(self._led[0], leader_epoch=1)]
         topics = [records.OffsetForLeaderTopic(self.name, rows)]
         ends = await self._line.ask("epochs", records.OffsetForLeaderEpochRequest(topics=topics))
@@ -165,8 +167,8 @@ class Reads(Conversation):
         other = await self.dial(self._host)
         await other.ask("a write", self.write({self._led[-1]: batch(1)}))
         began = now()
-        found = partitions_of(await line.receive("a fetch that waits"))[-1]
-        in_time("a write ends a wait", batches_of(found) and now() - began < WAIT_MS / 1_000)
+        fetched = partitions_of(await line.receive("a fetch that waits"))[-1]
+        in_time("a write ends a wait", batches_of(fetched) and now() - began < WAIT_MS / 1_000)
 
     async def _out_of_range(self) -> None:
         line, first, start = self._line, self._led[0], 5
@@ -179,7 +181,7 @@ class Reads(Conversation):
             request = self.read({first: offset})
             await line.ask(f"a fetch at {offset}", request, ErrorCode.OFFSET_OUT_OF_RANGE)
         request = self.read({MISSING: 0, first: start})
-        found = await line.ask("a fetch", request, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
-        expect("the start in a fetch", partitions_of(found)[1].log_start_offset, start)
+        response = await line.ask("a fetch", request, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+        expect("the start in a fetch", partitions_of(response)[1].log_start_offset, start)
         request = self.read({first: start}, session_id=1, session_epoch=1)
         await line.ask("a fetch in a session", request, ErrorCode.FETCH_SESSION_ID_NOT_FOUND)

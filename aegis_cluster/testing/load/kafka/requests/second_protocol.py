@@ -44,9 +44,11 @@ class SecondProtocol(Transactions):
         """End a transaction, and once more at any gateway. Returns the producer after that."""
         follower = producer._replace(epoch=producer.epoch + 1)
         for _ in range(2):
-            found = await self._line.insist(what, EndTxnRequest(*producer, commits))
+            response = await self._line.insist(what, EndTxnRequest(*producer, commits))
             expect(
-                f"the epoch after {what}", (found.producer_id, found.producer_epoch), follower[1:]
+                f"the epoch after {what}",
+                (response.producer_id, response.producer_epoch),
+                follower[1:],
             )
             self._line = await self.dial()
         return follower
@@ -76,7 +78,7 @@ class SecondProtocol(Transactions):
         expect("the stable end", await self._stable_end(), 2)
         third = await self._next("an abort", second, commits=False)
         await self._settled(5, 10)
-        aborted = [one.first_offset for one in (await self._read(0)).aborted_transactions]
+        aborted = [txn.first_offset for txn in (await self._read(0)).aborted_transactions]
         expect("aborted transactions", aborted, [2])
         return third
 

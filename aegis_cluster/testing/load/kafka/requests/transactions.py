@@ -35,8 +35,8 @@ class Producer(NamedTuple):
 
 async def begin(line: Line, name: str, timeout_ms: int = LONG_MS, **known: int) -> Producer:
     request = transactions.InitProducerIdRequest(name, timeout_ms, **known)
-    found = await line.ask("a producer", request)
-    return Producer(name, found.producer_id, found.producer_epoch)
+    response = await line.ask("a producer", request)
+    return Producer(name, response.producer_id, response.producer_epoch)
 
 
 class Transactions(Conversation):
@@ -65,8 +65,8 @@ class Transactions(Conversation):
 
     async def _write(self, what: str, producer: Producer, sequence: int, *codes: ErrorCode) -> None:
         own = {"producer_id": producer.id, "producer_epoch": producer.epoch}
-        one = batch(100, base_sequence=sequence, attributes=TRANSACTIONAL_BIT, **own)
-        request = self.write({self._partition: one}, transactional_id=self.name)
+        data = batch(100, base_sequence=sequence, attributes=TRANSACTIONAL_BIT, **own)
+        request = self.write({self._partition: data}, transactional_id=self.name)
         await self._leader.insist(what, request, *codes)
 
     async def _end(self, what: str, producer: Producer, *codes: ErrorCode, commits: bool) -> None:
@@ -82,8 +82,8 @@ class Transactions(Conversation):
         await ask("offsets in a transaction", request)
 
     async def _stable_end(self) -> int:
-        place = self._leader, self._partition, LATEST
-        return await self.offset_at(*place, isolation_level=READ_COMMITTED)
+        where = self._leader, self._partition, LATEST
+        return await self.offset_at(*where, isolation_level=READ_COMMITTED)
 
     async def _settled(self, end: int, offset: int) -> None:
         """Wait for the markers. end: of the partition. offset: the group's."""
@@ -118,8 +118,8 @@ class Transactions(Conversation):
         await self._open(producer, 0, 10)
         await ask("a pending offset", self.position(stable=True), ErrorCode.UNSTABLE_OFFSET_COMMIT)
         expect("a pending offset", (await self.committed(self._line)).committed_offset, -1)
-        found = await self._read(0)
-        seen = batches_of(found), found.last_stable_offset, found.high_watermark
+        fetched = await self._read(0)
+        seen = batches_of(fetched), fetched.last_stable_offset, fetched.high_watermark
         expect("an open transaction, read as committed", seen, ({}, 0, 1))
         expect("an open transaction", list(batches_of(await self._read(0, 0))), [0])
         expect("the stable end", await self._stable_end(), 0)
@@ -137,8 +137,8 @@ class Transactions(Conversation):
         await self._settled(2, -1)
         await self._write("a write after an abort", producer, 1, NOT_OPEN)
         aborted = [
-            (one.producer_id, one.first_offset)
-            for one in (await self._read(0)).aborted_transactions
+            (transaction.producer_id, transaction.first_offset)
+            for transaction in (await self._read(0)).aborted_transactions
         ]
         expect("aborted transactions", aborted, [(producer.id, 0)])
 
@@ -184,7 +184,7 @@ class Transactions(Conversation):
     async def _await_timeout(self) -> None:
         async def is_aborted() -> bool:
             request = transactions.DescribeTransactionsRequest([self.name])
-            (found,) = (await self._line.ask("a description", request)).transaction_states
-            return found.transaction_state != "Ongoing"
+            (described,) = (await self._line.ask("a description", request)).transaction_states
+            return described.transaction_state != "Ongoing"
 
         await self.eventually("a transaction times out", is_aborted)
