@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Final, Literal, Pa
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.earlier_calls import EarlierCalls
 from aegis_cluster.basics.options import given, refusal
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.home_loop import HomeLoop
 from aegis_cluster.client.session import CALLER, IS_FAILING, LEAVE_S, Session, leaving_s
 from aegis_cluster.client.topics import (
@@ -808,7 +809,8 @@ async def _each(ends: Iterable[Coroutine[Any, Any, None]]) -> None:
     context = copy_context()
     context.run(CALLER.set, CALLER.get(None) or asyncio.current_task())
     context.run(IS_FAILING.set, IS_FAILING.get() or sys.exception() is not None)
-    tasks = [asyncio.create_task(end, context=context) for end in ends]
+    owner = Tasks()
+    tasks = [owner.start_awaited(end, context=context) for end in ends]
     for failure in await asyncio.gather(*tasks, return_exceptions=True):
         if failure is not None:
             raise failure

@@ -113,7 +113,7 @@ SUBSCRIPTION_REPORT_OFFSETS_MAX: Final = 4_096
 SUBSCRIPTION_CONSUMERS_MAX: Final = 1_000
 SUBSCRIPTION_SESSIONS_KEPT: Final = 1_000
 """Consumers whose last settling request is remembered, so that a retry is recognised."""
-SUBSCRIPTION_BURIALS_MAX: Final = 500
+SUBSCRIPTION_DEAD_LETTERS_MAX: Final = 500
 """Dead letters that are written in one transaction."""
 
 # Received bytes that ZeroMQ may hold before the program takes them

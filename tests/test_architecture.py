@@ -68,7 +68,7 @@ CORES = (
     "broker/groups/handover.py",
     "broker/groups/rosters.py",
     "broker/subscriptions/dispatcher.py",
-    "broker/subscriptions/lanes.py",
+    "broker/subscriptions/queues.py",
     "broker/subscriptions/ranges.py",
     "node/supervision.py",
     "node/view/frames.py",
@@ -102,7 +102,7 @@ CORES = (
     "http/schemas/json_*.py",
     "http/schemas/model.py",
     "http/schemas/proto_*.py",
-    "http/schemas/questions.py",
+    "http/schemas/jobs.py",
     "http/schemas/records.py",
     "http/schemas/registry.py",
 )

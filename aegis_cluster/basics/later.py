@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def later(package: str, homes: Mapping[str, str]) -> tuple[list[str], Callable[[str], Any]]:
-    """Return the `__all__` and the `__getattr__` of a package. places: by module, the names that
+    """Return the `__all__` and the `__getattr__` of a package. homes: by module, the names that
     programs import from the package."""
     modules = {name: module for module, names in homes.items() for name in names.split()}
 

@@ -44,9 +44,22 @@ def _without_executor(work: Callable[[], T]) -> asyncio.Future[T]:
 
 
 async def in_thread(work: Callable[[], object]) -> None:
-    """Call a blocking function in another thread, and wait for its end, even if the caller is
-    cancelled."""
+    """Call a blocking function in another thread. It is called even if the caller is cancelled."""
     await asyncio.shield(started_in_thread(work))
+
+
+async def in_thread_to_end(work: Callable[[], T]) -> T:
+    """Like `in_thread`, but a caller that is cancelled still waits for the end, so that it may then
+    close what the function uses."""
+    doing = started_in_thread(work)
+    try:
+        return await asyncio.shield(doing)
+    finally:
+        while not doing.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait({doing})
+        if not doing.cancelled():
+            doing.exception()  # marks it as seen, if this was cancelled
 
 
 class _Loop(asyncio.SelectorEventLoop):

@@ -30,13 +30,13 @@ if TYPE_CHECKING:
 
 SCALE: Final = 10
 CLIENTS: Final = 4
-TURNS: Final = 10
+ROUNDS: Final = 10
 PER_TRANSACTION: Final = 4
 """The number of rows that a TPC-B transaction changes."""
 
 
 async def cost(stage: Stage, seconds: float) -> Sample:
-    """Measure all turns; the figures are their medians."""
+    """Measure all rounds; the figures are their medians."""
     async with database_of(stage) as database:
         server, opened = database.server, database.connector
         await asyncio.to_thread(_fill, server)
@@ -50,9 +50,9 @@ async def cost(stage: Stage, seconds: float) -> Sample:
             return _server_cpu_s(server) + stage.nodes_cpu_s() + time.process_time()
 
         with Clock(stage) as clock:
-            for turn in range(TURNS):
+            for number in range(ROUNDS):
                 alone, captured = 0, 0
-                for is_captured in (turn % 2 == 1, turn % 2 == 0):
+                for is_captured in (number % 2 == 1, number % 2 == 0):
                     if is_captured:
                         async with opened() as cdc:
                             before_s = spent_s()

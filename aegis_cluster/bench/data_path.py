@@ -46,7 +46,7 @@ MANY_PARTITIONS: Final = 300
 WINDOW: Final = 16
 """Concurrent batches when they go round-robin over partitions."""
 CHECK_SECONDS: Final = 120.0
-TURN_SECONDS: Final = 1.0
+ROUND_SECONDS: Final = 1.0
 
 EARLIEST: Final = SubscribeConfig(start=Offset.EARLIEST)
 
@@ -111,14 +111,16 @@ async def publish_many(stage: Stage, seconds: float) -> Sample:
 async def publish_large(stage: Stage, seconds: float) -> Sample:
     """Publish in turns with bare writers, because a disk's rate changes from second to second."""
     values = values_of(LARGE, 4_000)
-    turns = math.ceil(seconds / TURN_SECONDS)
+    rounds = math.ceil(seconds / ROUND_SECONDS)
     clock, count, disk = Clock(stage), 0, []
     async with stage.topic() as topic:
         await stage.engine.publish_many(topic, values)
-        for _ in range(turns):
-            disk.append(await asyncio.to_thread(disk_per_replica, stage.directory, seconds / turns))
+        for _ in range(rounds):
+            disk.append(
+                await asyncio.to_thread(disk_per_replica, stage.directory, seconds / rounds)
+            )
             with clock:
-                count += await _publish_for(stage, topic, values, seconds / turns)
+                count += await _publish_for(stage, topic, values, seconds / rounds)
         await check_count(stage, topic, count + len(values))
     sample = sample_of(clock, count, _rates(count / clock.seconds, LARGE))
     return replace(sample, limits={PER_REPLICA: statistics.mean(disk)})

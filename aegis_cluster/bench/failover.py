@@ -30,7 +30,7 @@ WHOLE_S: Final = 60.0
 WRITES_AFTER: Final = 20
 """A trial ends after this number of acknowledged writes."""
 _POLL_S: Final = 0.02
-_ASK_S: Final = 5.0
+_STATUS_TIMEOUT_S: Final = 5.0
 
 
 async def kill_leader(stage: Stage, trials: int = 20) -> list[float]:
@@ -136,7 +136,9 @@ async def leaders_when_in_sync(stage: Stage, topic: str) -> dict[int, str]:
     async with asyncio.timeout(WHOLE_S):
         while True:
             with contextlib.suppress(AegisError):
-                view = await asyncio.to_thread(stage.probe, bootstrap_of(stage.nodes), _ASK_S)
+                view = await asyncio.to_thread(
+                    stage.probe, bootstrap_of(stage.nodes), _STATUS_TIMEOUT_S
+                )
                 leaders = _leaders_when_whole(view, topic)
                 if leaders:
                     return leaders

@@ -150,10 +150,10 @@ def figures_of(
 ) -> list[Figure]:
     """One figure for each goal of the scenario."""
     client, nodes = zip(*(sample.cpu_us for sample in samples), strict=True)
-    in_turns = _medians([sample.limits for sample in samples])
-    limits = limits | in_turns
+    alongside = _medians([sample.limits for sample in samples])
+    limits = limits | alongside
     extra = _medians([sample.extra for sample in samples])
-    extra |= {f"{name} in turns, {durability}": value for name, value in in_turns.items()}
+    extra |= {f"{name} in turns, {durability}": value for name, value in alongside.items()}
     figures = []
     for goal in scenario.goals[durability]:
         values = [sample.figures[goal.unit] for sample in samples]

@@ -13,7 +13,7 @@ import itertools
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.bench.data_path import SMALL, sample_of, values_of
 from aegis_cluster.bench.figures import (
     PAUSE_S,
@@ -182,11 +182,12 @@ async def _acknowledged(stage: Stage, config: PersistentConfig) -> Sample:
 
 async def _take_all(subscription: PersistentSubscription) -> None:
     left = MESSAGES
+    tasks = Tasks()
     acks: set[asyncio.Task[None]] = set()
     while left:
         messages = await subscription.poll(POLL, WAIT_S)
         left -= len(messages)
-        acks.add(asyncio.create_task(subscription.ack(messages)))
+        acks.add(tasks.start_awaited(subscription.ack(messages)))
         if len(acks) >= ACKS_AT_ONCE or not left:
             when = asyncio.FIRST_COMPLETED if left else asyncio.ALL_COMPLETED
             done, acks = await asyncio.wait(acks, return_when=when)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber
 
 PER_COMMIT: Final = 1_000
-TURNS: Final = 3
+ROUNDS: Final = 3
 RECORDS: Final = 400_000
 SOURCE: Final = "bench-pipeline"
 
@@ -47,9 +47,9 @@ async def exactly_once(stage: Stage, seconds: float) -> Sample:
     count = 0
     async with stage.topic() as topic:
         with Clock(stage) as clock:
-            for _ in range(TURNS):
+            for _ in range(ROUNDS):
                 for mode, measured in rates.items():
-                    handled, took = await _pipeline(stage, topic, mode, seconds / TURNS / 2)
+                    handled, took = await _pipeline(stage, topic, mode, seconds / ROUNDS / 2)
                     measured.append(handled / took)
                     count += handled
     plain, once = (max(measured) for measured in rates.values())
@@ -68,9 +68,9 @@ async def _pipeline(
         delivery_mode=mode,
         max_poll_records=PER_COMMIT,
     )
-    turn = _in_transactions if mode is DeliveryMode.EXACTLY_ONCE else _plainly
+    pipeline = _in_transactions if mode is DeliveryMode.EXACTLY_ONCE else _plainly
     async with stage.engine.subscribe(SOURCE, config) as subscriber:
-        steps = turn(stage, subscriber, topic, f"bench-pipeline-{number}")
+        steps = pipeline(stage, subscriber, topic, f"bench-pipeline-{number}")
         await anext(steps)  # the first step includes the set-up
         handled, begin = 0, time.perf_counter()
         while time.perf_counter() - begin < seconds and handled < RECORDS // 2:

@@ -7,10 +7,12 @@ import contextlib
 import itertools
 import time
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import psutil
 
+from aegis_cluster.basics.loop_thread import in_thread_to_end
 from aegis_cluster.client.connection.status import shard_status
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.engine import StreamingEngine
@@ -123,13 +125,11 @@ async def running_stage(
         text = node.file.read_text(encoding="utf-8")
         changed = text.replace('durability = "fsync"', f'durability = "{durability}"')
         node.file.write_text(changed, encoding="utf-8")
-    starting = asyncio.create_task(asyncio.to_thread(cluster.up, wanted))
     try:
-        nodes = await asyncio.shield(starting)
+        nodes = await in_thread_to_end(partial(cluster.up, wanted))
         async with StreamingEngine.connect(bootstrap_of(nodes)) as engine:
             yield Stage(engine, cluster, nodes, durability, partitions, directory, probe)
     finally:
-        await asyncio.wait([starting])  # a cancelled task does not stop its thread
         with contextlib.suppress(ConfigError):
             await asyncio.to_thread(cluster.down)
 

@@ -121,9 +121,10 @@ def run_until_sigterm(work: Coroutine[None, None, Result]) -> Result:
     """Let SIGTERM end it like Ctrl-C, so that the nodes are stopped."""
 
     async def run_it() -> Result:
-        task = asyncio.ensure_future(work)
+        task = asyncio.current_task()
+        assert task is not None
         system.on_signal(asyncio.get_running_loop(), signal.SIGTERM, task.cancel)
-        return await task
+        return await work
 
     try:
         return asyncio.run(run_it())

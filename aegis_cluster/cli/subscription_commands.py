@@ -217,7 +217,7 @@ async def delete(engine: StreamingEngine, topic: str, name: str) -> Found:
 
 def _show(state: SubscriptionDescription) -> None:
     config = state.config
-    turn = (
+    sharing = (
         "All messages of a key go to one consumer"
         if config.strategy == "pinned"
         else "Consumers get messages in turn"
@@ -240,7 +240,7 @@ def _show(state: SubscriptionDescription) -> None:
     some = "".join(f"; {count:,} {are(count)} {where}" for count, where in counts if count)
     say(
         f"{state.name} of {state.topic}, coordinator {state.coordinator}",
-        f"{turn}{order}.",
+        f"{sharing}{order}.",
         again,
         f"{counted(lag, 'message')} {are(lag)} not done{some}.",
     )

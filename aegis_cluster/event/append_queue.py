@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.tasks import Alarm, Tasks
 from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.errors import AegisError, NotLeader, OutcomeUnknown, PeerViolation, Unavailable
 from aegis_cluster.limits import KIB, MIB, REQUEST_PARTS_MAX
@@ -82,15 +83,13 @@ class _Request:
 
 @dataclass(slots=True, eq=False)
 class _Shard:
+    alarm: Alarm
     waiting: list[Item] = field(default_factory=list)
     in_flight: list[_Request] = field(default_factory=list)
     is_due: bool = False
     """Whether `_flush` runs in this turn of the event loop."""
     is_connecting: bool = False
     """Whether a request waits for the connection. Later ones must not overtake it."""
-    alarm: asyncio.TimerHandle | None = None
-    alarm_at: float = math.inf
-    """No append has an earlier deadline. One timer for all costs less than one for each."""
 
 
 class AppendQueue:
@@ -98,8 +97,8 @@ class AppendQueue:
 
     def __init__(self, cluster: ClusterClient) -> None:
         self._cluster = cluster
-        self._shards: defaultdict[ShardAddress, _Shard] = defaultdict(_Shard)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._shards: dict[ShardAddress, _Shard] = {}
+        self._tasks = Tasks()
 
     def submit(
         self,
@@ -113,27 +112,19 @@ class AppendQueue:
         raises the leader's refusal, `Unavailable` if nothing was sent, and `OutcomeUnknown`."""
         names = tuple([stream.stream for stream in append.streams])
         is_alone = len(names) > 1 or isinstance(records, bytes)
-        future: asyncio.Future[Appended] = asyncio.get_running_loop().create_future()
-        shard = self._shards[address]
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[Appended] = loop.create_future()
+        shard = self._shards.get(address)
+        if shard is None:
+            shard = self._shards[address] = _Shard(Alarm(loop, partial(self._expire, address)))
         shard.waiting.append(Item(append, records, deadline, future, names, is_alone, size))
-        if not shard.is_due:
-            self._wake(address)
-        if deadline < shard.alarm_at:
-            self._set_alarm(address, deadline)
+        self._wake(address)
+        shard.alarm.ring_by(deadline)
         return future
 
-    def _set_alarm(self, address: ShardAddress, at: float) -> None:
-        shard = self._shards[address]
-        if shard.alarm is not None:
-            shard.alarm.cancel()
-        shard.alarm, shard.alarm_at = None, at
-        if at != math.inf:
-            shard.alarm = asyncio.get_running_loop().call_at(at, self._expire, address)
-
-    def _expire(self, address: ShardAddress) -> None:
+    def _expire(self, address: ShardAddress, now: float) -> None:
         """Give up the appends whose deadlines have passed."""
         shard, earliest = self._shards[address], math.inf
-        now = max(self._cluster.now(), shard.alarm_at)  # a timer may be a little early
         sent = [item for request in shard.in_flight for group in request.groups for item in group]
         for item in sent + shard.waiting:
             if item.future.done():
@@ -144,7 +135,7 @@ class AppendQueue:
                 _fail([item], OutcomeUnknown(f"No answer came from {address.endpoint} in time."))
             else:
                 _fail([item], Unavailable(f"Nothing answers at {address.endpoint}."))
-        self._set_alarm(address, earliest)
+        shard.alarm.ring_by(earliest)
         self._wake(address)  # a request may be over now
 
     def _wake(self, address: ShardAddress) -> None:
@@ -191,9 +182,7 @@ class AppendQueue:
                 shard.is_connecting = False
             self._wake(address)
 
-        task = asyncio.get_running_loop().create_task(wait())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(wait())
 
     def _send(self, link: Link, address: ShardAddress, request: _Request) -> None:
         """Send the appends that still have a waiting caller. Raises `Unavailable` if nothing was
@@ -321,18 +310,11 @@ def _settle(group: list[Item], appended: Appended) -> None:
     for index, item in enumerate(group):
         if item.future.done():
             continue
+        own = appended
         if len(group) > 1:
-            some = slice(index, index + 1)
-            own = Appended(
-                appended.code,
-                appended.offsets[some],
-                appended.time_ms,
-                appended.versions[some],
-                appended.known,
-            )
-            item.future.set_result(own)
-        else:
-            item.future.set_result(appended)
+            offsets, versions = own.offsets[index : index + 1], own.versions[index : index + 1]
+            own = Appended(own.code, offsets, own.time_ms, versions, own.known)
+        item.future.set_result(own)
 
 
 def _fail(group: list[Item], error: AegisError) -> None:

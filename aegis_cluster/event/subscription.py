@@ -17,6 +17,7 @@ from operator import length_hint
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.connection.failures import outlast
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
@@ -139,6 +140,7 @@ class EventSubscription:
         self._fetcher: Fetcher | None = None
         self._pieces: AsyncGenerator[_Piece] | None = None
         self._coming: asyncio.Future[_Piece | None] | None = None
+        self._tasks = Tasks()
         """The next piece, which is being read. It stays here if the caller stops waiting."""
         self._ready: Iterator[Event] = iter(())
         self._partition = 0
@@ -223,7 +225,7 @@ class EventSubscription:
             self._store.engine.session.users.add(self)  # from here on the engine closes it
             self._pieces = self._read()
         if self._coming is None:
-            self._coming = asyncio.ensure_future(anext(self._pieces, None))
+            self._coming = self._tasks.start_awaited(self._next_piece(self._pieces))
         left = None if until is None else max(0.0, until - asyncio.get_running_loop().time())
         done, _ = await asyncio.wait({self._coming}, timeout=left)
         if not done or self._closed:
@@ -244,6 +246,10 @@ class EventSubscription:
             return False
         self._ahead.append(piece)
         return True
+
+    @staticmethod
+    async def _next_piece(pieces: AsyncGenerator[_Piece, None]) -> _Piece | None:
+        return await anext(pieces, None)
 
     def _all_handed_out(self) -> None:
         if self._end is not None:
@@ -266,8 +272,7 @@ class EventSubscription:
         if self._fetcher is not None:
             await self._fetcher.close()
         if self._coming is not None:
-            self._coming.cancel()
-            await asyncio.wait({self._coming})
+            await self._tasks.close()
         elif self._pieces is not None:
             await self._pieces.aclose()
 

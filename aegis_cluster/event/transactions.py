@@ -18,6 +18,7 @@ import uuid
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.basics.waiting import held
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import (
@@ -88,11 +89,11 @@ class EventTransactions:
         self._topic = topic
         self._link = link
         self._idle: list[_Writer] = []
-        self._turns = asyncio.Semaphore(WRITERS_MAX)
-        self._aborts: set[asyncio.Task[None]] = set()
+        self._free_writers = asyncio.Semaphore(WRITERS_MAX)
+        self._aborts = Tasks()
 
     async def append(self, parts: Mapping[int, Part], deadline: float) -> dict[int, Written]:
-        """Append all parts or none. Returns their places by partition.
+        """Append all parts or none. Returns their versions and offsets by partition.
 
         Raises the errors of an append to one partition (`WrongExpectedVersion`, `StreamDeleted`, …)
         and `RequestTimeout`, after which nothing is appended; and `OutcomeUnknown`.
@@ -101,7 +102,7 @@ class EventTransactions:
             f"{WRITERS_MAX} other appends over several partitions were under way until the"
             " deadline; nothing is appended."
         )
-        async with held(self._turns, deadline, late):
+        async with held(self._free_writers, deadline, late):
             while True:
                 writer = self._idle.pop() if self._idle else _new_writer()
                 try:
@@ -207,9 +208,7 @@ class EventTransactions:
     async def _give_up(self, writer: _Writer, identity: Identity) -> None:
         """Abort, so that nobody waits for the timeout. Nothing is appended even if this fails."""
         writer.aborting = True
-        abort = asyncio.get_running_loop().create_task(self._abort(writer, identity))
-        self._aborts.add(abort)
-        abort.add_done_callback(self._aborts.discard)
+        abort = self._aborts.start(self._abort(writer, identity))
         await asyncio.wait({abort}, timeout=ABORT_WAIT_S)
 
     async def _abort(self, writer: _Writer, identity: Identity) -> None:

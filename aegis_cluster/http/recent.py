@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
+from aegis_cluster.basics.tasks import Tasks
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
@@ -30,12 +32,13 @@ class Recent(Generic[T]):
         self._share = share
         self._search: asyncio.Task[T] | None = None
         self._old_at = 0.0
+        self._tasks = Tasks()
 
     async def get(self) -> T:
         """The value. Raises the errors of `find`."""
         now = asyncio.get_running_loop().time()
         if self._search is None or (self._search.done() and now >= self._old_at):
-            self._search = asyncio.create_task(self._run(now))
+            self._search = self._tasks.start_awaited(self._run(now))
         # The search goes on if this request is cancelled, because others may wait for it.
         return await asyncio.shield(self._search)
 

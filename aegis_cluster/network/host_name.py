@@ -30,7 +30,7 @@ class HostName:
         self._on_found = on_found
         self._endpoints: list[str] = []
         """Endpoints with IP addresses, those of IPv4 first."""
-        self._turn = 0
+        self._attempts = 0
         self._looking = False
         host = host_of(endpoint)
         self.is_name = host is not None and not _is_number(host)
@@ -43,7 +43,7 @@ class HostName:
     def endpoint(self) -> str | None:
         """The endpoint with an IP address, for libzmq; None while it is not known."""
         endpoints = self._endpoints
-        return endpoints[self._turn % len(endpoints)] if endpoints else None
+        return endpoints[self._attempts % len(endpoints)] if endpoints else None
 
     def look_up(self) -> None:
         """Start a look-up. The last result stays valid until there is a new one."""
@@ -53,7 +53,7 @@ class HostName:
 
     def try_next(self) -> None:
         """Use the next one of several addresses, because the present one does not answer."""
-        self._turn += 1
+        self._attempts += 1
 
     def _ask(self) -> None:
         host, _, port = self._endpoint.removeprefix("tcp://").rpartition(":")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
+from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.config import host_of, is_loopback
 from aegis_cluster.security.keys import new_pair
 
@@ -27,9 +28,8 @@ FAILED_EVENTS: Final = (
 )
 UNREACHABLE: Final = int(zmq.EVENT_CONNECT_RETRIED)
 """Nothing answers at the address."""
-AGAIN_S: Final = 0.05
-AGAIN_S_MAX: Final = 0.5
-"""The first and the longest pause before the next attempt at such an address."""
+BACKOFF: Final = Backoff(0.05, 0.5)
+"""The pauses between attempts at such an address."""
 NEXT_KEY_S: Final = 0.01
 REST_S: Final = 0.5
 """Seconds before the next attempt at an address where no trusted key fits, or that refuses our
@@ -67,6 +67,7 @@ class Handshakes:
         self._endpoint = endpoint
         self._keys = keys
         self._who = who
+        self._pauses = Pauses(BACKOFF)
         self._next = 0
         self._failures = 0
 
@@ -82,13 +83,14 @@ class Handshakes:
         """Note that a handshake has succeeded."""
         self.trouble = None
         self.rest_s = 0.0
+        self._pauses.reset()
         self._failures = 0
 
     def failed(self, event: int) -> None:
         """Note that an attempt has failed: set the reason, and choose the next key. event:
         `UNREACHABLE`, or the event of ZeroMQ's monitor."""
         if event == UNREACHABLE:
-            self.rest_s = min(max(AGAIN_S, 2 * self.rest_s), AGAIN_S_MAX)
+            self.rest_s = self._pauses.next_s()
             return
         self._failures += 1
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self._keys is not None:

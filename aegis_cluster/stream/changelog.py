@@ -12,11 +12,12 @@ task can move without a long restore.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, NamedTuple
 
+from aegis_cluster.basics.loop_thread import in_thread_to_end
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
@@ -72,6 +73,7 @@ async def restore(
         store.commit(known_ms=now)
         return
     fetcher = Fetcher(cluster, required=[changelog.topic])
+    tasks = Tasks()
     rows: dict[bytes, bytes | None] = {}
     loading: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     loading.set_result(None)
@@ -86,28 +88,14 @@ async def restore(
             if len(rows) >= STREAM_RESTORE_ROWS:
                 await loading  # one part is written while the next one is read
                 position = fetcher.positions[changelog]
-                loading = asyncio.ensure_future(_aside(partial(store.load, rows, position)))
+                loading = tasks.start_awaited(in_thread_to_end(partial(store.load, rows, position)))
                 rows = {}
     finally:
         await asyncio.gather(loading, return_exceptions=True)
         await fetcher.close()
     await loading
-    await _aside(partial(store.load, rows, end, now))
+    await in_thread_to_end(partial(store.load, rows, end, now))
     on_progress(Progress(end - begin, end - begin))
-
-
-async def _aside(work: Callable[[], None]) -> None:
-    """Run a function in a thread, and wait for its end even if cancelled, since the caller closes
-    the file next."""
-    doing = asyncio.ensure_future(asyncio.to_thread(work))
-    try:
-        await asyncio.shield(doing)
-    finally:
-        while not doing.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait({doing})
-        if not doing.cancelled():
-            doing.exception()  # marks it as seen, if this was cancelled
 
 
 def copied_here(

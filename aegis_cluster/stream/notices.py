@@ -84,7 +84,7 @@ class Notices:
 
     def tell_of_waits(self, awaited: Mapping[str, tuple[str, int]], now: float) -> None:
         """Warn of writers that have held a join up for a minute. awaited: by task, the slowest
-        writer and its turn."""
+        writer and its rank."""
         self._awaited = {wait: self._awaited.get(wait, now) for wait in awaited.items()}
         long = [wait for wait, since in self._awaited.items() if now - since >= WARN_EVERY_S]
         if long:

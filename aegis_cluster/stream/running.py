@@ -13,7 +13,7 @@ from aegis_cluster.stream.layout import laid_out
 from aegis_cluster.stream.pool import check_program
 from aegis_cluster.stream.sqlite_store import StateFolder
 from aegis_cluster.stream.state import key_order
-from aegis_cluster.stream.state_queries import Question
+from aegis_cluster.stream.state_queries import Query
 from aegis_cluster.stream.worker import Worker
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class Running(Worker):
         answer; once the processor has stopped, the error that stopped it, or `Misuse`.
         """
         results: dict[str, Any] = {}
-        for part in await self._ask(Question("key", [key], step), timeout):
+        for part in await self._ask(Query("key", [key], step), timeout):
             results |= part
         return results
 
@@ -63,7 +63,7 @@ class Running(Worker):
         `high`, both included, in order, by step. None: no limit. This call reads every key.
         Otherwise it works as `query`."""
         entries: dict[str, list[Any]] = {}
-        for part in await self._ask(Question("range", [low, high], step), timeout):
+        for part in await self._ask(Query("range", [low, high], step), timeout):
             for name, rows in part.items():
                 entries.setdefault(name, []).extend(rows)
         return {

@@ -7,23 +7,21 @@ partitions wait a little longer, and so do the joins that wait for them.
 from __future__ import annotations
 
 import asyncio
-import logging
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from aegis_cluster.client.message import Message, Offset
-from aegis_cluster.client.read.subscribe_config import SubscribeConfig
-from aegis_cluster.errors import AegisError
+from aegis_cluster.client.message import Message
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.event_time import TIME_MS_MAX
+from aegis_cluster.stream.listening import listen
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
-    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster import StreamingEngine, Subscriber
 
 Source = TypeVar("Source")
 
-LOG = logging.getLogger(__name__)
 TELL_S: Final = 1.0
 FRESH_S: Final = 5.0
 """The age in seconds above which information is ignored."""
@@ -59,27 +57,20 @@ class Board:
     async def share(self, mine: Callable[[], Mapping[TopicPartition, Standing]]) -> None:
         """Exchange standings until cancelled. mine: returns the current standings of this worker;
         if there are none and no record waits, nothing is sent."""
-        while True:
-            try:
-                await self._share(mine)
-            except AegisError:
-                pass  # the next round retries
-            except Exception as error:  # noqa: BLE001 - anybody may write to the topic
-                LOG.warning("A message in %s is ignored: %r", self._topic, error)
-            await asyncio.sleep(TELL_S)
+        await listen(self._engine, self._topic, partial(self._share, mine))
 
-    async def _share(self, mine: Callable[[], Mapping[TopicPartition, Standing]]) -> None:
-        config = SubscribeConfig(start=Offset.LATEST)
-        async with self._engine.subscribe(self._topic, config) as subscriber:
-            while True:
-                standings = [[*partition, *standing] for partition, standing in mine().items()]
-                wanted = self._wanted_here()
-                if standings or wanted:
-                    news = {"worker": self._name, "standings": standings, "wanted": wanted}
-                    await self._engine.publish(self._topic, Message(payload=news))
-                for message in await subscriber.poll(timeout=TELL_S):
-                    self._hear(message.payload)
-                await asyncio.sleep(TELL_S / 4)
+    async def _share(
+        self, mine: Callable[[], Mapping[TopicPartition, Standing]], subscriber: Subscriber
+    ) -> None:
+        while True:
+            standings = [[*partition, *standing] for partition, standing in mine().items()]
+            wanted = self._wanted_here()
+            if standings or wanted:
+                news = {"worker": self._name, "standings": standings, "wanted": wanted}
+                await self._engine.publish(self._topic, Message(payload=news))
+            for message in await subscriber.poll(timeout=TELL_S):
+                self._hear(message.payload)
+            await asyncio.sleep(TELL_S / 4)
 
     def _hear(self, news: Any) -> None:
         if news["worker"] == self._name:

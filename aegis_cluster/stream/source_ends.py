@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.ids import TopicPartition
 
-ASK_S: Final = 2.0
+OFFSETS_TIMEOUT_S: Final = 2.0
 """The timeout for asking the leaders, and the pause after a failure. Nothing is processed while
 they are asked."""
 
@@ -50,9 +50,11 @@ class SourceEnds:
         if not partitions or self._cluster.now() < self._ask_at:
             return
         try:
-            offsets = await offsets_of(self._cluster, partitions, self._cluster.deadline(ASK_S))
+            offsets = await offsets_of(
+                self._cluster, partitions, self._cluster.deadline(OFFSETS_TIMEOUT_S)
+            )
         except AegisError:  # the joins wait meanwhile
-            self._ask_at = self._cluster.now() + ASK_S
+            self._ask_at = self._cluster.now() + OFFSETS_TIMEOUT_S
             return
         # Committed rows may lie behind an open transaction, so its end is waited for.
         self._ends |= {

@@ -1,6 +1,6 @@
 """Queries the state that other processes hold, through a topic.
 
-A worker publishes a question. Every other worker answers with its tasks' names and their state. The
+A worker publishes a query. Every other worker answers with its tasks' names and their state. The
 answer is complete when all tasks have answered. Messages in the topic are not needed later.
 """
 
@@ -13,24 +13,25 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.waiting import is_set_within
-from aegis_cluster.client.message import Message, Offset
-from aegis_cluster.client.read.subscribe_config import SubscribeConfig
-from aegis_cluster.errors import AegisError, Misuse, RequestTimeout
+from aegis_cluster.client.message import Message
+from aegis_cluster.errors import RequestTimeout
 from aegis_cluster.limits import KIB
+from aegis_cluster.stream.listening import listen
 from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster import StreamingEngine, Subscriber
 
 LOG = logging.getLogger(__name__)
-RETRY_S: Final = 0.5
+REPEAT_S: Final = 0.5
+"""A query is published again after this time without a part of an answer."""
 PIECE_BYTES: Final = 512 * KIB
 """The largest part of an answer in one message, in bytes."""
 
 
-class Question(NamedTuple):
+class Query(NamedTuple):
     """A query of state. kind: `"key"` or `"range"`. arguments: the key, or low and high. step:
     None: all steps."""
 
@@ -40,7 +41,7 @@ class Question(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """The answer of one worker. tasks: the names of its tasks. found: their state by step."""
+    """The answer of one worker. tasks: the names of its tasks. results: their state by step."""
 
     tasks: list[str]
     results: dict[str, Any]
@@ -56,16 +57,16 @@ class _Piece(NamedTuple):
 
 
 class Desk:
-    """Asks other workers for state, and answers their questions."""
+    """Asks other workers for state, and answers their queries."""
 
     def __init__(
         self,
         engine: StreamingEngine,
         topic: str,
         name: str,
-        answer: Callable[[Question], Answer],
+        answer: Callable[[Query], Answer],
     ) -> None:
-        """name: this worker's name. answer: answers a question from the tasks of this worker."""
+        """name: this worker's name. answer: answers a query from the tasks of this worker."""
         self._engine = engine
         self._topic = topic
         self._name = name
@@ -74,11 +75,11 @@ class Desk:
         self.listens = asyncio.Event()
         """Set while answers can be received."""
 
-    async def ask(self, question: Question, tasks: Collection[str], timeout_s: float) -> list[Any]:
+    async def ask(self, query: Query, tasks: Collection[str], timeout_s: float) -> list[Any]:
         """Return the answers of all workers. tasks: the names of the tasks that have to answer.
         Raises `RequestTimeout`, which names the tasks that did not."""
         number = uuid.uuid4().hex
-        message = Message(payload=pack(["?", number, self._name, list(question)]))
+        message = Message(payload=pack(["?", number, self._name, list(query)]))
         queue = self._open[number] = asyncio.Queue()
         pieces: dict[str, list[bytes]] = {}
         theirs: list[Answer] = []
@@ -87,11 +88,11 @@ class Desk:
             async with asyncio.timeout(timeout_s):
                 while True:
                     # This is repeated, because tasks may be moving between workers.
-                    mine = self._answer(question)
+                    mine = self._answer(query)
                     missing = set(tasks).difference(mine.tasks, *(other.tasks for other in theirs))
                     if not missing:
                         return [mine.results, *(answer.results for answer in theirs)]
-                    if await is_set_within(self.listens, RETRY_S):
+                    if await is_set_within(self.listens, REPEAT_S):
                         await self._engine.publish(self._topic, message)
                         theirs += await _heard(queue, pieces, missing)
         except TimeoutError:
@@ -102,36 +103,27 @@ class Desk:
             del self._open[number]
 
     async def serve(self) -> None:
-        """Answer questions until cancelled."""
-        while True:
-            try:
-                await self._serve()
-            except Misuse:
-                return  # the engine is closed
-            except AegisError:
-                pass
-            except Exception as error:  # noqa: BLE001 - anybody may write to the topic
-                LOG.warning("A message in %s is ignored: %r", self._topic, error)
-            self.listens.clear()
-            await asyncio.sleep(RETRY_S)
+        """Answer queries until cancelled."""
+        await listen(self._engine, self._topic, self._serve)
 
-    async def _serve(self) -> None:
-        config = SubscribeConfig(start=Offset.LATEST)
-        async with self._engine.subscribe(self._topic, config) as subscriber:
-            self.listens.set()
+    async def _serve(self, subscriber: Subscriber) -> None:
+        self.listens.set()
+        try:
             async for message in subscriber:
                 kind, number, who, content = unpack(message.payload)
                 if kind == "?" and who != self._name:
-                    await self._reply(number, Question(*content))
+                    await self._reply(number, Query(*content))
                 elif kind == "!" and number in self._open:
                     self._open[number].put_nowait(_Piece(who, *content))
+        finally:
+            self.listens.clear()
 
-    async def _reply(self, number: str, question: Question) -> None:
+    async def _reply(self, number: str, query: Query) -> None:
         try:
-            answer = self._answer(question)
+            answer = self._answer(query)
             reply = pack(list(answer))
         except Exception as error:  # noqa: BLE001 - aggregates are the user's, who may ask again
-            LOG.warning("A question about %s is not answered: %r", question.arguments, error)
+            LOG.warning("A query about %s is not answered: %r", query.arguments, error)
             return
         if not answer.tasks:
             return
@@ -151,7 +143,7 @@ async def _heard(
     left = set(missing)
     with suppress(TimeoutError):
         while left:
-            async with asyncio.timeout(RETRY_S):
+            async with asyncio.timeout(REPEAT_S):
                 answer = _whole(pieces, await queue.get())
             if answer is not None and left & set(answer.tasks):
                 left -= set(answer.tasks)
@@ -166,6 +158,6 @@ def _whole(pieces: dict[str, list[bytes]], piece: _Piece) -> Answer | None:
         pieces[piece.who] = []
     mine = pieces.get(piece.who, [])
     if len(mine) != piece.at:
-        return None  # its beginning was missed, and the question is repeated
+        return None  # its beginning was missed, and the query is repeated
     mine.append(piece.data)
     return Answer(*unpack(b"".join(mine))) if len(mine) == piece.total else None

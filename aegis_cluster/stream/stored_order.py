@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _NUMBER: Final = 0xFFFE
 """Takes the place of a step's number in keys, so that it stays when the topology changes."""
-_TURNS: Final = prefix_of(_NUMBER, b"t")
+_RANKS: Final = prefix_of(_NUMBER, b"t")
 
 
 class Run(NamedTuple):
@@ -41,49 +41,49 @@ def is_stamped(key: object) -> bool:
 
 
 class Held:
-    """The records that wait for their turn, as a part of a task's state.
+    """The records that wait until they are due, as a part of a task's state.
 
-    A *turn* is twice a stamp, and one more for a record that looks a row up.
+    A *rank* is twice a stamp, and one more for a record that looks a row up.
     """
 
     def __init__(self, state: TaskState, writers: Iterable[str]) -> None:
         self._state = state
         self._records = Agenda(state, _NUMBER, b"h")
-        self._newest, saved = unpack(state.get(_TURNS) or pack([0, {}]))
-        self._turns: dict[str, int] = {writer: saved.get(writer, 0) for writer in writers}
-        """For each writer, the earliest turn that it may still send."""
-        self._topics = {writer.rpartition("/")[0] for writer in self._turns}
+        self._newest, saved = unpack(state.get(_RANKS) or pack([0, {}]))
+        self._ranks: dict[str, int] = {writer: saved.get(writer, 0) for writer in writers}
+        """For each writer, the earliest rank that it may still send."""
+        self._topics = {writer.rpartition("/")[0] for writer in self._ranks}
 
     @staticmethod
     def is_in(state: TaskState) -> bool:
         """Whether a task has ever held records."""
-        return state.get(_TURNS) is not None
+        return state.get(_RANKS) is not None
 
     def note(self, writer: str, stamp: int, *, is_lookup: bool = False) -> int:
-        """Note that a writer has come to a stamp, and return its turn."""
-        turn = max(self._turns.get(writer, 0), 2 * stamp + is_lookup)
+        """Note that a writer has come to a stamp, and return its rank."""
+        rank = max(self._ranks.get(writer, 0), 2 * stamp + is_lookup)
         # New partitions are waited for, but not the tasks of an earlier topology.
-        if writer in self._turns or writer.rpartition("/")[0] in self._topics:
-            self._turns[writer] = turn
-        return turn
+        if writer in self._ranks or writer.rpartition("/")[0] in self._topics:
+            self._ranks[writer] = rank
+        return rank
 
     def add(self, writer: str, stamp: int, offset: int, value: bytes, *, is_lookup: bool) -> None:
         """Hold an encoded record."""
-        turn = self.note(writer, stamp, is_lookup=is_lookup)
-        self._records.put(turn, writer.encode() + b"\0" + time_bytes(offset), value)
-        self._newest = max(self._newest, turn)
+        rank = self.note(writer, stamp, is_lookup=is_lookup)
+        self._records.put(rank, writer.encode() + b"\0" + time_bytes(offset), value)
+        self._newest = max(self._newest, rank)
 
     def take(self, limit: int | None) -> list[Run]:
-        """Remove about `limit` records whose turn has come, and return them in order. None: all
+        """Remove about `limit` records whose rank has come, and return them in order. None: all
         records, without waiting for any writer."""
         until = NEVER if limit is None else self._slowest
         runs: list[Run] = []
         count = 0
         while self._records.next_due < until and (limit is None or count < limit):
-            for turn, name, value in self._records.take_until(self._records.next_due):
+            for rank, name, value in self._records.take_until(self._records.next_due):
                 offset = time_of(name[-TIME_BYTES:])
-                if not runs or runs[-1].stamp != turn // 2 or runs[-1].offsets[-1] > offset:
-                    runs.append(Run(turn // 2, [], []))
+                if not runs or runs[-1].stamp != rank // 2 or runs[-1].offsets[-1] > offset:
+                    runs.append(Run(rank // 2, [], []))
                 runs[-1].offsets.append(offset)
                 runs[-1].values.append(value)
                 count += 1
@@ -91,11 +91,11 @@ class Held:
 
     @property
     def _slowest(self) -> int:
-        return min(self._turns.values(), default=0)
+        return min(self._ranks.values(), default=0)
 
     @property
     def has_due(self) -> bool:
-        """Whether the turn of a record has come."""
+        """Whether a record is due."""
         return self._records.next_due < self._slowest
 
     @property
@@ -110,13 +110,13 @@ class Held:
 
     @property
     def awaited(self) -> tuple[str, int] | None:
-        """The slowest writer and its turn, if records wait for it."""
+        """The slowest writer and its rank, if records wait for it."""
         if not self.wanted or self.has_due:
             return None
-        return min(self._turns.items(), key=lambda item: item[1])
+        return min(self._ranks.items(), key=lambda item: item[1])
 
     def flush(self) -> None:
         """Write all changes to the store."""
         self._records.flush()
-        if self._newest or any(self._turns.values()):
-            self._state.put(_TURNS, pack([self._newest, self._turns]))
+        if self._newest or any(self._ranks.values()):
+            self._state.put(_RANKS, pack([self._newest, self._ranks]))

@@ -306,7 +306,7 @@ class Task:
         self.stamp = max(self.stamp, stamp)
 
     async def release(self, *, at_once: bool = False) -> None:
-        """Process some held records whose turn has come; at_once: all records. Raises
+        """Process some held records that are due; at_once: all records. Raises
         `ProcessingFailed`."""
         if self.held is None:
             return

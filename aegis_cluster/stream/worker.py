@@ -18,7 +18,9 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
+from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.names import made
+from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.publish.transaction import TransactionOutcome
 from aegis_cluster.client.read.offsets import offsets_of
@@ -41,7 +43,6 @@ from aegis_cluster.limits import (
 )
 from aegis_cluster.stream.changelog import copied_here, restore
 from aegis_cluster.stream.commit_cycle import Cycle
-from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.layout import keys_have_moved, make_progress_topic
 from aegis_cluster.stream.notices import Notices
 from aegis_cluster.stream.shared_time import TELL_S, Board, Standing, followed
@@ -63,7 +64,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.notices import Totals
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.sqlite_store import StateFolder
-    from aegis_cluster.stream.state_queries import Question
+    from aegis_cluster.stream.state_queries import Query
 
 LOG = logging.getLogger(__name__)
 POLL_S: Final = 0.1
@@ -82,8 +83,8 @@ TRANSACTION_S: Final = 20
 """The transaction timeout, after which the open transaction of a dead worker is aborted. If it is
 too short to send everything, the next transaction has twice as long."""
 CHECKPOINT_S: Final = 10.0
-RETRY_S: Final = 0.2
-RETRY_S_MAX: Final = 5.0
+BACKOFF: Final = Backoff(0.2, 5.0)
+START_BACKOFF: Final = Backoff(0.2, 1.0)
 RESTORE_S: Final = 600.0
 """The timeout for joining the group, including the restore of the first tasks. An interrupted
 restore continues where it stopped."""
@@ -92,7 +93,7 @@ COPY_S: Final = 2.0
 LAG_S: Final = 2.0
 """The timeout for finding out whether partitions are idle. Nothing is processed meanwhile."""
 RELEASE_S: Final = 5.0
-"""The interval between two questions whether the cluster is finalized, while joins need that."""
+"""The interval between two checks whether the cluster is finalized, while joins need that."""
 STALL_S: Final = 2.0
 """If the event loop was blocked for this time, partitions have to be idle again for
 `idle_timeout`."""
@@ -173,22 +174,20 @@ class Worker:
         self._last_loop = 0.0
         self._failure: BaseException | None = None
         self._zones = Zones()
+        self._tasks = Tasks()
         self._main: asyncio.Task[None] | None = None
 
     # ---- from outside
 
     async def _start(self) -> None:
         """Join the group. Raises the error that stopped the worker meanwhile."""
-        self._main = asyncio.get_running_loop().create_task(self._run())
-        started = asyncio.ensure_future(self._started.wait())
+        self._main = self._tasks.start_awaited(self._run())
+        self._main.add_done_callback(lambda _: self._started.set())
         try:
-            await asyncio.wait({self._main, started}, return_when=asyncio.FIRST_COMPLETED)
+            await self._started.wait()
         except asyncio.CancelledError:  # the caller gets no worker that it could stop
-            self._main.cancel()
-            await asyncio.wait({self._main})
+            await self._tasks.close()
             raise
-        finally:
-            started.cancel()
         if self._failure is not None:
             raise self._failure
 
@@ -227,23 +226,23 @@ class Worker:
         """Continue after `pause`."""
         self._paused = False
 
-    async def _ask(self, question: Question, timeout_s: float | None) -> list[Any]:
+    async def _ask(self, query: Query, timeout_s: float | None) -> list[Any]:
         """Return the answers of all processes. Raises the errors of `Running.query`."""
         tasks = list(map(str, self._layout.stateful_tasks))
         limit = self._engine.request_timeout if timeout_s is None else timeout_s
-        return await self._desk.ask(question, tasks, limit)
+        return await self._desk.ask(query, tasks, limit)
 
-    def _answer(self, question: Question) -> Answer:
+    def _answer(self, query: Query) -> Answer:
         if self._main is None or self._main.done():  # also while a query waits for other processes
             raise self._failure or Misuse("This processor has stopped; start it to ask it.")
         results: dict[str, Any] = {}
         for job in self._jobs.values():
-            if question.kind == "key":
-                (key,) = question.arguments
-                results |= job.task.query(key, question.step)
+            if query.kind == "key":
+                (key,) = query.arguments
+                results |= job.task.query(key, query.step)
                 continue
-            low, high = question.arguments
-            for step, rows in job.task.range(low, high, question.step).items():
+            low, high = query.arguments
+            for step, rows in job.task.range(low, high, query.step).items():
                 results.setdefault(step, []).extend([key, value] for key, value in rows.items())
         return Answer([job.task.name for job in self._jobs.values()], results)
 
@@ -288,22 +287,19 @@ class Worker:
             self._folder.close()
 
     async def _keep_working(self) -> None:
-        pause = RETRY_S
+        pauses = Pauses(BACKOFF)
         while not self._stopping:
             commits = self._commits
             try:
                 await self._membership()
-            except (ProcessingFailed, Misuse) as error:
-                self._fail(error)
-            except AegisError as error:
+            except Exception as error:  # noqa: BLE001 - the top of this task; `wait` raises it
                 if not _passes(error):
                     self._fail(error)
-                    break
+                    return
                 LOG.warning("%s restarts from its last commit: %s", self._group, error)
-                pause = RETRY_S if self._commits > commits else min(2 * pause, RETRY_S_MAX)
-                await self._until_stopped(asyncio.sleep(pause))
-            except Exception as error:  # noqa: BLE001 - the top of this task; `wait` raises it
-                self._fail(error)
+                if self._commits > commits:
+                    pauses.reset()
+                await self._until_stopped(pauses.wait(error))
 
     def _fail(self, error: BaseException) -> None:
         LOG.error("%s has stopped: %s", self._group, error, extra={"is_raised": True})
@@ -346,7 +342,6 @@ class Worker:
         )
         subscriber.on_assigned, subscriber.on_revoked = self._assigned, self._revoked
         self._producer, self._subscriber = producer, subscriber
-        others: list[asyncio.Task[None]] = []
         try:
             await self._until_stopped(producer.__aenter__())
             await self._until_stopped(subscriber.__aenter__())
@@ -354,15 +349,12 @@ class Worker:
                 return
             self._last_loop = asyncio.get_running_loop().time()
             self._started.set()
-            others += map(asyncio.get_running_loop().create_task, self._other_work(subscriber))
-            await self._work(subscriber)
-            async with self._lock:
-                if self._failure is None and self._broken is None:
-                    await self._commit(is_last=True)
+            async with meanwhile(*self._other_work(subscriber)):
+                await self._work(subscriber)
+                async with self._lock:
+                    if self._failure is None and self._broken is None:
+                        await self._commit(is_last=True)
         finally:
-            for other in others:
-                other.cancel()
-            await asyncio.gather(*others, return_exceptions=True)
             self._subscriber = None
             subscriber.on_revoked = None  # processed records were committed above, or must not be
             with suppress(AegisError):
@@ -659,7 +651,7 @@ class Worker:
         return [p for p, job in self._jobs.items() if job.task.held and job.task.held.has_due]
 
     async def _release(self, partitions: list[TopicPartition]) -> None:
-        """Process more of the held records whose turn has come."""
+        """Process more of the held records that are due."""
         for partition in partitions:
             if self._stopping or self._cycle.records >= STREAM_CYCLE_RECORDS_MAX:
                 return
@@ -787,23 +779,23 @@ class Worker:
         for partition in partitions:
             self._coming.add(partition)
             try:
-                # The group calls only once, so this has to go on until it succeeds.
-                while not self._stopping and partition not in self._jobs:
-                    await self._try_to_start(partition)
+                await self._keep_starting(partition)
+            except Exception as error:  # noqa: BLE001 - the caller cannot report it
+                self._fail(error)
             finally:
                 self._coming.discard(partition)
 
-    async def _try_to_start(self, partition: TopicPartition) -> None:
-        try:
-            await self._start_task(partition)
-        except AegisError as error:
-            if not _passes(error):
-                self._fail(error)
-                return
-            LOG.warning("%s cannot start the task of %s yet: %s", self._group, partition, error)
-            await asyncio.sleep(RETRY_S)
-        except Exception as error:  # noqa: BLE001 - the caller cannot report it
-            self._fail(error)
+    async def _keep_starting(self, partition: TopicPartition) -> None:
+        """The group assigns a partition only once, so this goes on until its task runs."""
+        pauses = Pauses(START_BACKOFF)
+        while not self._stopping and partition not in self._jobs:
+            try:
+                await self._start_task(partition)
+            except AegisError as error:
+                if not _passes(error):
+                    raise
+                LOG.warning("%s cannot start the task of %s yet: %s", self._group, partition, error)
+                await pauses.wait(error)
 
     async def _start_task(self, partition: TopicPartition) -> None:
         """Start a task with its last committed state."""
@@ -887,11 +879,11 @@ def _file_name(partition: TopicPartition) -> str:
     return made(partition.topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX)
 
 
-def _passes(error: AegisError) -> bool:
+def _passes(error: Exception) -> bool:
     """Whether to retry after this error."""
-    return error.retriable or isinstance(
-        error, MemberFenced | OutcomeUnknown | ProducerFenced | TransactionAborted
-    )
+    if isinstance(error, MemberFenced | OutcomeUnknown | ProducerFenced | TransactionAborted):
+        return True
+    return isinstance(error, AegisError) and error.retriable
 
 
 def _not_before(batch: MessageBatch, position: int) -> MessageBatch | None:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 _KAFKA_PORT, _HTTP_PORT = 10, 30
 """Of the first node, counted from the base port."""
-_ASK_S: Final = 2.0
+_STATUS_TIMEOUT_S: Final = 2.0
 _AGAIN_S: Final = 0.05
 
 
@@ -93,7 +93,9 @@ class Nodes:
         deadline = time.monotonic() + UP_SECONDS
         while (working := self._majority()) and time.monotonic() < deadline:
             with suppress(Unavailable):
-                leader = _leader_in(_status(bootstrap_of(working), _ASK_S), topic, partition)
+                leader = _leader_in(
+                    _status(bootstrap_of(working), _STATUS_TIMEOUT_S), topic, partition
+                )
                 for node in working:
                     if node.name == leader:
                         return node.config.node_id

@@ -31,7 +31,7 @@ class _Keeper:
     """The process that looks after the nodes. It kills them when its input ends."""
 
     def __init__(self, directory: str) -> None:
-        self._turn = threading.Lock()
+        self._lock = threading.Lock()
         self._process = subprocess.Popen(
             [*python_command("aegis_cluster.testing.cluster_process"), directory],
             stdin=subprocess.PIPE,
@@ -45,7 +45,7 @@ class _Keeper:
         commands, answers = self._process.stdin, self._process.stdout
         assert commands is not None
         assert answers is not None
-        with self._turn:
+        with self._lock:
             if commands.closed:
                 raise errors.Misuse("The brokers have ended with their test.")
             with suppress(BrokenPipeError):

@@ -24,7 +24,6 @@ invariant(
     have=google_crc32c.implementation,
 )
 
-CRC_BYTES: Final = 4
 _value: Final[Callable[[Any], int]] = google_crc32c.value
 _extend: Final[Callable[[int, bytes], int]] = google_crc32c.extend
 

@@ -168,8 +168,7 @@ def _encode_header(
         and 0 < index <= _NUMBER_MAX
         and 0 <= term <= TERM_MAX
     )
-    if not possible:
-        invariant(False, "a frame within its limits", size=size, index=index, term=term, kind=kind)
+    invariant(possible, "a frame within its limits", size=size, index=index, term=term, kind=kind)
     covered = _COVERED.pack(
         log_id, size, FRAME_VERSION, kind, len(annotation), 0, term, index, time_ms
     )

@@ -8,8 +8,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.http.schemas import decisions, formats
+from aegis_cluster.http.schemas.jobs import Job, Source
 from aegis_cluster.http.schemas.model import AVRO, JSON, PROTOBUF, InvalidSchema
-from aegis_cluster.http.schemas.questions import Question, Source
 from aegis_cluster.http.schemas.registry import Registry
 from chaos.decoders.inputs import Decoder, grafted, mixed, overwritten
 
@@ -59,15 +59,15 @@ RECORDS: Final = [
 def _examine(kind: str, valid: bytes) -> Callable[[bytes], None]:
     def decode(data: bytes) -> None:
         new, old = (Source(kind, one.decode(errors="replace"), ()) for one in (data, valid))
-        formats.answer(Question("text", (new,))).result()
-        for question in (
-            Question("faults", (new,)),
-            Question("normal", (new,)),
-            Question("serialized", (new,)),
-            Question("problems", (new, old)),
-            Question("problems", (old, new)),
+        formats.answer(Job("text", (new,))).result()
+        for job in (
+            Job("faults", (new,)),
+            Job("normal", (new,)),
+            Job("serialized", (new,)),
+            Job("problems", (new, old)),
+            Job("problems", (old, new)),
         ):
-            json.dumps(formats.answer(question), ensure_ascii=False).encode()
+            json.dumps(formats.answer(job), ensure_ascii=False).encode()
 
     return decode
 
@@ -89,8 +89,8 @@ def _apply(data: bytes) -> None:
 
 
 def _descriptor() -> bytes:
-    question = Question("serialized", (Source(PROTOBUF, PROTO.decode(), ()),))
-    return b64decode(formats.answer(question).result()[0])
+    job = Job("serialized", (Source(PROTOBUF, PROTO.decode(), ()),))
+    return b64decode(formats.answer(job).result()[0])
 
 
 DESCRIPTOR: Final = _descriptor()

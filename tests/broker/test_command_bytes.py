@@ -8,7 +8,6 @@ from aegis_cluster.broker.groups import commands as groups
 from aegis_cluster.broker.subscriptions import commands as subscriptions
 from aegis_cluster.broker.subscriptions.commands import (
     PINNED,
-    Bury,
     Configure,
     Create,
     Drop,
@@ -22,6 +21,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     Rules,
     Run,
     Settle,
+    SettleOnCommit,
 )
 from aegis_cluster.broker.transactions import commands as transactions
 from aegis_cluster.broker.transactions.commands import (
@@ -67,7 +67,9 @@ SUBSCRIPTIONS = {
     ),
     f"9901a6736574746c65{KEY_HEX}a173019193cd012c01029194cd012c0209019193cd012c05a37768799193cd012c"
     "0708": Settle(KEY, "s", 1, *SETTLED),
-    f"9601a462757279{KEY_HEX}05039193cd012c0102": Bury(KEY, ProducerId(5), 3, (Letter(LOG, 1, 2),)),
+    f"9601a462757279{KEY_HEX}05039193cd012c0102": SettleOnCommit(
+        KEY, ProducerId(5), 3, (Letter(LOG, 1, 2),)
+    ),
     f"9501a67265706c6179{KEY_HEX}099192cd012c05": Replay(KEY, 9, ((LOG, 5),)),
 }
 HELD = frozenset({TopicPartition("orders", 1), TopicPartition("orders", 0), TopicPartition("a", 5)})

@@ -150,7 +150,7 @@ def test_appends_go_on_after_a_program_has_cancelled_all_tasks() -> None:
         waiting = asyncio.create_task(append())
         for _ in range(5):
             await asyncio.sleep(0)
-        tasks = [waiting, *queue._tasks]
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     import pytest
 
     from aegis_cluster.broker.subscriptions.commands import Handed
-    from aegis_cluster.broker.subscriptions.dispatcher import Terms
+    from aegis_cluster.broker.subscriptions.dispatcher import DeliveredRun
     from aegis_cluster.wire.descriptions import TopicInfo
 
 
@@ -42,7 +42,7 @@ def messages_fetched_ahead_lose_their_tries(patch: pytest.MonkeyPatch) -> None:
 
     def hold(
         self: Dispatcher, consumer: str, runs: Iterable[Handed], asked: int, now_ms: int
-    ) -> list[Terms]:
+    ) -> list[DeliveredRun]:
         return right(self, consumer, runs, 1_000_000, now_ms)
 
     patch.setattr(Dispatcher, "hold", hold)

@@ -6,7 +6,7 @@ acknowledge them. The coordinator decides which consumer may handle which messag
 
 - `commands`: the records of the log. `table`: the state that they build up, the same on every
   replica. `ranges`, `parking`: parts of that state.
-- `lanes`: the order in which messages are delivered. `dispatcher`: the current locks and their
+- `queues`: the order in which messages are delivered. `dispatcher`: the current locks and their
   deadlines, which each coordinator keeps in memory. `settling`: handles acknowledgements.
 - `losses`: counts what retention has removed too early.
 - `coordinator`: turns requests and timeouts into commands. `requests`: handles the clients'

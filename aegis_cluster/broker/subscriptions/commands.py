@@ -81,13 +81,13 @@ class Later(NamedTuple):
 
     at_ms: a time on the log's own clock, which is never behind a frame. So the next coordinator
     does not wait too long, even if the clock of this one is wrong.
-    spared: 1 if the last delivery does not count as a try, otherwise 0.
+    not_counted: 1 if the last delivery does not count as a try, otherwise 0.
     """
 
     log: LogId
     offset: int
     at_ms: int
-    spared: int
+    not_counted: int
 
 
 class Park(NamedTuple):
@@ -152,7 +152,7 @@ class Settle(Command, frozen=True, tag="settle"):
     lost: int = 0
 
 
-class Bury(Command, frozen=True, tag="bury"):
+class SettleOnCommit(Command, frozen=True, tag="bury"):
     """Settle these messages if the transaction of this producer and epoch is committed.
 
     Their dead letters are written in that transaction.
@@ -172,7 +172,7 @@ class Replay(Command, frozen=True, tag="replay"):
     messages: tuple[tuple[LogId, int], ...]
 
 
-SubscriptionCommand = Create | Configure | Reset | Drop | HandOut | Settle | Bury | Replay
+SubscriptionCommand = Create | Configure | Reset | Drop | HandOut | Settle | SettleOnCommit | Replay
 
 
 class _Codec(CommandCodec):

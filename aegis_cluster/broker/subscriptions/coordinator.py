@@ -18,7 +18,6 @@ import msgspec
 
 from aegis_cluster.broker.command_log import Coordinator
 from aegis_cluster.broker.subscriptions.commands import (
-    Bury,
     Configure,
     Create,
     Drop,
@@ -31,11 +30,12 @@ from aegis_cluster.broker.subscriptions.commands import (
     Rules,
     Run,
     Settle,
+    SettleOnCommit,
     key_of,
 )
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
-from aegis_cluster.broker.subscriptions.lanes import draw
 from aegis_cluster.broker.subscriptions.losses import Losses, losses_below
+from aegis_cluster.broker.subscriptions.queues import draw
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold, created
 from aegis_cluster.errors import (
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.subscriptions.commands import SubscriptionCommand
-    from aegis_cluster.broker.subscriptions.dispatcher import Terms
+    from aegis_cluster.broker.subscriptions.dispatcher import DeliveredRun
     from aegis_cluster.broker.subscriptions.table import Delivery, Subscription
     from aegis_cluster.wire.messages import subscriptions as messages
 
@@ -70,7 +70,7 @@ SILENCE_MS: Final = 10_000
 """A consumer that is silent for this time is removed. Its locks expire by themselves."""
 GONE_GRACE_MS: Final = 300
 """The time for a consumer to reconnect after its connection has closed."""
-SCOUT_SILENCE_MS: Final = 2_000
+READER_SILENCE_MS: Final = 2_000
 """After this silence of a consumer, another one reads ahead in its place."""
 PARKS_OF_A_BATCH: Final = 2_000
 """The limit for parked messages in one command, because each has a reason."""
@@ -110,10 +110,16 @@ class Consumer:
     last: list[Any] | None = None
     """The answer to the latest poll, for a repeat of it."""
 
+    def refuse_poll(self, error: AegisError) -> None:
+        """Refuse the poll that waits, if there is one."""
+        if self.exchange is not None:
+            self.exchange.refuse(error)
+            self.exchange = None
+
     def is_attentive(self, now_ms: int) -> bool:
         if self.gone_ms is not None:
             return False
-        return self.exchange is not None or now_ms - self.heard_ms < SCOUT_SILENCE_MS
+        return self.exchange is not None or now_ms - self.heard_ms < READER_SILENCE_MS
 
 
 @dataclass(slots=True, eq=False)
@@ -130,10 +136,10 @@ class Live:
     messages they have read ahead are no longer locked for them; see `era_of`."""
     index: LogIndex = NO_INDEX
     consumers: dict[str, Consumer] = field(default_factory=dict)
-    scouting: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    reading: dict[str, tuple[int, ...]] = field(default_factory=dict)
     """The partitions in which each consumer should read ahead."""
-    scouts_of: tuple[tuple[str, ...], tuple[int, ...]] = ((), ())
-    """The consumers and partitions for which `scouting` was computed."""
+    reading_for: tuple[tuple[str, ...], tuple[int, ...]] = ((), ())
+    """The consumers and partitions for which `reading` was computed."""
 
     def era_of(self, consumer: Consumer) -> str:
         """Return the era for this consumer, which also changes if it was removed.
@@ -174,7 +180,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         self._orphans: set[str] = set()
         """The tokens of the subscriptions whose topics were deleted at the last search."""
         self._orphans_ms = now_ms
-        self.fold.on_burial_ended = self._burial_ended
+        self.fold.on_transaction_ended = self._transaction_ended
         self._forgot_ms = now_ms - (ACK_TIMEOUT_MS_MAX if consumers_are_dead else 0)
         """Unknown consumers may hold messages that were delivered before this time."""
         self._clock_ms = now_ms
@@ -258,7 +264,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
     def drop(self, exchange: Exchange, request: messages.DeleteSubscription) -> None:
         """Delete a subscription with its parked messages."""
         key = key_of(request)
-        live = self._find(key)
+        live = self._find(key)  # not `_known`, which refuses a subscription without its topic
         if live is None:
             raise _not_found(key)
         self._drop(live)
@@ -277,9 +283,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         """Answer a poll once there are messages or changes, or after half of its time."""
         live = self._known(key_of(poll), poll.token)
         consumer = self._heard(live, poll, exchange.client.key)
-        if consumer.exchange is not None:
-            consumer.exchange.refuse(NotReady("A newer poll has taken this one's place."))
-            consumer.exchange = None
+        consumer.refuse_poll(NotReady("A newer poll has taken this one's place."))
         if poll.number == consumer.poll.number and consumer.last is not None:
             self.answer_at(live.index, exchange, consumer.last, own=False)
             return
@@ -313,11 +317,9 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             self._append(live, [Settle(key, done=tuple(done), lost=len(gone))])
             self._serve(live)
         has_room = live.dispatcher.ready < SUBSCRIPTION_READY_MAX
-        if (
-            request.end > request.first
-            and has_room
-            and (keys is not None) == live.state.rules.keyed
-        ):
+        # A report from before a change of the rules may lack the keys; the reply asks for them.
+        fits_rules = (keys is not None) == live.state.rules.keyed
+        if request.end > request.first and has_room and fits_rules:
             gaps = live.dispatcher.reported(log, request.first, request.end, request.runs, keys)
             if gaps:
                 skipped = gaps if request.lost else ()
@@ -326,9 +328,9 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             self._serve(live)
         if known is not None:
             known.heard_ms = self._now_ms
-        is_scout = partition in live.scouting.get(request.consumer, ())
+        is_reader = partition in live.reading.get(request.consumer, ())
         room = live.dispatcher.ready < SUBSCRIPTION_READY_MAX
-        exchange.reply([live.dispatcher.scan_from(log), is_scout, room, live.state.rules.keyed])
+        exchange.reply([live.dispatcher.scan_from(log), is_reader, room, live.state.rules.keyed])
 
     def settle(self, exchange: Exchange, request: messages.SettleMessages) -> None:
         """Handle acknowledgements and other outcomes of messages.
@@ -369,7 +371,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         self.answer_at(live.index, exchange, [outcome.refused, outcome.crowded])
         self._serve(live)
 
-    def bury(self, exchange: Exchange, request: messages.BuryMessages) -> None:
+    def settle_on_commit(self, exchange: Exchange, request: messages.BuryMessages) -> None:
         """Settle messages with the transaction in which this consumer writes their dead letters.
 
         Replies [[log, offset], ...], the messages for which it may do so. The others were already
@@ -380,20 +382,18 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         live = self._known(key, request.token)
         if not self.accepts(exchange, producer, epoch, f"subscription {key}"):
             return
-        mine = [letter for letter in request.letters if self._may_bury(live, letter, request)]
-        added = [
-            letter for letter in mine if live.state.is_buried_by(letter.log, letter.offset) is None
-        ]
+        mine = [letter for letter in request.letters if self._may_write(live, letter, request)]
+        added = [new for new in mine if live.state.transaction_of(new.log, new.offset) is None]
         if added:
             counted = [Settle(key, lost=min(request.lost, len(added)))] if request.lost else []
-            self._append(live, [Bury(key, producer, epoch, tuple(added)), *counted])
+            self._append(live, [SettleOnCommit(key, producer, epoch, tuple(added)), *counted])
         self.answer_at(live.index, exchange, [[[letter.log, letter.offset] for letter in mine]])
 
-    def _may_bury(
+    def _may_write(
         self, live: Live, letter: messages.Letter, request: messages.BuryMessages
     ) -> bool:
-        delivery = live.dispatcher.burial_of(letter.log, letter.offset, request.consumer)
-        by = live.state.is_buried_by(letter.log, letter.offset)
+        delivery = live.dispatcher.dead_letter_of(letter.log, letter.offset, request.consumer)
+        by = live.state.transaction_of(letter.log, letter.offset)
         is_free = by is None or by == (request.producer, request.epoch)
         return delivery is not None and delivery.count == letter.count and is_free
 
@@ -443,22 +443,13 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         live = self._find(key)
         if live is None:
             return state, [], [0, 0, 0, 0]
-        dispatcher = live.dispatcher
-        rows: list[list[Any]] = [
-            [
-                consumer.name,
-                consumer.poll.client,
-                dispatcher.held_by(consumer.name),
-                list(live.scouting.get(consumer.name, ())),
-                max(0, self._now_ms - consumer.heard_ms),
-            ]
-            for _, consumer in sorted(live.consumers.items())
-        ]
-        return (
-            state,
-            rows,
-            [dispatcher.ready, dispatcher.held, dispatcher.delayed, dispatcher.to_bury],
-        )
+        known = live.dispatcher
+        rows: list[list[Any]] = []
+        for name, consumer in sorted(live.consumers.items()):
+            silent_ms = max(0, self._now_ms - consumer.heard_ms)
+            reading = list(live.reading.get(name, ()))
+            rows.append([name, consumer.poll.client, known.held_by(name), reading, silent_ms])
+        return state, rows, [known.ready, known.held, known.delayed, known.dead_letters]
 
     def losses(self, key: Key, log: LogId, start: int) -> Losses:
         """Count the unsettled messages below the start of a log. Those whose acknowledgement waits
@@ -498,9 +489,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             for consumer in live.consumers.values():
                 if consumer.origin == origin and consumer.gone_ms is None:
                     consumer.gone_ms, consumer.may_live = self._now_ms, was_silent
-                    if consumer.exchange is not None:
-                        consumer.exchange.refuse(NotReady("The connection has closed."))
-                        consumer.exchange = None
+                    consumer.refuse_poll(NotReady("The connection has closed."))
 
     def tick(self, now_ms: int) -> None:
         """Handle expired locks, delays and polls."""
@@ -530,11 +519,10 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
 
     def close(self) -> None:
         """Refer all waiting consumers to the next coordinator, because leadership is lost."""
-        self.fold.on_burial_ended = None
+        self.fold.on_transaction_ended = None
         for live in self._live.values():
             for consumer in live.consumers.values():
-                if consumer.exchange is not None:
-                    consumer.exchange.refuse(self.partition.not_leader())
+                consumer.refuse_poll(self.partition.not_leader())
 
     # ---- internals
 
@@ -581,9 +569,8 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             self._throw_away(live.state.key)
 
     def _forget(self, live: Live, name: str, *, may_live: bool = False) -> None:
-        consumer = live.consumers.pop(name, None)
-        if consumer is not None and consumer.exchange is not None:
-            consumer.exchange.refuse(NotReady("The consumer has left."))
+        if consumer := live.consumers.pop(name, None):
+            consumer.refuse_poll(NotReady("The consumer has left."))
         self._consumers_changed(live)
         log_ms = self.partition.time.now()
         self._note(live, live.dispatcher.gone(name, self._now_ms, log_ms, may_live=may_live))
@@ -603,24 +590,26 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             parked = parked[PARKS_OF_A_BATCH:]
         self._append(live, [msgspec.structs.replace(command, parked=parked)])
 
-    def _burial_ended(self, key: Key, producer: ProducerId, epoch: int, committed: bool) -> None:
+    def _transaction_ended(
+        self, key: Key, producer: ProducerId, epoch: int, committed: bool
+    ) -> None:
         """Handle the marker of a transaction with dead letters.
 
         The state machine calls this while it applies the marker, so nothing may be appended here.
         """
         live = self._live.get(key)
-        letters = None if live is None else live.state.burials.get(producer)
-        if live is None or letters is None or letters.epoch > epoch:
+        transaction = None if live is None else live.state.transactions.get(producer)
+        if live is None or transaction is None or transaction.epoch > epoch:
             return
-        for (log, offset), count in letters.letters.items():
+        for (log, offset), count in transaction.letters.items():
             delivery = live.state.of(log).open.get(offset)
             if delivery is None or delivery.count != count:
-                continue
-            if committed and letters.epoch == epoch:
-                live.dispatcher.buried(log, offset)
+                continue  # settled or delivered again since it was added to the transaction
+            if committed and transaction.epoch == epoch:
+                live.dispatcher.letter_written(log, offset)
             else:
-                live.dispatcher.not_buried(log, offset, self._now_ms)
-        live.state.end_burial(producer, epoch, committed=committed)
+                live.dispatcher.letter_failed(log, offset, self._now_ms)
+        live.state.end_transaction(producer, epoch, committed=committed)
 
     def _rewrite_delays(self) -> None:
         """Write all delays again after the log's clock has drifted from ours.
@@ -635,12 +624,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
                 self._note(live, delays)
 
     def _restart_dispatch(self, live: Live) -> None:
-        live.dispatcher = Dispatcher(
-            live.state,
-            now_ms=self._now_ms,
-            log_ms=self._clock_ms + self._delays_by_ms,
-            locked_until_ms=self._now_ms + live.state.rules.ack_timeout_ms,
-        )
+        live.dispatcher = self._dispatcher_for(live.state, forgot_ms=self._now_ms)
         live.era = self._next_era()
         self._consumers_changed(live)
 
@@ -660,15 +644,15 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             del self._ending[key]
 
     def _enliven(self, state: Subscription) -> Live:
-        timeout_ms = state.rules.ack_timeout_ms
-        dispatcher = Dispatcher(
-            state,
-            now_ms=self._now_ms,
-            log_ms=self._clock_ms + self._delays_by_ms,
-            locked_until_ms=max(self._now_ms, self._forgot_ms + timeout_ms),
-        )
+        dispatcher = self._dispatcher_for(state, self._forgot_ms)
         live = self._live[state.key] = Live(state, dispatcher, self._next_era())
         return live
+
+    def _dispatcher_for(self, state: Subscription, forgot_ms: int) -> Dispatcher:
+        """forgot_ms: unknown consumers may hold the messages that were delivered before."""
+        until_ms = max(self._now_ms, forgot_ms + state.rules.ack_timeout_ms)
+        log_ms = self._clock_ms + self._delays_by_ms
+        return Dispatcher(state, now_ms=self._now_ms, log_ms=log_ms, locked_until_ms=until_ms)
 
     def _next_era(self) -> str:
         self._eras += 1
@@ -712,14 +696,14 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         heard = [c.name for c in live.consumers.values() if c.is_attentive(self._now_ms)]
         names = tuple(heard or live.consumers)
         partitions = tuple(sorted(self._logs_of(live.state.key.topic).values()))
-        if live.scouts_of == (names, partitions):
+        if live.reading_for == (names, partitions):
             return
-        live.scouts_of = names, partitions
+        live.reading_for = names, partitions
         by_name: dict[str, list[int]] = {name: [] for name in names}
         if names:
             for number in partitions:
                 by_name[max(names, key=lambda name: draw(name, number))].append(number)
-        live.scouting = {name: tuple(numbers) for name, numbers in by_name.items()}
+        live.reading = {name: tuple(numbers) for name, numbers in by_name.items()}
 
     def _serve(self, live: Live) -> None:
         """Answer waiting polls with equal shares of the ready messages, the oldest poll first."""
@@ -728,43 +712,43 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             return
         waiting.sort(key=lambda consumer: consumer.wait_ms)
         for index, consumer in enumerate(waiting):
-            burials = live.dispatcher.take_burials(consumer.name, self._now_ms)
+            letters = live.dispatcher.take_dead_letters(consumer.name, self._now_ms)
             share = -(-live.dispatcher.ready // (len(waiting) - index))
             runs = live.dispatcher.take(consumer.name, min(consumer.poll.want, share))
-            handed: list[Terms] = []
+            handed: list[DeliveredRun] = []
             if runs:
                 self._append(live, [HandOut(live.state.key, tuple(runs))])
                 handed = live.dispatcher.hold(
                     consumer.name, runs, consumer.poll.asked, self._now_ms
                 )
-            has_news = live.scouting.get(consumer.name, ()) != consumer.poll.scouting or (
+            has_news = live.reading.get(consumer.name, ()) != consumer.poll.scouting or (
                 consumer.poll.era not in ("", live.era_of(consumer))
             )
-            if handed or burials or has_news:
-                self._reply_poll(live, consumer, handed, burials)
+            if handed or letters or has_news:
+                self._reply_poll(live, consumer, handed, letters)
 
     def _reply_poll(
         self,
         live: Live,
         consumer: Consumer,
-        handed: Sequence[Terms],
-        burials: Sequence[tuple[LogId, int, Delivery]],
+        handed: Sequence[DeliveredRun],
+        letters: Sequence[tuple[LogId, int, Delivery]],
     ) -> None:
         """Answer a poll.
 
-        The reply is [partitions to read ahead, messages to handle (`Terms`), dead letters to write
-        as [log, offset, count, deliveries], era, rules, limits that hold messages back].
+        The reply is [partitions to read ahead, messages to handle (`DeliveredRun`), dead letters to
+        write as [log, offset, count, deliveries], era, rules, limits that hold messages back].
         """
         exchange, consumer.exchange = consumer.exchange, None
         consumer.heard_ms = self._now_ms
         if exchange is None:
             return
         fields = [
-            list(live.scouting.get(consumer.name, ())),
-            [list(terms) for terms in handed],
+            list(live.reading.get(consumer.name, ())),
+            [list(run) for run in handed],
             [
                 [log, offset, delivery.count, live.state.of(log).deliveries(offset)]
-                for log, offset, delivery in burials
+                for log, offset, delivery in letters
             ],
             live.era_of(consumer),
             list(live.state.rules),
@@ -798,12 +782,11 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         if live.index > self.partition.applied:
             self._ending[key] = live.index
         for consumer in live.consumers.values():
-            if consumer.exchange is not None:
-                consumer.exchange.refuse(NotReady("The coordinator starts over."))
+            consumer.refuse_poll(NotReady("The coordinator starts over."))
 
 
 def pairs(starts: Iterable[messages.Start]) -> tuple[tuple[LogId, int], ...]:
-    """Return places in logs as commands hold them."""
+    """Return offsets in logs as commands hold them."""
     return tuple((start.log, start.offset) for start in starts)
 
 

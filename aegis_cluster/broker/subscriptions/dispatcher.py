@@ -15,7 +15,7 @@ A message that a consumer reads ahead is *unseen* until its program gets it. If 
 does, the delivery does not count as a try.
 
 One consumer at a time writes dead letters, in a transaction. Once that is committed, the messages
-are settled (`buried`).
+are settled (`letter_written`).
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.subscriptions.commands import Handed, Later, Park, Run
-from aegis_cluster.broker.subscriptions.lanes import queue_for
+from aegis_cluster.broker.subscriptions.queues import queue_for
 from aegis_cluster.limits import (
-    SUBSCRIPTION_BURIALS_MAX,
+    SUBSCRIPTION_DEAD_LETTERS_MAX,
     SUBSCRIPTION_PARKED_MAX,
     SUBSCRIPTION_UNSETTLED_MAX,
 )
@@ -42,9 +42,9 @@ if TYPE_CHECKING:
 
 NO_ROOM_MS: Final = 10_000
 """If too many messages are parked to add another, it is delivered again after this time."""
-BURIAL_MS: Final = 30_000
+DEAD_LETTERS_MS: Final = 30_000
 """The time for a consumer to write dead letters, unless its `ack_timeout` is longer."""
-BURY_AGAIN_MS: Final = 1_000
+DEAD_LETTERS_AGAIN_MS: Final = 1_000
 """The delay after a failed attempt to write dead letters."""
 DEADLINES_KEPT: Final = 10_000
 """The number of deadlines above which those of released locks are removed."""
@@ -53,26 +53,26 @@ NOBODY: Final = ""
 
 
 @dataclass(slots=True, eq=False)
-class Lease:
+class Lock:
     """The lock of one consumer on messages.
 
-    burial: it should write dead letters for them, and not handle them.
+    dead_letter: it should write dead letters for them, and not handle them.
     unseen: it has read them ahead, and its program does not have them yet.
     """
 
     consumer: str
     deadline_ms: int
-    burial: bool = False
+    dead_letter: bool = False
     unseen: bool = False
 
 
-class Terms(NamedTuple):
+class DeliveredRun(NamedTuple):
     """A run of messages as it is described to a consumer.
 
     count: identifies the delivery in acknowledgements.
     deliveries: how many times programs have received these messages, including this time.
     alone: this is the last try, so the program gets each message by itself.
-    unseen: see `Lease`. The consumer extends the locks when its program gets the messages.
+    unseen: see `Lock`. The consumer extends the locks when its program gets the messages.
     """
 
     log: LogId
@@ -96,39 +96,34 @@ class Dispatcher:
         self._ready = queue_for(state.rules)
         self._scanned: dict[LogId, int] = {}
         self._seen_end: dict[LogId, int] = {}
-        self._leases: dict[LogId, dict[int, Lease]] = {}
-        self._deadlines: list[tuple[int, int, LogId, range, Lease]] = []
+        self._locks: dict[LogId, dict[int, Lock]] = {}
+        self._deadlines: list[tuple[int, int, LogId, range, Lock]] = []
         self._deadlines_max = DEADLINES_KEPT
         self._delayed: list[tuple[int, LogId, int]] = []
-        self._to_bury: dict[tuple[LogId, int], None] = {}
+        self._unwritten: dict[tuple[LogId, int], None] = {}
         """Messages that need a dead letter, in this order."""
-        self._burying = 0
+        self._writing = 0
+        """The number of messages whose dead letters a consumer is writing."""
         self._pushed = 0
         for log, progress in sorted(state.progress.items()):
-            for offset, delivery in sorted(progress.open.items()):
-                self._take_up(log, offset, delivery, now_ms, log_ms, locked_until_ms)
+            for offset in sorted(progress.open):
+                self._take_up(log, offset, now_ms, log_ms, locked_until_ms)
 
-    def _take_up(
-        self,
-        log: LogId,
-        offset: int,
-        delivery: Delivery,
-        now_ms: int,
-        log_ms: int,
-        locked_until_ms: int,
-    ) -> None:
+    def _take_up(self, log: LogId, offset: int, now_ms: int, log_ms: int, until_ms: int) -> None:
+        """Continue with a message that an earlier coordinator has delivered."""
+        delivery = self.state.of(log).open[offset]
         self._ready.hold(log, offset, delivery.key)
         is_used_up = bool(delivery.at_ms) and self._is_used_up(delivery)
-        is_buried = self.state.is_buried_by(log, offset) is not None
-        if is_buried or (is_used_up and self.state.rules.dead_letter):
-            self._to_bury[log, offset] = None
+        is_in_transaction = self.state.transaction_of(log, offset) is not None
+        if is_in_transaction or (is_used_up and self.state.rules.dead_letter):
+            self._unwritten[log, offset] = None
         elif is_used_up:
-            self._lock(log, range(offset, offset + 1), Lease(NOBODY, now_ms))
+            self._lock(log, range(offset, offset + 1), Lock(NOBODY, now_ms))
         elif delivery.at_ms:
             due_ms = now_ms + max(0, delivery.at_ms - log_ms)
             heappush(self._delayed, (due_ms, log, offset))
         else:
-            self._lock(log, range(offset, offset + 1), Lease(NOBODY, locked_until_ms))
+            self._lock(log, range(offset, offset + 1), Lock(NOBODY, until_ms))
 
     # ---- reported messages
 
@@ -143,30 +138,30 @@ class Dispatcher:
     @property
     def held(self) -> int:
         """The number of messages that consumers hold, as far as is known."""
-        return sum(map(len, self._leases.values()))
+        return sum(map(len, self._locks.values()))
 
     @property
     def delayed(self) -> int:
         return len(self._delayed)
 
     @property
-    def to_bury(self) -> int:
-        return len(self._to_bury) + self._burying
+    def dead_letters(self) -> int:
+        return len(self._unwritten) + self._writing
 
     @property
     def room(self) -> int:
         """The number of further messages that may be delivered. Those that were delivered before
         and are ready again take no room, so that the limit never blocks them."""
-        return max(0, SUBSCRIPTION_UNSETTLED_MAX - self.held - self.delayed - len(self._to_bury))
+        return max(0, SUBSCRIPTION_UNSETTLED_MAX - self.held - self.delayed - len(self._unwritten))
 
     def holder_of(self, log: LogId, offset: int) -> str:
         """Return the consumer that holds a message, or `NOBODY`."""
-        lease = self._leases.get(log, {}).get(offset)
-        return NOBODY if lease is None else lease.consumer
+        lock = self._locks.get(log, {}).get(offset)
+        return NOBODY if lock is None else lock.consumer
 
     def held_by(self, consumer: str) -> int:
         return sum(
-            lease.consumer == consumer for held in self._leases.values() for lease in held.values()
+            lock.consumer == consumer for held in self._locks.values() for lock in held.values()
         )
 
     def reported(
@@ -232,17 +227,19 @@ class Dispatcher:
         """Take up to `count` messages for a consumer. `HandOut` and `hold` must follow."""
         return self._ready.take(consumer, min(count, self.room))
 
-    def hold(self, consumer: str, runs: Iterable[Handed], asked: int, now_ms: int) -> list[Terms]:
+    def hold(
+        self, consumer: str, runs: Iterable[Handed], asked: int, now_ms: int
+    ) -> list[DeliveredRun]:
         """Lock the messages that were taken, after their delivery was counted.
 
         asked: how many messages the program is waiting for. It gets these at once, and the others
         are read ahead.
         """
         deadline_ms = now_ms + self.state.rules.ack_timeout_ms
-        seen, unseen = Lease(consumer, deadline_ms), Lease(consumer, deadline_ms, unseen=True)
-        handed: list[Terms] = []
+        seen, unseen = Lock(consumer, deadline_ms), Lock(consumer, deadline_ms, unseen=True)
+        handed: list[DeliveredRun] = []
         left = asked
-        for delivery in (terms for run in runs for terms in self._terms(run)):
+        for delivery in (part for run in runs for part in self._split(run)):
             if delivery.alone:
                 left = 0 if handed else min(left, 1)
             middle = min(delivery.end, delivery.first + left)
@@ -255,48 +252,48 @@ class Dispatcher:
                 handed.append(delivery._replace(first=middle))
         return handed
 
-    def _terms(self, run: Handed) -> Iterator[Terms]:
+    def _split(self, run: Handed) -> Iterator[DeliveredRun]:
         """Split a run where the delivery counts of its messages differ."""
         log, start, end, _ = run
         progress = self.state.of(log)
         opened = progress.open
         while start < end:
-            count, spared, *_ = opened[start]
+            count, not_counted, *_ = opened[start]
             deliveries = progress.deliveries(start)
             stop = start + 1
             while stop < end:
                 delivery = opened[stop]
-                if delivery.count != count or delivery.spared != spared:
+                if delivery.count != count or delivery.not_counted != not_counted:
                     break
-                if spared and progress.deliveries(stop) != deliveries:
+                if not_counted and progress.deliveries(stop) != deliveries:
                     break
                 stop += 1
-            alone = 1 < self.state.rules.max_deliveries == count - spared
-            yield Terms(log, start, stop, count, deliveries, alone)
+            alone = 1 < self.state.rules.max_deliveries == count - not_counted
+            yield DeliveredRun(log, start, stop, count, deliveries, alone)
             start = stop
 
-    def take_burials(self, consumer: str, now_ms: int) -> list[tuple[LogId, int, Delivery]]:
+    def take_dead_letters(self, consumer: str, now_ms: int) -> list[tuple[LogId, int, Delivery]]:
         """Return the dead letters that this consumer should write. Only one consumer does so at a
         time.
 
         Some may be part of an earlier consumer's transaction. That one ends before this consumer's
         begins, because both use the same transactional id.
         """
-        if self._burying or not self._to_bury:
+        if self._writing or not self._unwritten:
             return []
-        deadline_ms = now_ms + max(BURIAL_MS, self.state.rules.ack_timeout_ms)
-        lease = Lease(consumer, deadline_ms, burial=True)
-        chosen = list(islice(self._to_bury, SUBSCRIPTION_BURIALS_MAX))
+        deadline_ms = now_ms + max(DEAD_LETTERS_MS, self.state.rules.ack_timeout_ms)
+        lock = Lock(consumer, deadline_ms, dead_letter=True)
+        chosen = list(islice(self._unwritten, SUBSCRIPTION_DEAD_LETTERS_MAX))
         for log, offset in chosen:
-            del self._to_bury[log, offset]
-            self._lock(log, range(offset, offset + 1), lease)
-        self._burying = len(chosen)
+            del self._unwritten[log, offset]
+            self._lock(log, range(offset, offset + 1), lock)
+        self._writing = len(chosen)
         return [(log, offset, self.state.of(log).open[offset]) for log, offset in chosen]
 
-    def burial_of(self, log: LogId, offset: int, consumer: str) -> Delivery | None:
+    def dead_letter_of(self, log: LogId, offset: int, consumer: str) -> Delivery | None:
         """Return the message if this consumer should write its dead letter, or else None."""
-        lease = self._leases.get(log, {}).get(offset)
-        if lease is None or not lease.burial or lease.consumer != consumer:
+        lock = self._locks.get(log, {}).get(offset)
+        if lock is None or not lock.dead_letter or lock.consumer != consumer:
             return None
         return self.state.of(log).open.get(offset)
 
@@ -304,27 +301,27 @@ class Dispatcher:
 
     def holds(self, log: LogId, offset: int, count: int) -> bool:
         """Whether the delivery with this count still has a valid lock."""
-        if offset not in self._leases.get(log, ()):
+        if offset not in self._locks.get(log, ()):
             return False
         return self.state.of(log).open[offset].count == count
 
-    def is_burial(self, log: LogId, offset: int) -> bool:
+    def is_dead_letter(self, log: LogId, offset: int) -> bool:
         """Whether the message is locked for writing its dead letter."""
-        return self._leases[log][offset].burial
+        return self._locks[log][offset].dead_letter
 
-    def buried(self, log: LogId, offset: int) -> None:
+    def letter_written(self, log: LogId, offset: int) -> None:
         """Release a message whose dead letter is committed. The caller settles it."""
         key = self.state.of(log).open[offset].key
-        if offset in self._leases.get(log, ()):
+        if offset in self._locks.get(log, ()):
             self._unlock(log, offset)
-        self._to_bury.pop((log, offset), None)
+        self._unwritten.pop((log, offset), None)
         self._ready.free(log, offset, key)
 
-    def not_buried(self, log: LogId, offset: int, now_ms: int) -> None:
+    def letter_failed(self, log: LogId, offset: int, now_ms: int) -> None:
         """Retry later after a dead letter could not be written."""
-        if self._leases.get(log, {}).get(offset) is not None:
-            lease = Lease(NOBODY, now_ms + BURY_AGAIN_MS, burial=True)
-            self._lock(log, range(offset, offset + 1), lease)
+        if self._locks.get(log, {}).get(offset) is not None:
+            lock = Lock(NOBODY, now_ms + DEAD_LETTERS_AGAIN_MS, dead_letter=True)
+            self._lock(log, range(offset, offset + 1), lock)
 
     def settled(self, log: LogId, offset: int) -> None:
         """Release a message that was acknowledged or parked. The command follows."""
@@ -333,30 +330,30 @@ class Dispatcher:
         self._ready.free(log, offset, key)
 
     def failed(
-        self, log: LogId, offset: int, *, spared: bool, delay_ms: int, now_ms: int, log_ms: int
+        self, log: LogId, offset: int, *, counted: bool, delay_ms: int, now_ms: int, log_ms: int
     ) -> Later | Park:
         """Release a message that was not handled, and return what has to be recorded.
 
-        spared: the delivery does not count as a try.
+        counted: the delivery counts as a try.
         """
         delivery = self.state.of(log).open[offset]
         self._unlock(log, offset)
-        if not spared and self._is_used_up(delivery):
+        if counted and self._is_used_up(delivery):
             return self._give_up(log, offset, delivery, now_ms) or Later(log, offset, log_ms, 0)
         if delay_ms:
             heappush(self._delayed, (now_ms + delay_ms, log, offset))
         else:
             self._ready.again(log, offset, delivery.key)
-        return Later(log, offset, log_ms + delay_ms, int(spared))
+        return Later(log, offset, log_ms + delay_ms, int(not counted))
 
     def extend(self, consumer: str, log: LogId, offsets: Iterable[int], now_ms: int) -> None:
         """Extend the locks of messages that the consumer's program has.
 
         This also tells a new coordinator which consumer holds them.
         """
-        lease = Lease(consumer, now_ms + self.state.rules.ack_timeout_ms)
+        lock = Lock(consumer, now_ms + self.state.rules.ack_timeout_ms)
         for offset in offsets:
-            self._lock(log, range(offset, offset + 1), lease)
+            self._lock(log, range(offset, offset + 1), lock)
 
     # ---- timeouts
 
@@ -390,11 +387,11 @@ class Dispatcher:
             self._ready.again(log, offset, self.state.of(log).open[offset].key)
         changes: list[Later | Park] = []
         while self._deadlines and self._deadlines[0][0] <= now_ms:
-            _, _, log, offsets, lease = heappop(self._deadlines)
-            held = self._leases.get(log, {})
+            _, _, log, offsets, lock = heappop(self._deadlines)
+            held = self._locks.get(log, {})
             for offset in offsets:
-                if held.get(offset) is lease:
-                    changes += self._lost(log, offset, lease, now_ms, log_ms)
+                if held.get(offset) is lock:  # else it was released or extended since
+                    changes += self._lost(log, offset, lock, now_ms, log_ms)
         return changes
 
     def gone(
@@ -407,23 +404,23 @@ class Dispatcher:
         """
         changes: list[Later | Park] = []
         keeps = may_live or self.state.rules.ordered
-        for log, held in self._leases.items():
-            for offset, lease in [entry for entry in held.items() if entry[1].consumer == consumer]:
-                if lease.burial or lease.unseen or not keeps:
-                    changes += self._lost(log, offset, lease, now_ms, log_ms)
+        for log, held in self._locks.items():
+            for offset, lock in [entry for entry in held.items() if entry[1].consumer == consumer]:
+                if lock.dead_letter or lock.unseen or not keeps:
+                    changes += self._lost(log, offset, lock, now_ms, log_ms)
         return changes
 
     def _lost(
-        self, log: LogId, offset: int, lease: Lease, now_ms: int, log_ms: int
+        self, log: LogId, offset: int, lock: Lock, now_ms: int, log_ms: int
     ) -> Iterable[Later | Park]:
         """Release a message whose lock was lost, and return what has to be recorded."""
         delivery = self.state.of(log).open[offset]
-        if lease.unseen:
-            yield self.failed(log, offset, spared=True, delay_ms=0, now_ms=now_ms, log_ms=log_ms)
+        if lock.unseen:
+            yield self.failed(log, offset, counted=False, delay_ms=0, now_ms=now_ms, log_ms=log_ms)
             return
         self._unlock(log, offset)
-        if lease.burial:
-            self._to_bury[log, offset] = None
+        if lock.dead_letter:
+            self._unwritten[log, offset] = None
         elif self._is_used_up(delivery):
             parked = self._give_up(log, offset, delivery, now_ms)
             if parked is not None:
@@ -440,7 +437,7 @@ class Dispatcher:
     def _give_up(self, log: LogId, offset: int, delivery: Delivery, now_ms: int) -> Park | None:
         """Return the message to park, or None if it needs a dead letter or too many are parked."""
         if self.state.rules.dead_letter:
-            self._to_bury[log, offset] = None
+            self._unwritten[log, offset] = None
             return None
         if self.state.parked >= SUBSCRIPTION_PARKED_MAX:
             heappush(self._delayed, (now_ms + NO_ROOM_MS, log, offset))
@@ -448,27 +445,27 @@ class Dispatcher:
         self._ready.free(log, offset, delivery.key)
         return Park(log, offset, f"it was delivered {delivery.tries} times and never acknowledged")
 
-    def _lock(self, log: LogId, offsets: range, lease: Lease) -> None:
-        self._leases.setdefault(log, {}).update(dict.fromkeys(offsets, lease))
+    def _lock(self, log: LogId, offsets: range, lock: Lock) -> None:
+        self._locks.setdefault(log, {}).update(dict.fromkeys(offsets, lock))
         self._pushed += 1
-        heappush(self._deadlines, (lease.deadline_ms, self._pushed, log, offsets, lease))
+        heappush(self._deadlines, (lock.deadline_ms, self._pushed, log, offsets, lock))
         if len(self._deadlines) > self._deadlines_max:
             self._forget_deadlines()
 
     def _forget_deadlines(self) -> None:
         """Remove the deadlines of released locks, which may be hours away."""
         self._deadlines = [
-            (ms, number, log, offsets, lease)
-            for ms, number, log, offsets, lease in self._deadlines
-            if any(self._leases[log].get(offset) is lease for offset in offsets)
+            (ms, number, log, offsets, lock)
+            for ms, number, log, offsets, lock in self._deadlines
+            if any(self._locks[log].get(offset) is lock for offset in offsets)
         ]
         heapify(self._deadlines)
         self._deadlines_max = max(DEADLINES_KEPT, 2 * len(self._deadlines))
 
     def _unlock(self, log: LogId, offset: int) -> None:
-        lease = self._leases[log].pop(offset)
-        if lease.burial and self._burying:
-            self._burying -= 1
+        lock = self._locks[log].pop(offset)
+        if lock.dead_letter and self._writing:
+            self._writing -= 1
 
 
 def _without(runs: Iterable[Run], offsets: Iterable[int]) -> list[Run]:

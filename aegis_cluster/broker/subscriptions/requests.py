@@ -38,7 +38,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 messages.PollSubscription: self.passes(SubscriptionCoordinator.poll),
                 messages.ReportMessages: self._report,
                 messages.SettleMessages: self._settle,
-                messages.BuryMessages: self.passes(SubscriptionCoordinator.bury),
+                messages.BuryMessages: self.passes(SubscriptionCoordinator.settle_on_commit),
                 messages.LeaveSubscription: self.passes(SubscriptionCoordinator.leave),
                 messages.DescribeSubscription: self.answers(self._describe),
                 messages.ListSubscriptions: self.answers(_list),
@@ -126,14 +126,9 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         rows = []
         for log, partition in self._logs_of(state.key.topic).items():
             progress = state.progress.get(log) or Progress()
-            parts = (
-                progress.position,
-                progress.ahead.count,
-                len(progress.open),
-                len(progress.parked),
-            )
+            counts = progress.ahead.count, len(progress.open), len(progress.parked)
             losses = coordinator.losses(state.key, log, starts.get(partition, 0))
-            rows.append([partition, *parts, progress.replayed, *losses])
+            rows.append([partition, progress.position, *counts, progress.replayed, *losses])
         return sorted(rows)
 
     def _parked(

@@ -83,7 +83,7 @@ def _held(dispatcher: Dispatcher, mark: Mark, outcome: Outcome) -> list[int]:
     """Return the offsets of an entry that have a valid lock, and record the others as refused."""
     log, first, end = mark.log, mark.first, mark.end
     held = [offset for offset in range(first, end) if dispatcher.holds(log, offset, mark.count)]
-    if dispatcher.to_bury:
+    if dispatcher.dead_letters:
         held = [offset for offset in held if _may_say(dispatcher, mark.kind, log, offset)]
     if mark.kind == PARK:
         room = max(0, SUBSCRIPTION_PARKED_MAX - dispatcher.state.parked - len(outcome.parked))
@@ -101,9 +101,9 @@ def _may_say(dispatcher: Dispatcher, kind: str, log: LogId, offset: int) -> bool
     A message that needs a dead letter can only be released, or parked while no transaction settles
     it.
     """
-    if not dispatcher.is_burial(log, offset) or kind == RELEASE:
+    if not dispatcher.is_dead_letter(log, offset) or kind == RELEASE:
         return True
-    return kind == PARK and dispatcher.state.is_buried_by(log, offset) is None
+    return kind == PARK and dispatcher.state.transaction_of(log, offset) is None
 
 
 def _give_back(
@@ -111,16 +111,12 @@ def _give_back(
 ) -> None:
     """Release a message that the program did not handle or did not receive."""
     log = mark.log
-    if dispatcher.is_burial(log, offset):
-        dispatcher.not_buried(log, offset, now_ms)
+    if dispatcher.is_dead_letter(log, offset):
+        dispatcher.letter_failed(log, offset, now_ms)
         return
+    counted = mark.kind != RELEASE
     made = dispatcher.failed(
-        log,
-        offset,
-        spared=mark.kind == RELEASE,
-        delay_ms=mark.delay_ms,
-        now_ms=now_ms,
-        log_ms=log_ms,
+        log, offset, counted=counted, delay_ms=mark.delay_ms, now_ms=now_ms, log_ms=log_ms
     )
     if isinstance(made, Park):
         outcome.parked.append(made)

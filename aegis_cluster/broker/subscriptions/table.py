@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.broker.command_log import CommandFold
 from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
-    Bury,
     Configure,
     Create,
     Drop,
@@ -29,6 +28,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     Rules,
     Run,
     Settle,
+    SettleOnCommit,
     SubscriptionCommand,
 )
 from aegis_cluster.broker.subscriptions.parking import Parked, Parking
@@ -42,13 +42,13 @@ if TYPE_CHECKING:
 
     from aegis_cluster.wire.messages.subscriptions import Letter
 
-    BurialEnded = Callable[[Key, ProducerId, int, bool], None]
+    TransactionEnded = Callable[[Key, ProducerId, int, bool], None]
 
 SUBSCRIPTION: Final = "subscription"
 OPEN: Final = "open"
 PARKED: Final = "parked"
 AHEAD: Final = "ahead"
-BURIALS: Final = "burials"
+TRANSACTIONS: Final = "burials"  # as snapshots have it since release 0.1
 SLICE_ROWS = 1_000
 
 
@@ -56,19 +56,19 @@ class Delivery(NamedTuple):
     """A message that was delivered and is not settled.
 
     count: the number of deliveries, which never falls.
-    spared: the number of deliveries that do not count as tries.
+    not_counted: the number of deliveries that do not count as tries.
     at_ms: the earliest time of the next delivery; 0 while a consumer may hold the message.
     key: a hash of its key, if keys matter.
     """
 
     count: int  # type: ignore[assignment] # hides tuple.count
-    spared: int = 0
+    not_counted: int = 0
     at_ms: int = 0
     key: int | None = None
 
     @property
     def tries(self) -> int:
-        return self.count - self.spared
+        return self.count - self.not_counted
 
 
 FIRST: Final = Delivery(1)
@@ -83,7 +83,7 @@ class Settled(NamedTuple):
 
 
 @dataclass(slots=True)
-class Burial:
+class Transaction:
     """The messages that one transaction settles if it is committed, with their delivery counts."""
 
     epoch: int
@@ -117,11 +117,11 @@ class Progress:
     def deliveries(self, offset: int) -> int:
         """Return how many times programs have received an open message, as far as is known.
 
-        Spared deliveries do not count. A replay spares all earlier deliveries, but these still
-        count here.
+        Those that are not counted as tries are left out. After a replay no earlier delivery is a
+        try, but these still count here.
         """
         delivery = self.open[offset]
-        if delivery.spared and not (offset < self.position or offset in self.ahead):
+        if delivery.not_counted and not (offset < self.position or offset in self.ahead):
             return delivery.tries
         return delivery.count
 
@@ -174,13 +174,13 @@ class Progress:
 class Subscription:
     """One subscription. `commands.Create` describes its initial values."""
 
-    __slots__ = ("burials", "key", "progress", "rules", "settled", "skipped", "token")
+    __slots__ = ("key", "progress", "rules", "settled", "skipped", "token", "transactions")
 
     def __init__(self, key: Key, token: str, rules: Rules) -> None:
         self.key = key
         self.token = token
         self.rules = rules
-        self.burials: dict[ProducerId, Burial] = {}
+        self.transactions: dict[ProducerId, Transaction] = {}
         """Open transactions that write its dead letters."""
         self.progress: dict[LogId, Progress] = {}
         self.settled: dict[str, Settled] = {}
@@ -190,10 +190,8 @@ class Subscription:
 
     def copy(self) -> Subscription:
         made = Subscription(self.key, self.token, self.rules)
-        made.burials = {
-            producer: Burial(burial.epoch, dict(burial.letters))
-            for producer, burial in self.burials.items()
-        }
+        for producer, transaction in self.transactions.items():
+            made.transactions[producer] = Transaction(transaction.epoch, dict(transaction.letters))
         made.progress = {log: progress.copy() for log, progress in self.progress.items()}
         made.settled = dict(self.settled)
         made.skipped = self.skipped
@@ -214,11 +212,8 @@ class Subscription:
     @property
     def is_any_delayed(self) -> bool:
         """Whether any message has an earliest time for its next delivery, which may have passed."""
-        return any(
-            message.at_ms
-            for progress in self.progress.values()
-            for message in progress.open.values()
-        )
+        opened = (progress.open for progress in self.progress.values())
+        return any(delivery.at_ms for deliveries in opened for delivery in deliveries.values())
 
     @property
     def parked(self) -> int:
@@ -232,17 +227,17 @@ class Subscription:
                 for entry in self.progress[later].parked.after(offset if later == log else -1):
                     yield (later, *entry)
 
-    def is_buried_by(self, log: LogId, offset: int) -> tuple[ProducerId, int] | None:
+    def transaction_of(self, log: LogId, offset: int) -> tuple[ProducerId, int] | None:
         """Return the producer and epoch of the transaction with its dead letter, or None."""
-        for producer, burial in self.burials.items():
-            if (log, offset) in burial.letters:
-                return producer, burial.epoch
+        for producer, transaction in self.transactions.items():
+            if (log, offset) in transaction.letters:
+                return producer, transaction.epoch
         return None
 
     # ---- commands
 
     def apply(
-        self, command: Configure | Reset | HandOut | Settle | Bury | Replay, time_ms: int
+        self, command: Configure | Reset | HandOut | Settle | SettleOnCommit | Replay, time_ms: int
     ) -> None:
         """Apply one command. time_ms: the append time of its frame."""
         match command:
@@ -255,8 +250,8 @@ class Subscription:
                     self.of(run.log).hand_out(run)
             case Settle():
                 self._settle(command, time_ms)
-            case Bury():
-                self._bury(command.producer, command.epoch, command.letters)
+            case SettleOnCommit():
+                self._settle_on_commit(command.producer, command.epoch, command.letters)
             case Replay():
                 for log, offset in command.messages:
                     self._replay(log, offset, command.at_ms)
@@ -265,11 +260,13 @@ class Subscription:
         self.skipped += command.lost
         for log, first, end in command.done:
             self.of(log).finish(first, end)
-        for log, offset, at_ms, spared in command.later:
+        for log, offset, at_ms, not_counted in command.later:
             opened = self.of(log).open
             known = opened.get(offset)
             if known is not None:
-                opened[offset] = known._replace(at_ms=at_ms, spared=known.spared + spared)
+                opened[offset] = known._replace(
+                    at_ms=at_ms, not_counted=known.not_counted + not_counted
+                )
         for log, offset, reason in command.parked:
             progress = self.of(log)
             known = progress.open.get(offset)
@@ -285,29 +282,31 @@ class Subscription:
     def _reset(self, token: str, starts: tuple[tuple[LogId, int], ...]) -> None:
         self.token = token
         self.skipped = 0
-        self.burials.clear()
+        self.transactions.clear()
         self.settled.clear()
         self.progress.clear()
         for log, offset in starts:
             self.of(log).position = offset
 
-    def _bury(self, producer: ProducerId, epoch: int, letters: tuple[Letter, ...]) -> None:
-        burial = self.burials.get(producer)
-        if burial is None or burial.epoch < epoch:
-            burial = self.burials[producer] = Burial(epoch)
-        if burial.epoch > epoch:
+    def _settle_on_commit(
+        self, producer: ProducerId, epoch: int, letters: tuple[Letter, ...]
+    ) -> None:
+        transaction = self.transactions.get(producer)
+        if transaction is None or transaction.epoch < epoch:
+            transaction = self.transactions[producer] = Transaction(epoch)
+        if transaction.epoch > epoch:
             return  # a client broke the protocol: this transaction has already ended here
-        burial.letters.update({(log, offset): count for log, offset, count in letters})
+        transaction.letters.update({(log, offset): count for log, offset, count in letters})
 
-    def end_burial(self, producer: ProducerId, epoch: int, *, committed: bool) -> None:
+    def end_transaction(self, producer: ProducerId, epoch: int, *, committed: bool) -> None:
         """Apply a transaction's marker. epoch: the epoch of the transaction."""
-        burial = self.burials.get(producer)
-        if burial is None or burial.epoch > epoch:
+        transaction = self.transactions.get(producer)
+        if transaction is None or transaction.epoch > epoch:
             return
-        del self.burials[producer]
-        if not committed or burial.epoch < epoch:
+        del self.transactions[producer]
+        if not committed or transaction.epoch < epoch:
             return
-        for (log, offset), count in burial.letters.items():
+        for (log, offset), count in transaction.letters.items():
             progress = self.of(log)
             known = progress.open.get(offset)
             if known is not None and known.count == count:
@@ -325,7 +324,7 @@ class SubscriptionTable:
 
     def __init__(self) -> None:
         self.subscriptions: dict[Key, Subscription] = {}
-        self._buried_by: dict[ProducerId, Key] = {}
+        self._written_by: dict[ProducerId, Key] = {}
         """The subscription whose dead letters each producer writes."""
 
     def apply(self, command: SubscriptionCommand, time_ms: int) -> None:
@@ -339,20 +338,20 @@ class SubscriptionTable:
                 subscription = self.subscriptions.get(command.key)
                 if subscription is not None:
                     subscription.apply(command, time_ms)
-                    if isinstance(command, Bury):
-                        self._buried_by[command.producer] = command.key
+                    if isinstance(command, SettleOnCommit):
+                        self._written_by[command.producer] = command.key
 
     def end_transaction(self, producer: ProducerId, epoch: int, *, committed: bool) -> Key | None:
         """Apply a transaction's marker. epoch: the epoch of the transaction.
 
         Returns the subscription whose dead letters it wrote, or None.
         """
-        key = self._buried_by.get(producer)
+        key = self._written_by.get(producer)
         subscription = None if key is None else self.subscriptions.get(key)
         if subscription is not None:
-            subscription.end_burial(producer, epoch, committed=committed)
-        if subscription is None or producer not in subscription.burials:
-            self._buried_by.pop(producer, None)
+            subscription.end_transaction(producer, epoch, committed=committed)
+        if subscription is None or producer not in subscription.transactions:
+            self._written_by.pop(producer, None)
         return key
 
     # ---- snapshots
@@ -368,8 +367,8 @@ class SubscriptionTable:
             self.subscriptions[Key(*key)] = _from_fields(Key(*key), values)
             return
         log, rows = values
-        if kind == BURIALS:
-            self._add_burials(Key(*key), ProducerId(log), rows)
+        if kind == TRANSACTIONS:
+            self._add_transaction(Key(*key), ProducerId(log), rows)
             return
         progress = self.subscriptions[Key(*key)].of(LogId(log))
         if kind == AHEAD:
@@ -382,12 +381,12 @@ class SubscriptionTable:
             for offset, *parked in rows:
                 progress.parked[offset] = Parked(*parked)
 
-    def _add_burials(self, key: Key, producer: ProducerId, rows: list[Any]) -> None:
-        self._buried_by[producer] = key
-        burials = self.subscriptions[key].burials
+    def _add_transaction(self, key: Key, producer: ProducerId, rows: list[Any]) -> None:
+        self._written_by[producer] = key
+        transactions = self.subscriptions[key].transactions
         for epoch, log, offset, count in rows:
-            burial = burials.setdefault(producer, Burial(epoch))
-            burial.letters[LogId(log), offset] = count
+            transaction = transactions.setdefault(producer, Transaction(epoch))
+            transaction.letters[LogId(log), offset] = count
 
 
 class SubscriptionFold(CommandFold[SubscriptionTable]):
@@ -398,7 +397,7 @@ class SubscriptionFold(CommandFold[SubscriptionTable]):
 
     def __init__(self) -> None:
         super().__init__(SubscriptionTable, CODEC.encode, CODEC.decode)
-        self.on_burial_ended: BurialEnded | None = None
+        self.on_transaction_ended: TransactionEnded | None = None
         """Called for the marker of a transaction with dead letters, if there is a coordinator here.
 
         It gets the subscription, the producer, the epoch, and whether the transaction is committed.
@@ -409,8 +408,8 @@ class SubscriptionFold(CommandFold[SubscriptionTable]):
     ) -> None:
         """Settle the messages whose dead letters are committed. After an abort, they stay open."""
         key = self.table.end_transaction(producer, epoch, committed=committed)
-        if key is not None and self.on_burial_ended is not None:
-            self.on_burial_ended(key, producer, epoch, committed)
+        if key is not None and self.on_transaction_ended is not None:
+            self.on_transaction_ended(key, producer, epoch, committed)
 
 
 def created(command: Create) -> Subscription:
@@ -430,10 +429,15 @@ def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:
             for kind, rows in ((AHEAD, ahead), (OPEN, opened), (PARKED, parked)):
                 for start in range(0, len(rows), SLICE_ROWS):
                     yield [kind, subscription.key, log, rows[start : start + SLICE_ROWS]]
-        for producer, burial in sorted(subscription.burials.items()):
-            letters = [[burial.epoch, *at, n] for at, n in sorted(burial.letters.items())]
+        for producer, transaction in sorted(subscription.transactions.items()):
+            letters = [[transaction.epoch, *at, n] for at, n in sorted(transaction.letters.items())]
             for start in range(0, len(letters), SLICE_ROWS):
-                yield [BURIALS, subscription.key, producer, letters[start : start + SLICE_ROWS]]
+                yield [
+                    TRANSACTIONS,
+                    subscription.key,
+                    producer,
+                    letters[start : start + SLICE_ROWS],
+                ]
 
 
 def _to_fields(subscription: Subscription) -> list[Any]:

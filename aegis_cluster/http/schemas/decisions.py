@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from aegis_cluster.http.json_text import read_json
 from aegis_cluster.http.schemas.comparison import REASONS_MAX
+from aegis_cluster.http.schemas.jobs import Job, source_of
 from aegis_cluster.http.schemas.model import (
     ID_MAX,
     LEVELS,
@@ -22,7 +23,6 @@ from aegis_cluster.http.schemas.model import (
     Schema,
     Version,
 )
-from aegis_cluster.http.schemas.questions import Question, source_of
 from aegis_cluster.http.schemas.records import (
     Record,
     last_id_record,
@@ -35,7 +35,7 @@ from aegis_cluster.http.schemas.registry import GLOBAL
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from aegis_cluster.http.schemas.questions import Ask
+    from aegis_cluster.http.schemas.jobs import Ask
     from aegis_cluster.http.schemas.registry import Registry
 
 T = TypeVar("T")
@@ -123,16 +123,16 @@ def find(
 
 def _as_stored(registry: Registry, ask: Ask, posted: Posted) -> Schema:
     schema = registry.pinned(posted.schema)
-    question = Question("normal" if posted.normalize else "text", (source_of(schema, registry),))
-    return replace(schema, text=ask([question])[0].result()[0])
+    job = Job("normal" if posted.normalize else "text", (source_of(schema, registry),))
+    return replace(schema, text=ask([job])[0].result()[0])
 
 
 def _checked(registry: Registry, ask: Ask, posted: Posted) -> Schema:
     """The schema as it is stored. Only one that has no id yet has to be without faults."""
     schema = _as_stored(registry, ask, posted)
     if posted.id is None and registry.id_of(schema) is None:
-        question = Question("faults", (source_of(registry.pinned(posted.schema), registry),))
-        if faults := ask([question])[0].result():
+        job = Job("faults", (source_of(registry.pinned(posted.schema), registry),))
+        if faults := ask([job])[0].result():
             raise InvalidSchema(faults[0])
     return schema
 
@@ -153,7 +153,7 @@ def _equal(
     if like and (posted.normalize or given.kind == PROTOBUF):
         source = source_of(given, registry)
         sources = [source, *(source._replace(text=text) for text in texts)]
-        wanted, *normal = ask([Question("normal", (each,)) for each in sources])
+        wanted, *normal = ask([Job("normal", (each,)) for each in sources])
         if wanted.result() and wanted in normal:
             return like[normal.index(wanted)]
     return None
@@ -241,7 +241,7 @@ def incompatibilities(
             asked[f"It cannot read data of version {old.number}"] = new, source
         if rule.is_forward:
             asked[f"Version {old.number} cannot read its data"] = source, new
-    answers = ask([Question("problems", pair) for pair in asked.values()])
+    answers = ask([Job("problems", pair) for pair in asked.values()])
     for what, answer in zip(asked, answers, strict=True):
         problems += [f"{what}: {reason}" for reason in answer.result()]
     return problems[:REASONS_MAX]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from aegis_cluster.http.schemas.questions import Answer, Ask, Question
+    from aegis_cluster.http.schemas.jobs import Answer, Ask, Job
 
 T = TypeVar("T")
 
@@ -22,56 +22,56 @@ _ENTRY_CHARS: Final = 1_000
 
 
 class _Unanswered(Exception):
-    def __init__(self, questions: list[Question]) -> None:
-        self.questions = questions
+    def __init__(self, jobs: list[Job]) -> None:
+        self.jobs = jobs
 
 
 class Examiner:
-    """Answers the questions of one door, and remembers the last answers."""
+    """Answers the jobs of one door, and remembers the last answers."""
 
-    def __init__(self, answer: Callable[[Question], Awaitable[Answer]]) -> None:
+    def __init__(self, answer: Callable[[Job], Awaitable[Answer]]) -> None:
         self._answer = answer
-        self._cached: dict[Question, Answer] = {}
+        self._cached: dict[Job, Answer] = {}
         self._chars = 0
 
     async def run(self, attempt: Callable[[Ask], Awaitable[T]]) -> T:
         """Call `attempt` until it has all the answers that it asks for."""
-        known: dict[Question, Answer] = {}
+        known: dict[Job, Answer] = {}
 
-        def ask(questions: Sequence[Question]) -> list[Answer]:
-            known.update({job: self._cached[job] for job in questions if job in self._cached})
-            if missing := [job for job in dict.fromkeys(questions) if job not in known]:
+        def ask(jobs: Sequence[Job]) -> list[Answer]:
+            known.update({job: self._cached[job] for job in jobs if job in self._cached})
+            if missing := [job for job in dict.fromkeys(jobs) if job not in known]:
                 raise _Unanswered(missing)
-            return [known[job] for job in questions]
+            return [known[job] for job in jobs]
 
         while True:
             try:
                 return await attempt(ask)
             except _Unanswered as unanswered:
-                questions = unanswered.questions
-            for job in questions:
+                jobs = unanswered.jobs
+            for job in jobs:
                 known[job] = await self._answer(job)
                 self._keep(job, known[job])
 
-    def _keep(self, question: Question, answer: Answer) -> None:
-        if not answer.is_final or question in self._cached:
+    def _keep(self, job: Job, answer: Answer) -> None:
+        if not answer.is_final or job in self._cached:
             return
-        self._cached[question] = answer
-        self._chars += _chars(question, answer)
+        self._cached[job] = answer
+        self._chars += _chars(job, answer)
         while self._chars > CACHED_CHARS_MAX:
             oldest = next(iter(self._cached))
             self._chars -= _chars(oldest, self._cached.pop(oldest))
 
 
-async def in_this_process(question: Question) -> Answer:
+async def in_this_process(job: Job) -> Answer:
     """Answer in the event loop, for a simulation, which has no processes."""
     from aegis_cluster.http.schemas.formats import answer  # a real door never loads the parsers
 
-    return answer(question)
+    return answer(job)
 
 
-def _chars(question: Question, answer: Answer) -> int:
+def _chars(job: Job, answer: Answer) -> int:
     texts = [*answer.texts]
-    for source in question.sources:
+    for source in job.sources:
         texts += [source.text, *(text for _, text in source.references)]
     return _ENTRY_CHARS + sum(map(len, texts))

@@ -1,4 +1,4 @@
-"""The formats of schemas, and the answers to `questions` about their texts."""
+"""The formats of schemas, and the answers to `jobs` about their texts."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.http.schemas.avro import AvroSchema
 from aegis_cluster.http.schemas.comparison import REASON_CHARS_MAX
+from aegis_cluster.http.schemas.jobs import Answer
 from aegis_cluster.http.schemas.json_schema import JsonSchema
 from aegis_cluster.http.schemas.model import AVRO, JSON, KINDS, PROTOBUF, InvalidSchema
 from aegis_cluster.http.schemas.protobuf import ProtobufSchema
-from aegis_cluster.http.schemas.questions import Answer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from aegis_cluster.http.schemas.questions import Question, Source
+    from aegis_cluster.http.schemas.jobs import Job, Source
 
 
 class Parsed(Protocol):
@@ -44,18 +44,18 @@ FORMATS: Final[Mapping[str, Callable[[str, Mapping[str, str]], Parsed]]] = {
 }
 
 
-def answer(question: Question) -> Answer:
+def answer(job: Job) -> Answer:
     try:
-        return Answer(tuple(_texts(question)))
+        return Answer(tuple(_texts(job)))
     except InvalidSchema as error:
         return Answer(failure=str(error)[:REASON_CHARS_MAX])
     except RecursionError:
         return Answer(failure="The schema is nested too deep.")
 
 
-def _texts(question: Question) -> list[str]:
-    schema = _parsed(question.sources[0])
-    match question.about:
+def _texts(job: Job) -> list[str]:
+    schema = _parsed(job.sources[0])
+    match job.about:
         case "faults":
             return [fault[:REASON_CHARS_MAX] for fault in schema.faults()[:1]]
         case "normal":
@@ -63,7 +63,7 @@ def _texts(question: Question) -> list[str]:
         case "serialized" if isinstance(schema, ProtobufSchema):
             return [schema.serialized()]
         case "problems":
-            return schema.problems_reading(_parsed(question.sources[1]))
+            return schema.problems_reading(_parsed(job.sources[1]))
     return [schema.text]
 
 

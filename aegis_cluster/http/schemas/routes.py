@@ -15,8 +15,8 @@ from aegis_cluster.http.answers import posted as posted_json
 from aegis_cluster.http.json_text import read_json
 from aegis_cluster.http.schemas import decisions
 from aegis_cluster.http.schemas.decisions import Posted, number_in
+from aegis_cluster.http.schemas.jobs import Job, source_of
 from aegis_cluster.http.schemas.model import AVRO, KINDS, PROTOBUF, RegistryError, Schema
-from aegis_cluster.http.schemas.questions import Question, source_of
 from aegis_cluster.http.schemas.records import attached, references_from_json, references_to_json
 from aegis_cluster.http.schemas.registry import GLOBAL
 from aegis_cluster.http.schemas.store import SchemaStore
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.session import Session
     from aegis_cluster.http.schemas.examiner import Examiner
+    from aegis_cluster.http.schemas.jobs import Ask
     from aegis_cluster.http.schemas.model import Version
-    from aegis_cluster.http.schemas.questions import Ask
     from aegis_cluster.http.schemas.registry import Registry
 
 T = TypeVar("T")
@@ -269,8 +269,8 @@ class SchemaRoutes:
     ) -> dict[str, Any]:
         text = schema.text
         if request.query_params.get("format") == "serialized" and schema.kind == PROTOBUF:
-            question = Question("serialized", (source_of(schema, registry),))
-            (text,) = await self._examined(lambda ask: ask([question])[0].result())
+            job = Job("serialized", (source_of(schema, registry),))
+            (text,) = await self._examined(lambda ask: ask([job])[0].result())
         described: dict[str, Any] = {"schema": text}
         if schema.kind != AVRO:
             described["schemaType"] = schema.kind

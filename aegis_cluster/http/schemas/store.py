@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
+import math
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.waiting import held
 from aegis_cluster.client.publish.producer import ProducerConfig
 from aegis_cluster.client.publish.transaction import TransactionalProducer, TransactionOutcome
@@ -154,10 +155,8 @@ class SchemaStore:
     async def change(self, decide: Callable[[Registry], Decision[T]], deadline: float) -> T:
         """Store what `decide` returns for the present registry, and return its answer. `decide` may
         be called several times. Raises its errors, and those of `current`."""
-        late, now = (
-            RequestTimeout("Other changes of schemas take too long."),
-            self._session.cluster.now,
-        )
+        late = RequestTimeout("Other changes of schemas take too long.")
+        now = self._session.cluster.now
         async with held(self._writing, deadline, late):
             since = now()
             while True:
@@ -179,9 +178,12 @@ class SchemaStore:
     async def _give_way(self, attempt_s: float, deadline: float) -> None:
         """Wait until the door that has taken over has stored its change."""
         now = self._session.cluster.now
-        until = min(deadline, now() + PATIENCE * attempt_s * random.uniform(1, 2))
+        # By chance, so that doors that were refused together do not take over together again.
+        patience = Backoff(2 * PATIENCE * attempt_s, math.inf, jitter=1 / 2)
+        looks = Pauses(Backoff(1.5 * attempt_s / PATIENCE, math.inf, factor=1, jitter=2 / 3))
+        until = min(deadline, now() + patience.pause_s(0))
         while self._records == self._seen_as_owner and now() < until:
-            await asyncio.sleep(attempt_s / PATIENCE * random.uniform(0.5, 1.5))
+            await looks.wait()
             await self.current(deadline)
 
     async def _commit(self, decide: Callable[[Registry], Decision[T]], deadline: float) -> T:

@@ -15,8 +15,9 @@ from typing import Final
 import msgspec
 
 from aegis_cluster.basics.orphans import die_with_parent
+from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.http.schemas.jobs import Answer, Job
 from aegis_cluster.http.schemas.model import RegistryError
-from aegis_cluster.http.schemas.questions import Answer, Question
 
 WORKERS_MAX: Final = 4
 WORK_S: Final = 20.0
@@ -35,9 +36,9 @@ class Workers:
     def __init__(self) -> None:
         self._free_workers = asyncio.Semaphore(WORKERS_MAX)
         self._idle: dict[Process, asyncio.TimerHandle] = {}
-        self._ending: set[asyncio.Future[object]] = set()
+        self._ending = Tasks()
 
-    async def answer(self, question: Question) -> Answer:
+    async def answer(self, job: Job) -> Answer:
         """Raises `RegistryError` if no worker can run."""
         async with self._free_workers:
             worker = await self._take()
@@ -46,7 +47,7 @@ class Workers:
             line = b""
             try:
                 async with asyncio.timeout(WORK_S):
-                    worker.stdin.write(msgspec.json.encode(question) + b"\n")
+                    worker.stdin.write(msgspec.json.encode(job) + b"\n")
                     line = await worker.stdout.readline()
             except TimeoutError:
                 why = f"The schema cannot be examined within {WORK_S:.0f} s."
@@ -83,14 +84,12 @@ class Workers:
             timer.cancel()
         with suppress(ProcessLookupError):
             worker.kill()
-        ending: asyncio.Future[object] = asyncio.ensure_future(worker.communicate())
-        self._ending.add(ending)
-        ending.add_done_callback(self._ending.discard)
+        self._ending.start(worker.communicate())
 
     async def close(self) -> None:
         for worker in list(self._idle):
             self._end(worker)
-        await asyncio.gather(*self._ending)
+        await self._ending.wait()
 
 
 def main(parent: int) -> None:
@@ -99,8 +98,8 @@ def main(parent: int) -> None:
 
     sys.setrecursionlimit(_CALLS_MAX)
     for line in sys.stdin.buffer:
-        question = msgspec.json.decode(line, type=Question)
-        sys.stdout.buffer.write(msgspec.json.encode(answer(question)) + b"\n")
+        job = msgspec.json.decode(line, type=Job)
+        sys.stdout.buffer.write(msgspec.json.encode(answer(job)) + b"\n")
         sys.stdout.buffer.flush()
 
 

@@ -13,6 +13,7 @@ import itertools
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
@@ -158,13 +159,11 @@ class Producer(Client):
         return write
 
     async def work(self, engine: StreamingEngine) -> None:
-        loop, under_way = asyncio.get_running_loop(), set()
+        loop, under_way = asyncio.get_running_loop(), Tasks()
         has_begun = False
         while True:
             write, deadline = await self._orders.get()
-            task = loop.create_task(self._publish(engine, write, deadline - loop.time()))
-            under_way.add(task)
-            task.add_done_callback(under_way.discard)
+            task = under_way.start(self._publish(engine, write, deadline - loop.time()))
             if not has_begun:  # overlapping calls keep their order only after this
                 await asyncio.wait([task])
                 has_begun = write.outcome is Outcome.OK

@@ -11,6 +11,7 @@ import asyncio
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.client.topics import TopicConfig
@@ -59,24 +60,21 @@ class Seeking(Workload):
         config = SubscribeConfig(start=Offset.EARLIEST)
         next_of: defaultdict[int, int] = defaultdict(int)
         paused: set[int] = set()
-        async with engine.subscribe(TOPIC, config) as pages:
-            turning = asyncio.create_task(self._turn(pages, next_of, paused))
-            try:
-                while not self._stored <= self._read or not self.is_calm:
-                    for message in await pages.poll(self.rng.choice((1, 7, 100)), timeout=0.2):
-                        partition, offset = message.partition, message.offset
-                        if partition in paused:
-                            self.broken(f"partition {partition} is paused, and {offset} comes")
-                        if offset != next_of[partition]:
-                            self.broken(
-                                f"{offset} of {partition} comes in place of {next_of[partition]}"
-                            )
-                        next_of[partition] = offset + 1
-                        self._read.add(message.payload)
-            finally:
-                turning.cancel()
+        async with (
+            engine.subscribe(TOPIC, config) as pages,
+            meanwhile(self._move_about(pages, next_of, paused)),
+        ):
+            while not self._stored <= self._read or not self.is_calm:
+                for message in await pages.poll(self.rng.choice((1, 7, 100)), timeout=0.2):
+                    partition, offset = message.partition, message.offset
+                    if partition in paused:
+                        self.broken(f"partition {partition} is paused, and {offset} comes")
+                    if offset != (wanted := next_of[partition]):
+                        self.broken(f"{offset} of {partition} comes in place of {wanted}")
+                    next_of[partition] = offset + 1
+                    self._read.add(message.payload)
 
-    async def _turn(
+    async def _move_about(
         self, pages: Subscriber, next_of: defaultdict[int, int], paused: set[int]
     ) -> None:
         """Seek, pause or resume at random moments."""

@@ -147,10 +147,10 @@ class Subscription(Workload):
         if self._is_exact and message.delivery_count != job.shown:
             self._miscounts.append(f"{job} comes as delivery {message.delivery_count}")
         if self._rules.ordered and message.key is not None:
-            lane = message.partition, message.key
-            if offset < self._newest.get(lane, 0):
+            key_queue = message.partition, message.key
+            if offset < self._newest.get(key_queue, 0):
                 self.broken(f"{job} comes after a later one of its key, {message.key!r}")
-            self._newest[lane] = offset
+            self._newest[key_queue] = offset
 
     async def _handle(self, message: LeasedMessage) -> None:
         job = self._jobs[message.payload]

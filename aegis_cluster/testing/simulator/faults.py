@@ -214,14 +214,14 @@ class Adversary:
             return
         sleeper.pause()
 
-        def turn_round() -> None:
+        def reverse() -> None:
             killed.lose_power()
             for node in others:
                 node.pause()
                 self._scheduler.after(1_500 * MS, node.resume)
             sleeper.resume()
 
-        self._scheduler.after(self._rng.choice((100, 300, 700)) * MS, turn_round)
+        self._scheduler.after(self._rng.choice((100, 300, 700)) * MS, reverse)
 
     def _cut_kill(self) -> None:
         """The same as `_pause_kill`, with network cuts in place of pauses."""
@@ -230,13 +230,13 @@ class Adversary:
             return
         self._isolate([sleeper.number])
 
-        def turn_round() -> None:
+        def reverse() -> None:
             killed.lose_power()
             self._network.mend()
             self._isolate([node.number for node in others])
             self._scheduler.after(1_500 * MS, self._network.mend)
 
-        self._scheduler.after(self._rng.choice((100, 300, 700)) * MS, turn_round)
+        self._scheduler.after(self._rng.choice((100, 300, 700)) * MS, reverse)
 
     def _three_parts(
         self,

@@ -68,8 +68,7 @@ class Scheduler:
     def after(self, delay_us: int, call: Callable[..., None], *arguments: Any) -> None:
         """Plan a call. It cannot be cancelled, so the receiver has to check whether it is still
         wanted."""
-        if delay_us < 0:
-            invariant(False, "time only moves on", delay=delay_us)
+        invariant(delay_us >= 0, "time only moves on")
         self._planned += 1
         heapq.heappush(self._heap, (self.now_us + delay_us, self._planned, call, arguments))
 

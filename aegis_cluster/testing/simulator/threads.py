@@ -100,7 +100,7 @@ class _Job:
         self._error: BaseException | None = None
         self._has_ended = False
         self._is_taken_apart = False
-        self._turn, self._rest = Semaphore(0), Semaphore(0)
+        self._go, self._rest = Semaphore(0), Semaphore(0)
         """Semaphores that pass control to the job, and back."""
         start_new_thread(self._run, ())  # `Thread.start` is refused in a simulation
 
@@ -126,13 +126,13 @@ class _Job:
         self._disk.closed_to_jobs = False
 
     def _switch(self) -> None:
-        self._turn.release()
+        self._go.release()
         self._rest.acquire()
 
     # ---- in the job's thread
 
     def _run(self) -> None:
-        self._turn.acquire()
+        self._go.acquire()
         sys.settrace(self._enter)
         try:
             self._work()
@@ -153,7 +153,7 @@ class _Job:
             if self._lines_left <= 0 and not self._holds_lock():
                 sys.settrace(None)
                 self._rest.release()
-                self._turn.acquire()
+                self._go.acquire()
                 if self._is_taken_apart:
                     raise _TakenApart
         return self._count

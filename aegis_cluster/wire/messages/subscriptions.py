@@ -9,7 +9,7 @@ from aegis_cluster.limits import (
     ACK_TIMEOUT_MS_MAX,
     ACK_TIMEOUT_MS_MIN,
     NACK_DELAY_MS_MAX,
-    SUBSCRIPTION_BURIALS_MAX,
+    SUBSCRIPTION_DEAD_LETTERS_MAX,
     SUBSCRIPTION_IN_FLIGHT_MAX,
 )
 from aegis_cluster.wire.messages.base import (
@@ -263,7 +263,7 @@ class BuryMessages(SubscriptionRequest[Buried]):
     consumer: Text
     producer: Number
     epoch: ProducerEpoch
-    letters: Annotated[tuple[Letter, ...], Meta(max_length=SUBSCRIPTION_BURIALS_MAX)]
+    letters: Annotated[tuple[Letter, ...], Meta(max_length=SUBSCRIPTION_DEAD_LETTERS_MAX)]
     lost: Number = 0
 
 

@@ -219,7 +219,7 @@ class Model:
         """
         exchange = Exchange()
         runs = [(first + gone, end)] if end > first + gone else []
-        request = messages.ReportMessages(*KEY, TOKEN, "scout", LOG, first, end, runs, None)
+        request = messages.ReportMessages(*KEY, TOKEN, "reader", LOG, first, end, runs, None)
         self.coordinator.report(exchange, request, keys)
         assert exchange.answer is not None
         wanted: int = exchange.answer[0]
@@ -266,22 +266,24 @@ class Model:
         self.coordinator.settle(exchange, request)
         return exchange
 
-    def bury(self, consumer: str, epoch: int, letters: Sequence[tuple[int, int]]) -> Exchange:
+    def settle_on_commit(
+        self, consumer: str, epoch: int, letters: Sequence[tuple[int, int]]
+    ) -> Exchange:
         """letters: (offset, count)."""
         exchange = Exchange()
         wanted = tuple(messages.Letter(LOG, *one) for one in letters)
         request = messages.BuryMessages(*KEY, TOKEN, consumer, PRODUCER, epoch, wanted)
-        self.coordinator.bury(exchange, request)
+        self.coordinator.settle_on_commit(exchange, request)
         return exchange
 
 
-def to_bury(exchange: Exchange) -> list[tuple[int, int]]:
+def dead_letters(exchange: Exchange) -> list[tuple[int, int]]:
     """(offset, count) of the dead letters that a poll's answer gives a consumer to write."""
     assert exchange.error is None, exchange.error
     return [] if exchange.answer is None else [(row[1], row[2]) for row in exchange.answer[2]]
 
 
-def terms(exchange: Exchange) -> dict[int, tuple[int, bool]]:
+def deliveries_in(exchange: Exchange) -> dict[int, tuple[int, bool]]:
     """By offset: the number of deliveries, and whether the message must be shown alone."""
     assert exchange.answer is not None, exchange.error
     return {

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from aegis_cluster.broker.subscriptions import dispatcher
 from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
-    Bury,
     Configure,
     Create,
     Drop,
@@ -25,6 +24,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     Rules,
     Run,
     Settle,
+    SettleOnCommit,
 )
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold
@@ -55,8 +55,8 @@ from tests.broker.subscriptions.model import (
     Exchange,
     FakePartition,
     Model,
+    dead_letters,
     leases,
-    to_bury,
 )
 
 TIMEOUT_MS = 1_000
@@ -122,7 +122,7 @@ def test_ranges_are_a_set(added: list[tuple[int, int]]) -> None:
         Drop(KEY),
         HandOut(KEY, (Handed(LOG, 1, 3, (None, 4)), Handed(LOG, 5, 6))),
         Settle(KEY, "s", 1, (Run(LOG, 1, 2),), (Later(LOG, 2, 9, 1),), (Park(LOG, 5, "why"),), ()),
-        Bury(KEY, ProducerId(5), 3, (Letter(LOG, 1, 2),)),
+        SettleOnCommit(KEY, ProducerId(5), 3, (Letter(LOG, 1, 2),)),
         Reset(KEY, "u", ((LOG, 3),)),
         Replay(KEY, 9, ((LOG, 5),)),
     ],
@@ -313,40 +313,40 @@ def unsettled(model: Model) -> list[int]:
 
 def test_a_dead_message_is_settled_when_its_dead_letter_transaction_commits() -> None:
     model = dying()
-    assert to_bury(model.poll("a", want=0)) == [(0, 1), (1, 1)]
+    assert dead_letters(model.poll("a", want=0)) == [(0, 1), (1, 1)]
     assert not accepted(model, "a", "ack", 0, 1), "a dead message cannot be acknowledged"
-    exchange = model.bury("a", 3, [(0, 1), (1, 1)])
+    exchange = model.settle_on_commit("a", 3, [(0, 1), (1, 1)])
     assert exchange.answer is None, "it is not committed yet"
     model.partition.commit()
     assert exchange.answer == [[[LOG, 0], [LOG, 1]]]
-    assert model.bury("a", 3, [(0, 1), (1, 1)]).answer == [[[LOG, 0], [LOG, 1]]], (
+    assert model.settle_on_commit("a", 3, [(0, 1), (1, 1)]).answer == [[[LOG, 0], [LOG, 1]]], (
         "a repeat gets the same answer"
     )
     assert not accepted(model, "a", "park", 0, 1), "its dead letter is in a transaction"
     assert unsettled(model) == [0, 1]
     model.partition.mark(3, committed=True)
-    assert isinstance(model.bury("a", 3, [(0, 1)]).error, type(None)), (
+    assert isinstance(model.settle_on_commit("a", 3, [(0, 1)]).error, type(None)), (
         "the marker is not committed yet"
     )
     model.partition.commit()
     assert unsettled(model) == []
     assert model.coordinator.described(KEY)[2] == [0, 0, 0, 0]
-    assert isinstance(model.bury("a", 3, [(0, 1)]).error, ProducerFenced)
+    assert isinstance(model.settle_on_commit("a", 3, [(0, 1)]).error, ProducerFenced)
 
 
 def test_the_next_consumer_writes_a_dead_letter_that_was_aborted() -> None:
     model = dying()
-    assert to_bury(model.poll("a", want=0)) == [(0, 1), (1, 1)]
-    model.bury("a", 3, [(0, 1)])
+    assert dead_letters(model.poll("a", want=0)) == [(0, 1), (1, 1)]
+    model.settle_on_commit("a", 3, [(0, 1)])
     model.partition.mark(3, committed=False)
     model.partition.commit()
     model.coordinator.client_gone("a")
     model.pass_time(1_500)
-    assert sorted(to_bury(model.poll("b"))) == [(0, 1), (1, 1)]
-    exchange = model.bury("a", 4, [(0, 1)])
+    assert sorted(dead_letters(model.poll("b"))) == [(0, 1), (1, 1)]
+    exchange = model.settle_on_commit("a", 4, [(0, 1)])
     model.partition.commit()
     assert exchange.answer == [[]], "another consumer writes it now"
-    exchange = model.bury("b", 5, [(0, 2), (1, 1)])
+    exchange = model.settle_on_commit("b", 5, [(0, 2), (1, 1)])
     model.partition.commit()
     assert exchange.answer == [[[LOG, 1]]], "only the current delivery count is accepted"
     model.partition.mark(5, committed=True)
@@ -356,14 +356,14 @@ def test_the_next_consumer_writes_a_dead_letter_that_was_aborted() -> None:
 
 @pytest.mark.parametrize("crash", range(6))
 @pytest.mark.parametrize("committed", [True, False])
-def test_a_failover_during_a_burial_settles_only_with_the_committed_transaction(
+def test_a_failover_while_dead_letters_are_written_settles_only_with_the_committed_transaction(
     crash: int, *, committed: bool
 ) -> None:
     """The coordinator fails over before each step. The next transaction follows the first one."""
     model = dying()
     steps: list[Any] = [
-        lambda: to_bury(model.poll("a", want=0)),
-        lambda: model.bury("a", 3, [(0, 1), (1, 1)]),
+        lambda: dead_letters(model.poll("a", want=0)),
+        lambda: model.settle_on_commit("a", 3, [(0, 1), (1, 1)]),
         model.partition.commit,
         lambda: model.partition.mark(3, committed=committed),
         model.partition.commit,
@@ -379,14 +379,14 @@ def test_a_failover_during_a_burial_settles_only_with_the_committed_transaction(
     settled = committed and crash != 1 and crash != 2 and crash != 4
     if settled:
         assert unsettled(model) == []
-        assert to_bury(second) == []
+        assert dead_letters(second) == []
         return
     if not any(isinstance(frame, Marker) for frame in model.partition.frames):
         model.partition.mark(3, committed=False)  # the marker is resent until it is committed
         model.partition.commit()
         model.pass_time(1_500)
         second = model.poll("b")
-    assert sorted(to_bury(second)) == [(0, 1), (1, 1)]
+    assert sorted(dead_letters(second)) == [(0, 1), (1, 1)]
 
 
 def test_ordered_delivery_hands_out_one_message_of_a_key_at_a_time() -> None:

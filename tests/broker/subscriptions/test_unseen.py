@@ -10,7 +10,7 @@ from aegis_cluster.broker import command_log
 from aegis_cluster.broker.subscriptions import coordinator, settling
 from aegis_cluster.errors import MessageTooLarge
 from aegis_cluster.wire.messages.subscriptions import Mark, ReplayParked
-from tests.broker.subscriptions.model import KEY, LOG, Exchange, Model, terms
+from tests.broker.subscriptions.model import KEY, LOG, Exchange, Model, deliveries_in
 from tests.broker.subscriptions.test_coordinator import (
     ORDERED,
     PLAIN,
@@ -31,7 +31,7 @@ def handed(
 ) -> dict[int, tuple[int, bool]]:
     exchange = model.poll(consumer, want, asked=asked)
     model.partition.commit()
-    return terms(exchange) if exchange.answer is not None else {}
+    return deliveries_in(exchange) if exchange.answer is not None else {}
 
 
 def parked(model: Model) -> list[int]:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, errors
 
+from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.errors import AegisError
 from aegis_cluster.testing.load.gateway_workload import GatewayWorkload
 from aegis_cluster.testing.simulator.gateways import kafka_of
@@ -68,14 +69,12 @@ class KafkaWorkload(GatewayWorkload):
             await client.start()
         except errors.KafkaError as error:  # aiokafka wraps what keeps it from its coordinator
             raise (error.__cause__ if type(error) is errors.KafkaError else None) or error from None
-        watch = asyncio.create_task(self._end_if_stranded(client, asyncio.current_task()))
-        try:
-            yield client
-        except asyncio.CancelledError:
-            await _stop(client)
-            raise
-        finally:
-            watch.cancel()
+        async with meanwhile(self._end_if_stranded(client, asyncio.current_task())):
+            try:
+                yield client
+            except asyncio.CancelledError:
+                await _stop(client)
+                raise
         await _stop(client)
 
     async def _end_if_stranded(self, client: Any, work: asyncio.Task[Any] | None) -> None:
@@ -96,4 +95,6 @@ class KafkaWorkload(GatewayWorkload):
 
 
 async def _stop(client: Any) -> None:
-    await asyncio.wait([asyncio.create_task(client.stop())], timeout=STOP_S)
+    stopping = Tasks()
+    stopping.start_awaited(client.stop())
+    await stopping.wait(STOP_S)

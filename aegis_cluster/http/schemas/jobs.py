@@ -24,7 +24,7 @@ class Source(NamedTuple):
     references: tuple[tuple[str, str], ...]
 
 
-class Question(NamedTuple):
+class Job(NamedTuple):
     """One piece of work. The texts of its answer are, by `about`:
 
     text, normal, serialized: that form of the schema. faults: why it is no good as a new one.
@@ -49,7 +49,7 @@ class Answer(NamedTuple):
         return self.texts
 
 
-Ask: TypeAlias = "Callable[[Sequence[Question]], list[Answer]]"
+Ask: TypeAlias = "Callable[[Sequence[Job]], list[Answer]]"
 
 
 def source_of(schema: Schema, registry: Registry) -> Source:

@@ -3,10 +3,10 @@
 `RunQueue` is for subscriptions where keys do not matter. It stores whole runs of offsets, so a
 message costs almost nothing.
 
-`LaneQueue` is for those where keys matter. Each message belongs to a *lane*: in ordered mode the
-one of its key, otherwise its own. A lane delivers its lowest offset, and then nothing until that is
-settled. So messages with the same key are never delivered at the same time or out of order. With
-pinned consumers, each lane belongs to the bucket of its key, and each bucket to one consumer.
+`KeyQueues` is for those where keys matter. Each message belongs to a *key queue*: in ordered mode
+the one of its key, otherwise its own. A queue delivers its lowest offset, and then nothing until
+that is settled. So messages with the same key are never delivered at the same time or out of order.
+With pinned consumers, each queue belongs to the bucket of its key, and each bucket to one consumer.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class ReadyQueue(Protocol):
 
 
 def queue_for(rules: Rules) -> ReadyQueue:
-    return LaneQueue(rules) if rules.keyed else RunQueue()
+    return KeyQueues(rules) if rules.keyed else RunQueue()
 
 
 class RunQueue:
@@ -108,17 +108,17 @@ class RunQueue:
 
 _Waiting = tuple[LogId, int, int | None]
 """(log, offset, hash of the key)"""
-LaneId = tuple[int, int]
+QueueId = tuple[int, int]
 """(-1, hash of the key) in ordered mode; otherwise, or without a key, (log, offset)."""
 
 
 @dataclass(slots=True)
-class _Lane:
+class _KeyQueue:
     """The messages that are delivered one after the other.
 
     waiting: the lowest offset first.
     out: the number of messages that are delivered or held.
-    queued: whether the lane is in the queue of its bucket.
+    queued: whether its bucket lists it as ready.
     """
 
     waiting: list[_Waiting] = field(default_factory=list)
@@ -126,15 +126,15 @@ class _Lane:
     queued: bool = False
 
 
-class LaneQueue:
-    """Delivers the messages of each lane one after the other."""
+class KeyQueues:
+    """Delivers the messages of each key queue one after the other."""
 
     def __init__(self, rules: Rules) -> None:
         self._ordered = rules.ordered
         self._pinned = rules.strategy == PINNED
-        self._lanes: dict[LaneId, _Lane] = {}
-        self._queues: dict[int, deque[LaneId]] = {}
-        """Lanes that can deliver a message, by bucket. No queue is empty."""
+        self._queues: dict[QueueId, _KeyQueue] = {}
+        self._buckets: dict[int, deque[QueueId]] = {}
+        """The queues that can deliver a message, by bucket. No bucket is empty."""
         self._consumers: tuple[str, ...] = ()
         self._owners: dict[int, str] = {}
         self._waiting = 0
@@ -147,37 +147,37 @@ class LaneQueue:
             self._wait(log, offset, None if keys is None else keys[index], at_front=False)
 
     def hold(self, log: LogId, offset: int, key: int | None) -> None:
-        self._lane(log, offset, key).out += 1
+        self._queue(log, offset, key).out += 1
 
     def again(self, log: LogId, offset: int, key: int | None) -> None:
-        self._lane(log, offset, key).out -= 1
+        self._queue(log, offset, key).out -= 1
         self._wait(log, offset, key, at_front=True)
 
     def free(self, log: LogId, offset: int, key: int | None) -> None:
-        lane_id = self._lane_id(log, offset, key)
-        lane = self._lanes[lane_id]
-        lane.out -= 1
-        if lane.waiting:
-            self._offer(lane_id, lane, at_front=True)
-        elif not lane.out:
-            del self._lanes[lane_id]
+        queue_id = self._queue_id(log, offset, key)
+        queue = self._queues[queue_id]
+        queue.out -= 1
+        if queue.waiting:
+            self._offer(queue_id, queue, at_front=True)
+        elif not queue.out:
+            del self._queues[queue_id]
 
     def take(self, consumer: str, count: int) -> list[Handed]:
         taken: list[_Waiting] = []
-        heads = [self._head(queue) for queue in self._queues if self._is_for(queue, consumer)]
+        heads = [self._head(bucket) for bucket in self._buckets if self._is_for(bucket, consumer)]
         heapify(heads)
         while heads and len(taken) < count:
             bucket = heads[0][2]
-            queue = self._queues[bucket]
-            lane = self._lanes[queue.popleft()]
-            lane.queued = False
-            lane.out += 1
-            taken.append(lane.waiting.pop(0))
-            if queue:
+            ready = self._buckets[bucket]
+            queue = self._queues[ready.popleft()]
+            queue.queued = False
+            queue.out += 1
+            taken.append(queue.waiting.pop(0))
+            if ready:
                 heapreplace(heads, self._head(bucket))
             else:
                 heappop(heads)
-                del self._queues[bucket]
+                del self._buckets[bucket]
         self._waiting -= len(taken)
         return _runs(sorted(taken))
 
@@ -195,33 +195,32 @@ class LaneQueue:
         The oldest message of all buckets is delivered first. So messages that are delivered
         together are close together in the log, and cheap to read.
         """
-        log, offset, _ = self._lanes[self._queues[bucket][0]].waiting[0]
+        log, offset, _ = self._queues[self._buckets[bucket][0]].waiting[0]
         return log, offset, bucket
 
-    def _lane_id(self, log: LogId, offset: int, key: int | None) -> LaneId:
+    def _queue_id(self, log: LogId, offset: int, key: int | None) -> QueueId:
         return (-1, key) if self._ordered and key is not None else (log, offset)
 
-    def _lane(self, log: LogId, offset: int, key: int | None) -> _Lane:
-        return self._lanes.setdefault(self._lane_id(log, offset, key), _Lane())
+    def _queue(self, log: LogId, offset: int, key: int | None) -> _KeyQueue:
+        return self._queues.setdefault(self._queue_id(log, offset, key), _KeyQueue())
 
     def _wait(self, log: LogId, offset: int, key: int | None, *, at_front: bool) -> None:
-        lane_id = self._lane_id(log, offset, key)
-        lane = self._lanes.setdefault(lane_id, _Lane())
-        insort(lane.waiting, (log, offset, key), key=lambda message: message[:2])
+        queue_id, queue = self._queue_id(log, offset, key), self._queue(log, offset, key)
+        insort(queue.waiting, (log, offset, key), key=lambda message: message[:2])
         self._waiting += 1
-        self._offer(lane_id, lane, at_front=at_front)
+        self._offer(queue_id, queue, at_front=at_front)
 
-    def _offer(self, lane_id: LaneId, lane: _Lane, *, at_front: bool) -> None:
-        if lane.out or lane.queued:
+    def _offer(self, queue_id: QueueId, queue: _KeyQueue, *, at_front: bool) -> None:
+        if queue.out or queue.queued:
             return
-        lane.queued = True
-        key = lane.waiting[0][2]
+        queue.queued = True
+        key = queue.waiting[0][2]
         bucket = key % BUCKETS if self._pinned and key is not None else ANYBODY
-        queue = self._queues.setdefault(bucket, deque())
+        ready = self._buckets.setdefault(bucket, deque())
         if at_front:
-            queue.appendleft(lane_id)
+            ready.appendleft(queue_id)
         else:
-            queue.append(lane_id)
+            ready.append(queue_id)
 
     def _is_for(self, bucket: int, consumer: str) -> bool:
         if bucket == ANYBODY or not self._consumers:

@@ -9,11 +9,11 @@ import pytest
 
 from aegis_cluster.errors import Misuse, RequestTimeout
 from aegis_cluster.stream import state_queries
-from aegis_cluster.stream.state_queries import Answer, Desk, Question
+from aegis_cluster.stream.state_queries import Answer, Desk, Query
 from aegis_cluster.wire.values import pack, unpack
 from tests.places import run_simulated
 
-QUESTION = Question("key", ["k"], None)
+QUERY = Query("key", ["k"], None)
 NOTHING = Answer([], {})
 MINE = Answer(["in/0"], {"n": 1})
 THEIRS = Answer(["in/1"], {"n": 2})
@@ -28,7 +28,7 @@ class Asked:
         engine: Any = SimpleNamespace(publish=self._publish)
         self.desk = Desk(engine, "questions", "me", self._answer)
 
-    def _answer(self, _: Question) -> Answer:
+    def _answer(self, _: Query) -> Answer:
         found = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
         if isinstance(found, Exception):
             raise found
@@ -45,14 +45,14 @@ class Asked:
         async def work() -> list[Any]:
             if listens:
                 self.desk.listens.set()
-            return await self.desk.ask(QUESTION, tasks, timeout_s)
+            return await self.desk.ask(QUERY, tasks, timeout_s)
 
         return run_simulated(work())
 
 
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state_queries, "RETRY_S", 0.001)
+    monkeypatch.setattr(state_queries, "REPEAT_S", 0.001)
 
 
 @pytest.mark.parametrize("listens", [True, False])
