@@ -13,9 +13,7 @@ that has ended.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, TypeVar
-
-import msgspec
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
 from aegis_cluster.broker.replica.fold import Fold, FoldLoader
 from aegis_cluster.errors import AegisError, CorruptRecord, NotLeader, ProducerFenced
@@ -28,60 +26,11 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition, Placed
-    from aegis_cluster.versions import Format
     from aegis_cluster.wire.batch import BatchHeader, Row
     from aegis_cluster.wire.descriptions import PartitionInfo
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.markers import Marker
     from aegis_cluster.wire.messages.base import ToCoordinator
-
-# ---- commands
-
-
-class Command(msgspec.Struct, frozen=True, array_like=True):
-    """One decision. It holds only results, so that all replicas apply it alike, without a clock or
-    chance.
-
-    The type defines the stored format: the type's tag, then the fields in order. New fields are
-    only added at the end, with a default.
-    """
-
-
-_ARRAYS: Final = range(0x92, 0xA0)
-"""The first bytes of msgpack arrays with 2 to 15 items."""
-_encode: Final = msgspec.msgpack.Encoder().encode
-
-
-class CommandCodec:
-    """Encodes the commands of one log as record values: [version, tag, field, ...]."""
-
-    def __init__(
-        self, kinds: Any, known: Format, typed: Callable[[Any, Any], Any] | None = None
-    ) -> None:
-        """kinds: the union of the log's command types. typed: see `dec_hook` of msgspec."""
-        self._known = known
-        self._decode = msgspec.msgpack.Decoder(kinds, dec_hook=typed).decode
-
-    def encode(self, command: Command) -> bytes:
-        data = _encode(command)  # an array without the version
-        return bytes((data[0] + 1, self._known.newest)) + data[1:]
-
-    def decode(self, value: bytes) -> Any:
-        """Decode a command. Raises `CorruptRecord` if this program can't read it."""
-        if len(value) < 2 or value[0] not in _ARRAYS:
-            raise CorruptRecord(f"A record does not belong to the {self._known.name}.")
-        if value[1] > self._known.newest:
-            raise CorruptRecord(
-                f"One of the {self._known.name} has version {value[1]}; this program reads up to"
-                f" {self._known.newest}. Run a newer aegis-cluster."
-            )
-        try:
-            return self._decode(bytes((value[0] - 1,)) + value[2:])
-        except msgspec.MsgspecError as error:
-            raise CorruptRecord(
-                f"A record does not belong to the {self._known.name}: {error}."
-            ) from error
-
 
 # ---- the table
 

@@ -16,6 +16,7 @@ from aegis_cluster.cluster.metadata import (
     DeleteTopic,
     Finalize,
     GrantProducerIds,
+    Placement,
     PlaceReplicas,
     RegisterNode,
     ReplaceMember,
@@ -174,7 +175,11 @@ def alter_topic(
     if want > have:
         _check_folders(table, name, have, want - have, release)
         added = place(table, have, want - have, factor, down)
-    return AlterTopic(name, settings, added, moved)
+    return AlterTopic(name, settings, have if added else 0, _placements(added), _placements(moved))
+
+
+def _placements(partitions: Sequence[PartitionInfo]) -> tuple[Placement, ...]:
+    return tuple(Placement(partition.log_id, partition.replicas) for partition in partitions)
 
 
 def _check_registered(table: MetadataTable, name: str, replicas: int) -> None:
@@ -248,7 +253,8 @@ def widen_internal_topic(table: MetadataTable, name: str) -> AlterTopic | None:
     info = table.topics.get(name)
     if info is None or not info.replication_factor < DEFAULT_REPLICATION <= len(table.nodes):
         return None
-    return AlterTopic(name, info.settings, (), resize(table, info, DEFAULT_REPLICATION))
+    moved = resize(table, info, DEFAULT_REPLICATION)
+    return AlterTopic(name, info.settings, moved=_placements(moved))
 
 
 def delete_topic(table: MetadataTable, name: str) -> DeleteTopic:

@@ -3,191 +3,135 @@
 The controller, which is the leader of `__cluster/0`, decides on a command, the log stores it, and
 every `MetadataTable` applies it. A command contains results, such as the chosen replicas. So
 applying it needs no clock, no random numbers and no other state.
+
+A new command is a class here, and a case in `MetadataTable.apply`.
 """
 
-from __future__ import annotations
+from typing import Any, Final, NamedTuple
 
-from dataclasses import dataclass
-from typing import Any
-
-import msgpack
+from msgspec.structs import fields
 
 from aegis_cluster import versions
-from aegis_cluster.errors import CorruptRecord
-from aegis_cluster.ids import LogId, Member, NodeId, ProducerId
-from aegis_cluster.wire.descriptions import (
-    NodeInfo,
-    PartitionInfo,
-    TopicInfo,
-    TopicSettings,
-    node_from_fields,
-    node_to_fields,
-    partitions_from_fields,
-    partitions_to_fields,
-    settings_from_fields,
-    settings_to_fields,
-    topic_from_fields,
-    topic_to_fields,
-)
-from aegis_cluster.wire.messages.base import read
+from aegis_cluster.ids import LogId, Member, ProducerId
+from aegis_cluster.wire import commands, descriptions
+from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo, TopicSettings
 from aegis_cluster.wire.messages.users import User, user_to_fields
+from aegis_cluster.wire.protocol import convert
 
 
-@dataclass(frozen=True, slots=True)
-class RegisterNode:
+class Command(commands.Command, frozen=True):
+    """A command of `__cluster`."""
+
+
+class RegisterNode(Command, frozen=True, tag="register_node"):
     info: NodeInfo
 
 
-@dataclass(frozen=True, slots=True)
-class ReplaceMember:
+class ReplaceMember(Command, frozen=True, tag="replace_member"):
     """Replaces the member of a node that came back with an empty data directory."""
 
     info: NodeInfo
     old: Member
 
 
-@dataclass(frozen=True, slots=True)
-class CreateTopic:
+class CreateTopic(Command, frozen=True, tag="create_topic"):
     info: TopicInfo
 
 
-@dataclass(frozen=True, slots=True)
-class AlterTopic:
+class Placement(NamedTuple):
+    """The log of a partition, and its members, preferred leader first."""
+
+    log_id: LogId
+    replicas: tuple[Member, ...]
+
+
+class AlterTopic(Command, frozen=True, tag="alter_topic"):
     """Changes a topic's settings and adds partitions at the end.
 
+    first: the number of the first added partition; 0 if there is none.
     moved: all existing partitions with their new members, or empty if the members stay.
     """
 
     name: str
     settings: TopicSettings
-    added: tuple[PartitionInfo, ...] = ()
-    moved: tuple[PartitionInfo, ...] = ()
+    first: int = 0
+    added: tuple[Placement, ...] = ()
+    moved: tuple[Placement, ...] = ()
+    omits_empty_end = True
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteTopic:
+class DeleteTopic(Command, frozen=True, tag="delete_topic"):
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class PlaceReplicas:
+class PlaceReplicas(Command, frozen=True, tag="place_replicas"):
     """Places the partition on these members, preferred leader first."""
 
     log_id: LogId
     replicas: tuple[Member, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class GrantProducerIds:
+class GrantProducerIds(Command, frozen=True, tag="grant_producer_ids"):
     """Reserves `count` producer ids from `first` on for one shard process."""
 
     first: ProducerId
     count: int
 
 
-@dataclass(frozen=True, slots=True)
-class Finalize:
+class Finalize(Command, frozen=True, tag="finalize"):
     """Prevents all nodes from going back to a release before this one; see `versions`."""
 
     release: int
 
+    @property
+    def version(self) -> int:
+        return versions.METADATA_COMMANDS.written(self.release)
 
-@dataclass(frozen=True, slots=True)
-class SetUser:
+
+class SetUser(Command, frozen=True, tag="set_user"):
     """Adds a user, or replaces the one with its name."""
 
     user: User
+    version = versions.USERS.since
 
 
-@dataclass(frozen=True, slots=True)
-class RemoveUser:
+class RemoveUser(Command, frozen=True, tag="remove_user"):
     name: str
+    version = versions.USERS.since
 
 
-Command = (
-    RegisterNode
-    | ReplaceMember
-    | CreateTopic
-    | AlterTopic
-    | DeleteTopic
-    | PlaceReplicas
-    | GrantProducerIds
-    | Finalize
-    | SetUser
-    | RemoveUser
+_KINDS: Final = {kind.__struct_config__.tag: kind for kind in Command.__subclasses__()}
+_STORED_AS: Final[dict[type, Any]] = {
+    NodeInfo: descriptions.node_to_fields,
+    TopicInfo: descriptions.topic_to_fields,
+    TopicSettings: descriptions.settings_to_fields,
+    User: user_to_fields,
+}
+_READ_BY: Final[dict[type, Any]] = {
+    NodeInfo: descriptions.node_from_fields,
+    TopicInfo: descriptions.topic_from_fields,
+    TopicSettings: descriptions.settings_from_fields,
+}
+
+
+class _Codec(commands.CommandCodec):
+    """Descriptions are stored as lists, and msgspec would only read them from maps."""
+
+    def _read(self, array: bytes) -> Command:
+        tag, *values = self._decode(array)
+        kind = _KINDS.get(str(tag))
+        if kind is None:
+            raise ValueError(f"the command {tag!r:.100} is unknown to this version")
+        declared = fields(kind)
+        if not 0 <= len(declared) - len(values) <= kind.omits_empty_end:
+            raise ValueError(f"{tag} has {len(declared)} fields, not {len(values)}")
+        return kind(*map(_typed, (field.type for field in declared), values))
+
+
+def _typed(kind: Any, value: Any) -> Any:
+    return _READ_BY[kind](convert(list, value)) if kind in _READ_BY else convert(kind, value)
+
+
+CODEC: Final = _Codec(
+    list, versions.METADATA_COMMANDS, plain=lambda value: _STORED_AS[type(value)](value)
 )
-
-
-def encode_command(command: Command) -> bytes:
-    """Encode the value of one record in `__cluster/0`."""
-    version = versions.METADATA_COMMANDS.oldest
-    match command:
-        case RegisterNode(info):
-            body: list[Any] = ["register_node", node_to_fields(info)]
-        case ReplaceMember(info, old):
-            body = ["replace_member", node_to_fields(info), list(old)]
-        case CreateTopic(topic):
-            body = ["create_topic", topic_to_fields(topic)]
-        case AlterTopic(name, settings, added, moved):
-            first = added[0].partition if added else 0
-            placed = partitions_to_fields(added)
-            body = ["alter_topic", name, settings_to_fields(settings), first, placed]
-            if moved:
-                body.append(partitions_to_fields(moved))
-        case DeleteTopic(name):
-            body = ["delete_topic", name]
-        case PlaceReplicas(log_id, replicas):
-            body = ["place_replicas", log_id, [list(member) for member in replicas]]
-        case GrantProducerIds(first, count):
-            body = ["grant_producer_ids", first, count]
-        case Finalize(release):
-            version = versions.METADATA_COMMANDS.written(release)
-            body = ["finalize", release]
-        case SetUser(user):
-            version = versions.METADATA_COMMANDS.written(versions.USERS.since)
-            body = ["set_user", user_to_fields(user)]
-        case RemoveUser(name):
-            version = versions.METADATA_COMMANDS.written(versions.USERS.since)
-            body = ["remove_user", name]
-    return bytes(msgpack.packb([version, *body]))
-
-
-def decode_command(value: bytes) -> Command:
-    """Decode a command. Raises `CorruptRecord` if this version does not know it."""
-    try:
-        version, kind, *body = msgpack.unpackb(value, strict_map_key=True)
-        is_known = version <= versions.METADATA_COMMANDS.newest
-    except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise CorruptRecord(
-            f"A record of the cluster's metadata is not a command: {error}."
-        ) from error
-    if not is_known:
-        raise CorruptRecord(
-            f"A metadata command has version {version}; this program reads up to"
-            f" {versions.METADATA_COMMANDS.newest}. Run a newer aegis-cluster."
-        )
-    match kind, body:
-        case "register_node", [values]:
-            return RegisterNode(node_from_fields(values))
-        case "replace_member", [values, [int(node), str(incarnation)]]:
-            return ReplaceMember(node_from_fields(values), Member(NodeId(node), incarnation))
-        case "create_topic", [values]:
-            return CreateTopic(topic_from_fields(values))
-        case "alter_topic", [str(name), list(settings), int(first), list(placed), *moved]:
-            added = partitions_from_fields(placed, first=first)
-            elsewhere = partitions_from_fields(moved[0]) if moved else ()
-            return AlterTopic(name, settings_from_fields(settings), added, elsewhere)
-        case "delete_topic", [str(name)]:
-            return DeleteTopic(name)
-        case "place_replicas", [int(log_id), list(members)]:
-            replicas = tuple(Member(NodeId(node), incarnation) for node, incarnation in members)
-            return PlaceReplicas(LogId(log_id), replicas)
-        case "grant_producer_ids", [int(first), int(count)]:
-            return GrantProducerIds(ProducerId(first), count)
-        case "finalize", [int(release)]:
-            return Finalize(release)
-        case "set_user", [list(values)]:
-            return SetUser(read(User, values))
-        case "remove_user", [str(name)]:
-            return RemoveUser(name)
-    raise CorruptRecord(f"The metadata command {kind!r} is unknown to this version.")

@@ -33,6 +33,7 @@ from aegis_cluster.wire.descriptions import (
     TopicSettings,
     node_from_fields,
     node_to_fields,
+    partitions_from_fields,
     topic_from_fields,
     topic_to_fields,
 )
@@ -74,10 +75,10 @@ class MetadataTable:
                 self._replace(old, info.member)
             case CreateTopic(info):
                 self._add_topic(info)
-            case AlterTopic(name, settings, added, moved):
-                for placed in moved:
-                    self._place(placed.log_id, placed.replicas)
-                self._alter_topic(name, settings, added)
+            case AlterTopic(name, settings, first, added, moved):
+                for placement in moved:
+                    self._place(*placement)
+                self._alter_topic(name, settings, partitions_from_fields(added, first=first))
             case DeleteTopic(name):
                 self._drop_topic(name)
             case PlaceReplicas(log_id, replicas):
@@ -92,6 +93,8 @@ class MetadataTable:
             case RemoveUser(name):
                 invariant(name in self.users, "removed user was not there", user=name)
                 del self.users[name]
+            case _:
+                invariant(False, "metadata command without an effect", command=command)
 
     def partition_of(self, log_id: LogId) -> tuple[TopicInfo, PartitionInfo] | None:
         """Return the topic and partition of this log, or None if it was deleted or is unknown."""

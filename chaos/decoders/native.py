@@ -14,7 +14,7 @@ from aegis_cluster.broker.replica.settled import settled_from
 from aegis_cluster.broker.replica.snapshots import Package, decode_package, encode_package
 from aegis_cluster.broker.subscriptions import commands as subscriptions
 from aegis_cluster.broker.transactions import commands as transactions
-from aegis_cluster.cluster.metadata import decode_command
+from aegis_cluster.cluster import metadata
 from aegis_cluster.errors import ConfigError, Corruption, PeerViolation, Refused
 from aegis_cluster.event import Event
 from aegis_cluster.event.codec import from_record, to_rows
@@ -296,7 +296,7 @@ DECODERS: Final[dict[str, Decoder]] = {
     "text": Decoder(lambda data: decode_payload(data, [("aegis", b"s")]), FILE, [b"text"]),
     "key": Decoder(lambda data: decode_key(data, []), FILE, [b"key"]),
     "metadata command": Decoder(
-        decode_command,
+        metadata.CODEC.decode,
         (*WIRE, *FILE),
         [bytes(msgpack.packb([1, "register_node", NODE]))],
         packed([1, "create_topic", ["t", SETTINGS, PLACED, "token"]]),

@@ -8,7 +8,7 @@ import pytest
 
 from aegis_cluster.broker.metadata.requests import MetadataRequests
 from aegis_cluster.broker.reconcile.members import metadata_members, next_step
-from aegis_cluster.cluster.metadata import ReplaceMember, decode_command, encode_command
+from aegis_cluster.cluster.metadata import CODEC, ReplaceMember
 from aegis_cluster.ids import LogId, LogIndex, Member, NodeId
 from aegis_cluster.raft.voters import Membership
 from aegis_cluster.wire.descriptions import NodeInfo
@@ -191,7 +191,7 @@ def test_replacing_a_member_keeps_the_founders_of_a_partition() -> None:
     old = table.nodes[NodeId(2)]
     new = cluster.member(NodeId(2))._replace(incarnation="new")
     command = ReplaceMember(replace(old, incarnation="new"), old.member)
-    assert decode_command(encode_command(command)) == command
+    assert CODEC.decode(CODEC.encode(command)) == command
     table.apply(LogIndex(table.index + 1), command)
     again = reloaded(table)
     for one in (table, again):

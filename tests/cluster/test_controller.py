@@ -7,20 +7,21 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgpack
 import pytest
 
 from aegis_cluster.cluster import controller
 from aegis_cluster.cluster.metadata import (
+    CODEC,
     AlterTopic,
     Command,
     CreateTopic,
     DeleteTopic,
     Finalize,
     GrantProducerIds,
+    Placement,
     PlaceReplicas,
     RegisterNode,
-    decode_command,
-    encode_command,
 )
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.errors import (
@@ -86,7 +87,7 @@ def test_kafkas_configs_are_stored_once_the_cluster_is_finalized_and_keep_their_
     created = create(table, settings=settings)
     golden = Path(__file__).parents[1] / "data" / "golden" / "kafka-configs-v1.hex"
     stored = bytes.fromhex(golden.read_text())
-    assert (encode_command(created), decode_command(stored)) == (stored, created)
+    assert (CODEC.encode(created), CODEC.decode(stored)) == (stored, created)
 
 
 def test_defaults_are_one_partition_and_three_replicas() -> None:
@@ -426,25 +427,31 @@ def test_the_metadata_table_survives_a_snapshot() -> None:
         RegisterNode(node(1)),
         create(table_of(3), partitions=2),
         AlterTopic("orders", TopicSettings(retention_ms=1)),
-        AlterTopic("orders", TopicSettings(), create(table_of(3), partitions=2).info.partitions),
-        AlterTopic(
-            "orders", TopicSettings(), moved=create(table_of(3), partitions=2).info.partitions
-        ),
+        AlterTopic("orders", TopicSettings(), 2, (Placement(LogId(3), (node(1).member,)),)),
+        AlterTopic("orders", TopicSettings(), moved=(Placement(LogId(3), (node(1).member,)),)),
         DeleteTopic("orders"),
         PlaceReplicas(LogId(3), (node(1).member, node(2).member)),
         GrantProducerIds(ProducerId(1), 1000),
     ],
 )
 def test_metadata_commands_survive_encoding_and_decoding(command: Command) -> None:
-    assert decode_command(encode_command(command)) == command
+    assert CODEC.decode(CODEC.encode(command)) == command
 
 
 @pytest.mark.parametrize(
-    "value", [b"", b"\x93\x01", b"\x92\x01\xa3nop", b"\x92\x63\xa3nop", b"\xc0"]
+    "value",
+    [
+        *(b"", b"\x93\x01", b"\x92\x01\xa3nop", b"\x92\x63\xa3nop", b"\xc0"),
+        msgpack.packb([1, "delete_topic"]),
+        msgpack.packb([1, "delete_topic", "orders", "a field of a later version"]),
+        msgpack.packb([1, "delete_topic", 7]),
+        msgpack.packb([1, "register_node", 7]),
+        msgpack.packb([1, "register_node", [1]]),
+    ],
 )
 def test_a_malformed_metadata_command_is_corrupt(value: bytes) -> None:
     with pytest.raises(CorruptRecord):
-        decode_command(value)
+        CODEC.decode(value)
 
 
 def test_a_command_that_contradicts_the_table_is_a_broken_invariant() -> None:

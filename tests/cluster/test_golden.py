@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import msgpack
 import pytest
 
 from aegis_cluster.cluster.metadata import (
+    CODEC,
+    AlterTopic,
     Command,
     CreateTopic,
     DeleteTopic,
     Finalize,
     GrantProducerIds,
+    Placement,
+    PlaceReplicas,
     RegisterNode,
     RemoveUser,
+    ReplaceMember,
     SetUser,
-    decode_command,
-    encode_command,
 )
 from aegis_cluster.ids import LogId, Member, NodeId, ProducerId
 from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo, TopicInfo, TopicSettings
@@ -44,7 +48,7 @@ GOLDEN_V1: dict[str, Command] = {
 
 @pytest.mark.parametrize("written", GOLDEN_V1)
 def test_metadata_commands_of_version_1_can_be_read(written: str) -> None:
-    assert decode_command(bytes.fromhex(written)) == GOLDEN_V1[written]
+    assert CODEC.decode(bytes.fromhex(written)) == GOLDEN_V1[written]
 
 
 GOLDEN_V2: dict[str, Command] = {
@@ -59,12 +63,51 @@ GOLDEN_V2: dict[str, Command] = {
 
 @pytest.mark.parametrize("written", GOLDEN_V2)
 def test_metadata_commands_of_version_2_can_be_read(written: str) -> None:
-    assert decode_command(bytes.fromhex(written)) == GOLDEN_V2[written]
+    assert CODEC.decode(bytes.fromhex(written)) == GOLDEN_V2[written]
+    assert CODEC.encode(GOLDEN_V2[written]).hex() == written
+
+
+NODE = NodeInfo(NodeId(2), "new", "node-2", "host", 7200, 1, "boot")
+NODE_FIELDS = [2, "new", "node-2", "host", 7200, 1, "boot"]
+SETTINGS = TopicSettings("topic", None, None, "delete", "none", 9, 8)
+SETTINGS_FIELDS = ["topic", None, None, "delete", "none", 9, 8]
+OLD = Member(NodeId(2), "old")
+PLACEMENTS, PLACED = (Placement(LogId(7), (OLD,)),), [[7, [[2, "old"]]]]
+STORED_FIELDS = [
+    (RegisterNode(NODE), [1, "register_node", NODE_FIELDS]),
+    (ReplaceMember(NODE, OLD), [1, "replace_member", NODE_FIELDS, [2, "old"]]),
+    (
+        CreateTopic(TopicInfo("t", SETTINGS, (PartitionInfo(0, LogId(7), (OLD,)),), "token")),
+        [1, "create_topic", ["t", SETTINGS_FIELDS, PLACED, "token"]],
+    ),
+    (AlterTopic("t", SETTINGS), [1, "alter_topic", "t", SETTINGS_FIELDS, 0, []]),
+    (AlterTopic("t", SETTINGS, 3, PLACEMENTS), [1, "alter_topic", "t", SETTINGS_FIELDS, 3, PLACED]),
+    (
+        AlterTopic("t", SETTINGS, moved=PLACEMENTS),
+        [1, "alter_topic", "t", SETTINGS_FIELDS, 0, [], PLACED],
+    ),
+    (DeleteTopic("t"), [1, "delete_topic", "t"]),
+    (PlaceReplicas(LogId(7), (OLD,)), [1, "place_replicas", 7, [[2, "old"]]]),
+    (GrantProducerIds(ProducerId(1), 1000), [1, "grant_producer_ids", 1, 1000]),
+    (Finalize(2), [2, "finalize", 2]),
+    (SetUser(User("ann", [])), [2, "set_user", ["ann", []]]),
+    (RemoveUser("ann"), [2, "remove_user", "ann"]),
+]
+
+
+@pytest.mark.parametrize(("command", "fields"), STORED_FIELDS)
+def test_a_command_keeps_the_bytes_that_releases_have_written(command, fields) -> None:
+    stored = msgpack.packb(fields)
+    assert (CODEC.encode(command), CODEC.decode(stored)) == (stored, command)
+
+
+def test_every_command_has_its_stored_fields_here() -> None:
+    assert {type(command) for command, _ in STORED_FIELDS} == set(Command.__subclasses__())
 
 
 @pytest.mark.parametrize(
     ("written", "release"), [("9302a866696e616c697a6502", 2), ("9303a866696e616c697a6503", 3)]
 )
 def test_the_command_that_finalizes_has_the_version_of_its_release(written, release) -> None:
-    assert decode_command(bytes.fromhex(written)) == Finalize(release)
-    assert encode_command(Finalize(release)).hex() == written
+    assert CODEC.decode(bytes.fromhex(written)) == Finalize(release)
+    assert CODEC.encode(Finalize(release)).hex() == written

@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 
 from aegis_cluster import versions
-from aegis_cluster.cluster.metadata import Finalize, encode_command
+from aegis_cluster.cluster.metadata import CODEC, Finalize
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.node.identity import write_identity
@@ -95,7 +95,7 @@ def test_both_releases_fold_every_log_to_the_same_state(old, logs) -> None:
 
 
 def test_a_release_refuses_the_command_that_finalizes_at_this_one_with_a_reason(old) -> None:
-    value = encode_command(Finalize(versions.NEWEST))
+    value = CODEC.encode(Finalize(versions.NEWEST))
     reason = rf"reads up to {versions.release_of(old.version)}\. Run a newer aegis-cluster"
     with pytest.raises(CorruptRecord, match=reason):
         load(old.version, "cluster.metadata").decode_command(value)

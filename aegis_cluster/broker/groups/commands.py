@@ -8,13 +8,12 @@ from __future__ import annotations
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import msgpack
 import msgspec
 from msgspec.structs import astuple
 
 from aegis_cluster import versions
-from aegis_cluster.broker.command_log import Command, CommandCodec
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
+from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.groups import places_from, places_to
 from aegis_cluster.wire.messages.rosters import Change
 
@@ -122,6 +121,7 @@ class CommitOffsets(Command, frozen=True, tag="commit_offsets"):
     number: int
     positions: tuple[Position, ...]
     notes: tuple[Note, ...] = ()
+    omits_empty_end = True
 
 
 class PendOffsets(Command, frozen=True, tag="pend_offsets"):
@@ -134,6 +134,7 @@ class PendOffsets(Command, frozen=True, tag="pend_offsets"):
     epoch: int
     positions: tuple[Position, ...]
     notes: tuple[Note, ...] = ()
+    omits_empty_end = True
 
 
 class DropGroup(Command, frozen=True, tag="drop_group"):
@@ -170,16 +171,7 @@ def _plain(value: Places | msgspec.Struct) -> Any:
     return astuple(value) if isinstance(value, msgspec.Struct) else places_to(value)
 
 
-class _Codec(CommandCodec):
-    def encode(self, command: Command) -> bytes:
-        # Not by msgspec, which writes a set as a list.
-        fields = versions.GROUP_COMMANDS.newest, command.__struct_config__.tag, *astuple(command)
-        if isinstance(command, CommitOffsets | PendOffsets) and not command.notes:
-            fields = fields[:-1]  # as release 0.1 writes it
-        return bytes(msgpack.packb(fields, default=_plain))
-
-
-CODEC: Final = _Codec(GroupCommand, versions.GROUP_COMMANDS, _typed)
+CODEC: Final = CommandCodec(GroupCommand, versions.GROUP_COMMANDS, _typed, _plain)
 member_from_fields: Final = partial(msgspec.convert, type=GroupMember, dec_hook=_typed)
 
 

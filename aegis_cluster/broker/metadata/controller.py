@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.metadata.fold import MetadataFold
-from aegis_cluster.cluster.metadata import encode_command
+from aegis_cluster.cluster.metadata import CODEC
 from aegis_cluster.errors import AegisError, NotLeader, Refused
 from aegis_cluster.ids import METADATA_LOG, LogIndex
 from aegis_cluster.wire.batch import batch_header, encode_batch
@@ -51,7 +51,7 @@ class Controller:
             result = decide(fold.ahead)
             if result is not None:
                 now_ms = partition.time.now()
-                batch = encode_batch([(now_ms, None, encode_command(result), [])])
+                batch = encode_batch([(now_ms, None, CODEC.encode(result), [])])
                 index, own = partition.append(batch, batch_header(batch)).index, True
                 fold.appended(index, result)
         except Refused as refusal:

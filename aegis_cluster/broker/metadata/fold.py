@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.replica.fold import Fold, FoldLoader
-from aegis_cluster.cluster.metadata import Command, decode_command
+from aegis_cluster.cluster.metadata import CODEC, Command
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.errors import CorruptRecord, invariant
 from aegis_cluster.wire.batch import decode_batch
@@ -69,4 +69,4 @@ def apply_commands(table: MetadataTable, index: LogIndex, payload: memoryview) -
     value = records[0].value
     if value is None:
         raise CorruptRecord(f"The metadata command at index {index} is empty.", index=index)
-    table.apply(index, decode_command(value))
+    table.apply(index, CODEC.decode(value))

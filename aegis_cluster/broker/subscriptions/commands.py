@@ -11,8 +11,8 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.broker.command_log import Command, CommandCodec
 from aegis_cluster.ids import LogId, ProducerId
+from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.subscriptions import Letter, SubscriptionRequest
 
 ROUND_ROBIN: Final = "round_robin"
@@ -150,6 +150,7 @@ class Settle(Command, frozen=True, tag="settle"):
     parked: tuple[Park, ...] = ()
     refused: tuple[Run, ...] = ()
     lost: int = 0
+    omits_empty_end = True
 
 
 class SettleOnCommit(Command, frozen=True, tag="bury"):
@@ -174,13 +175,4 @@ class Replay(Command, frozen=True, tag="replay"):
 
 SubscriptionCommand = Create | Configure | Reset | Drop | HandOut | Settle | SettleOnCommit | Replay
 
-
-class _Codec(CommandCodec):
-    def encode(self, command: Command) -> bytes:
-        data = super().encode(command)
-        if isinstance(command, Settle) and not command.lost:
-            return bytes((data[0] - 1,)) + data[1:-1]  # without that field, as release 0.1 has it
-        return data
-
-
-CODEC: Final = _Codec(SubscriptionCommand, versions.SUBSCRIPTION_COMMANDS)
+CODEC: Final = CommandCodec(SubscriptionCommand, versions.SUBSCRIPTION_COMMANDS)

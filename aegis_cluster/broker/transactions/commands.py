@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from aegis_cluster import versions
-from aegis_cluster.broker.command_log import Command, CommandCodec
 from aegis_cluster.ids import LogId, ProducerId, TopicPartition
+from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.transactions import Identity
 
 
