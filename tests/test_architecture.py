@@ -65,7 +65,7 @@ CORES = (
     "broker/replica/log_time.py",
     "broker/replica/producers.py",
     "basics/assignor.py",
-    "broker/groups/handover.py",
+    "basics/handover.py",
     "broker/groups/rosters.py",
     "broker/subscriptions/dispatcher.py",
     "broker/subscriptions/queues.py",

@@ -5,8 +5,8 @@ the group's coordinator. Members send heartbeats and commits, and get their assi
 
 - `commands`: the records of the log. `table`: the state that they build up, the same on every
   replica.
-- `decisions`: pure functions that decide on heartbeats and changes of topics. `handover`:
-  computes the next step of one member towards the assignment that `basics.assignor` computes.
+- `decisions`: pure functions that decide on heartbeats and changes of topics. The assignment
+  comes from `basics.assignor`, and the steps towards it from `basics.handover`.
 - `rosters`: pure functions that decide on the groups whose members a gateway coordinates.
 - `forgetting`: removes what groups know of deleted topics.
 - `coordinator`: turns requests and timeouts into commands. `requests`: handles the clients'

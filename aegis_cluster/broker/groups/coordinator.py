@@ -19,9 +19,8 @@ from aegis_cluster.broker.groups.commands import (
     PendOffsets,
     Position,
 )
-from aegis_cluster.broker.groups.decisions import Topics
+from aegis_cluster.broker.groups.decisions import Seen, Topics
 from aegis_cluster.broker.groups.forgetting import Forgetting
-from aegis_cluster.broker.groups.handover import Seen
 from aegis_cluster.broker.groups.sessions import Session, Sessions, deadline_of
 from aegis_cluster.broker.groups.table import GroupFold
 from aegis_cluster.errors import GroupNotEmpty, GroupNotFound, NotReady, PeerViolation, Refused

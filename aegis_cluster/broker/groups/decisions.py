@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from aegis_cluster.basics.assignor import assign
+from aegis_cluster.basics.handover import hand_over
 from aegis_cluster.broker.groups.commands import DropMember, GroupMember, PutMember, SetTarget
-from aegis_cluster.broker.groups.handover import next_step
 from aegis_cluster.errors import MemberFenced, MemberInUse, NotReady, Throttled
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from aegis_cluster.broker.groups.commands import Places
-    from aegis_cluster.broker.groups.handover import Seen
     from aegis_cluster.broker.groups.table import Group
     from aegis_cluster.ids import LogId, TopicPartition
     from aegis_cluster.wire.messages.groups import Beat, CommitOffsets
@@ -55,6 +54,13 @@ class Topics(NamedTuple):
     next_log: LogId
 
 
+class Seen(NamedTuple):
+    """A member's report: which version of its state it has seen, and what it reads now."""
+
+    version: int
+    owned: Places
+
+
 class Decision:
     """The commands of one decision, and the group after them."""
 
@@ -72,10 +78,21 @@ class Decision:
         """Advance one member as far as possible now."""
         if self._holders is None:
             self._holders = self.group.holders()
-        member = self.group.members[name]
-        step = next_step(self.group, member, seen, self._holders)
-        if step is member:
+        member, holders = self.group.members[name], self._holders
+        # A late report proves nothing: the member may be about to read what it was given since.
+        is_current = seen.version == member.version
+        assigned, revoking = hand_over(
+            member.assigned,
+            member.revoking,
+            target=self.group.target.get(name, frozenset()),
+            released=member.revoking - seen.owned if is_current else frozenset(),
+            free_among=lambda wanted: (p for p in wanted if holders.get(p, name) == name),
+        )
+        epoch = member.epoch if revoking else self.group.epoch
+        if (epoch, assigned, revoking) == (member.epoch, member.assigned, member.revoking):
             return
+        version = member.version + 1
+        step = replace(member, epoch=epoch, version=version, assigned=assigned, revoking=revoking)
         self.commands.append(PutMember(self.group.name, step))
         self.group.members[name] = step
         for place in member.held - step.held:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from aegis_cluster.broker.groups.commands import GroupMember
-    from aegis_cluster.broker.groups.handover import Seen
+    from aegis_cluster.broker.groups.decisions import Seen
     from aegis_cluster.broker.network.exchange import Exchange
 
 GONE_GRACE_MS: Final = 300

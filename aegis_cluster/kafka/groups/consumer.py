@@ -1,8 +1,7 @@
 """The group protocol of KIP-848, as a plain object: the group assigns, and nobody stops for it.
 
 Each change of members, subscriptions or topics gives the group its next epoch, and each member a
-*target*. With its heartbeats, a member first gives up what is not in its target, then reaches that
-epoch, and then gets the partitions that nobody holds.
+*target*. Its heartbeats take it there by the steps of `basics.handover`.
 
 The rule it protects: a partition goes to the next member only after the last one has reported
 itself without it, or is no member any more.
@@ -17,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from aegis_cluster.basics.assignor import assign
+from aegis_cluster.basics.handover import hand_over
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.patterns import pattern
@@ -295,16 +295,25 @@ class ConsumerGroup(Group[ConsumerMember]):
         """Move a member as far towards its target as is safe. epoch, owned: what it has sent."""
         if self._has_arrived(member) or _may_own(member.revoking, owned):
             return member
-        assigned, target = places_from(member.assigned), places_from(member.target)
-        revoking = places_to(assigned - target)
-        if _may_own(revoking, owned):
-            kept = places_to(assigned & target)
+        assigned, revoking, target = map(
+            places_from, (member.assigned, member.revoking, member.target)
+        )
+        # As in Kafka, a member's report counts for all that it has to give up, or for none of it.
+        is_released = not _may_own(places_to(assigned - target), owned)
+        others = (other.held for other in self.members.values() if other is not member)
+        assigned, revoking = hand_over(
+            assigned,
+            revoking,
+            target=target,
+            released=member.held if is_released else revoking,
+            free_among=lambda wanted: wanted.difference(*others),
+        )
+        step = replace(member, assigned=places_to(assigned), revoking=places_to(revoking))
+        if revoking:
             # A late heartbeat of an earlier epoch must not count as its report.
-            step = replace(member, assigned=kept, revoking=revoking, last_epoch=epoch)
+            step = replace(step, last_epoch=epoch)
             self._revokes_until_ms[member.name] = now_ms + member.rebalance_timeout_ms
         else:
-            others = (one.held for one in self.members.values() if one is not member)
-            step = replace(member, assigned=places_to(target.difference(*others)), revoking={})
             self._revokes_until_ms.pop(member.name, None)
             if member.epoch != self.epoch:
                 step = replace(step, epoch=self.epoch, last_epoch=epoch, kept=_kept(member, step))

@@ -19,8 +19,7 @@ from aegis_cluster.broker.groups.commands import (
     PendOffsets,
     Position,
 )
-from aegis_cluster.broker.groups.decisions import Topic, Topics
-from aegis_cluster.broker.groups.handover import Seen
+from aegis_cluster.broker.groups.decisions import Seen, Topic, Topics
 from aegis_cluster.broker.groups.table import Group, GroupTable
 from aegis_cluster.errors import MemberFenced, MemberInUse
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
