@@ -224,6 +224,11 @@ SEEN_LOGS: Final = Addition(
 FORGOTTEN_IDS: Final = Addition(
     "`_schemas`", "up to which id the records of removed schemas may be lost", 3, True
 )
+BROKER_ADDRESSES: Final = Addition(
+    "nodes in `__cluster`, its snapshots, requests and replies",
+    "the addresses at which Kafka's clients reach a node",
+    3,
+)
 GAPS: Final = Addition(
     "frames of a log, and its segments",
     "`GAP` frames in the place of what compaction has removed; segments that it has joined",

@@ -13,6 +13,7 @@ from aegis_cluster.wire.protocol import PROTOCOL_VERSION
 if TYPE_CHECKING:
     from aegis_cluster.config import NodeAddress
     from aegis_cluster.ids import Member, ShardId
+    from aegis_cluster.wire.descriptions import Listener
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +27,7 @@ class ShardContext:
     event_index: the file for the index of event streams. None keeps it in memory, for simulations.
     embedded: all clients live in this process, so none can remain from an earlier run.
     finalized: the release that this node's data directory is finalized at; see `versions`.
+    listeners: where Kafka's clients reach this node.
     """
 
     cluster_id: str
@@ -41,6 +43,7 @@ class ShardContext:
     event_index: str | None = None
     embedded: bool = False
     finalized: int = versions.FIRST
+    listeners: tuple[Listener, ...] = ()
 
     @property
     def hello(self) -> Hello:
@@ -65,4 +68,5 @@ class ShardContext:
             self.address.base_port,
             self.shards,
             self.boot_id,
+            self.listeners,
         )

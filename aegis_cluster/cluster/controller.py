@@ -7,6 +7,7 @@ contains commands that are not yet committed, so requests need not wait for earl
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
@@ -61,8 +62,13 @@ if TYPE_CHECKING:
 DEFAULT_REPLICATION: Final = 3
 
 
-def register_node(table: MetadataTable, info: NodeInfo) -> RegisterNode | ReplaceMember | None:
-    """Return the command that registers a node, or None if the table already has the same data."""
+def register_node(
+    table: MetadataTable, info: NodeInfo, noted: int = versions.FIRST
+) -> RegisterNode | ReplaceMember | None:
+    """Return the command that registers a node, or None if the table already has the same data.
+    noted: as in `create_topic`."""
+    if not versions.may_write(versions.BROKER_ADDRESSES, max(table.release, noted)):
+        info = replace(info, listeners=None)
     known = table.nodes.get(info.node)
     if known == info:
         return None

@@ -15,9 +15,9 @@ from aegis_cluster.basics import system
 from aegis_cluster.client.gateway_start import gateway_start
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.kafka.assembly import assemble
-from aegis_cluster.kafka.brokers import FIRST_LISTENER
 from aegis_cluster.kafka.server import GREETING_S
 from aegis_cluster.network.gateway_arguments import EXIT_CONFIG
+from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
     import ssl
@@ -34,6 +34,7 @@ async def serve(start: GatewayStart, tls: ssl.SSLContext | None) -> None:
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
     system.on_signal(loop, signal.SIGTERM, stop.set)
     server = assemble(start.arguments)
+    server.gateway.brokers.watch()
     others = start.arguments.others
     sockets = {other.name: socket.socket(fileno=other.descriptor) for other in others}
     listening = [

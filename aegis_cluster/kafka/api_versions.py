@@ -46,16 +46,13 @@ class Release:
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
-        self._asking: asyncio.Task[None] | None = None
         self._fresh_until = 0.0
 
     async def latest(self) -> int | None:
         """Return the release; None if no node has answered yet."""
         cluster = self._gateway.cluster
         if cluster.metadata.release < versions.NEWEST and cluster.now() >= self._fresh_until:
-            if self._asking is None or self._asking.done():
-                self._asking = self._gateway.start(self._ask())
-            await asyncio.shield(self._asking)
+            await asyncio.shield(self._gateway.tasks.once(self, self._ask))
         return cluster.metadata.release if cluster.metadata.nodes else None
 
     async def _ask(self) -> None:

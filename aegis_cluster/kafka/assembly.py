@@ -19,7 +19,7 @@ def assemble(given: GatewayArguments) -> Server:
     cluster = cluster_of(given)
     others = {other.name: other.advertised for other in given.others}
     own = Broker(given.node, *given.advertised, others)
-    brokers = Brokers(own, cluster, given.nodes[0], given.nodes[1:])
+    brokers = Brokers(own, cluster, given.nodes[0])
     security = ("SASL_" if given.users else "") + ("SSL" if given.certificate else "PLAINTEXT")
     settings = Settings(given.create_topics, given.partitions, given.first_join_ms, security)
     return Server(Gateway(cluster, given.node, brokers, settings), HANDLERS, users=given.users)

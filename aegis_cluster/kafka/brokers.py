@@ -1,41 +1,45 @@
-"""The addresses at which Kafka's clients reach the nodes.
+"""The brokers: where Kafka's clients reach the nodes, and which of the nodes are down.
 
-The idea: each node announces the address of its gateway in the cluster view, and a gateway asks its
-own node for them. A node without a gateway is no broker. What it leads is then served by another
-gateway, its *stand-in*, which forwards requests as any client of the cluster does. All gateways
-choose the same one, so a client that asks another gateway is not sent back and forth.
+The idea: each node registers the addresses of its gateway in the cluster's metadata, and each
+gateway finds out by itself which nodes answer. A node without a gateway is no broker. What it leads
+is then served by another gateway, its *stand-in*, which forwards requests as any client of the
+cluster does. All gateways choose the same one, so a client is not sent back and forth. Only a
+cluster that is not finalized yet has the addresses in the cluster view instead.
 
 The rules it protects: every node that leads something has a broker that clients can connect to. And
-a gateway names the other brokers also before its node has a view, because a client forgets all
-addresses that an answer lacks.
+a gateway that is cut off still names the other brokers, because a client forgets all addresses that
+an answer lacks.
 """
 
 from __future__ import annotations
 
 import asyncio
-from functools import partial
+import contextlib
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.client.connection.first_answer import first_answer
-from aegis_cluster.errors import AegisError, NotReady
-from aegis_cluster.ids import NodeId
-from aegis_cluster.wire.messages.records import AskView
+from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.errors import AegisError
+from aegis_cluster.wire.descriptions import FIRST_LISTENER
+from aegis_cluster.wire.messages.records import AskMetadata, AskView
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.ids import NodeId
+    from aegis_cluster.wire.descriptions import NodeInfo
+    from aegis_cluster.wire.messages.records import Metadata
 
-FIRST_LISTENER: Final = ""
-"""The name of the listener at the address `kafka` of a node's file."""
-FRESH_S: Final = 1.0
-"""Seconds for which the addresses are used without asking again."""
-ASK_S: Final = 0.5
-"""The longest wait for the node's answer. Without one, the last known addresses stay valid."""
-FIRST_VIEW_S: Final = 3.0
-"""How long a new gateway waits for the view of any node, before it names only itself."""
-AGAIN_S: Final = 0.1
+LOOK_EVERY_S: Final = 1.0
+FIRST_LOOKS: Final = Backoff(0.02, 0.2)
+NODE_ANSWER_S: Final = 0.5
+"""The longest wait for one node."""
+MISSES_MAX: Final = 4
+"""A node is down once it has missed so many looks in a row, or a gateway's first one."""
+STARTING_S: Final = 3.0
+"""How long a new gateway tries to learn all addresses, before it names those that it has."""
 
 
 class Broker(NamedTuple):
@@ -56,26 +60,25 @@ class Broker(NamedTuple):
 
 
 class Brokers:
-    """The brokers of the cluster, as this gateway's node knows them."""
+    """The brokers of the cluster, as one gateway knows them."""
 
-    def __init__(
-        self, own: Broker, cluster: ClusterClient, endpoint: str, others: Sequence[str] = ()
-    ) -> None:
-        """own: this gateway. endpoint: the control endpoint of its node; others: of the rest."""
-        self._others = others
-        self._has_view = False
-        self._waits_until = cluster.now() + FIRST_VIEW_S
+    def __init__(self, own: Broker, cluster: ClusterClient, endpoint: str) -> None:
+        """own: this gateway. endpoint: the control endpoint of its node."""
+        self.endpoint = endpoint
+        self.tasks = Tasks()
         self._own = own
         self._cluster = cluster
-        self.endpoint = endpoint
-        self._known = {own.node: own}
-        self._down: set[NodeId] = set()
-        self._fresh_until = 0.0
-        self._renewing: asyncio.Task[None] | None = None
+        self._is_ready = asyncio.Event()
+        self._misses: dict[NodeId, int] = {}
+        self._announced: dict[NodeId, Broker | None] = {}
+        """What the cluster view has said; None for a node without a gateway."""
+        self._brokers: dict[NodeId, Broker] = {}
+        self._made_from: Mapping[NodeId, NodeInfo] | None = None
+        """The nodes of the metadata from which `_brokers` was made; None: it is out of date."""
 
     def all(self) -> list[Broker]:
-        """Return all brokers, by node. The own one is always among them."""
-        return sorted(self._known.values())
+        """Return the brokers that are not down, by node. The own one is always among them."""
+        return list(self._by_node().values())
 
     def reached_by(self, listener: str) -> list[tuple[NodeId, str, int]]:
         """Return the brokers that a client of this listener is told of."""
@@ -83,53 +86,98 @@ class Brokers:
 
     def of(self, leader: NodeId) -> Broker:
         """Return the broker that serves what this node leads."""
-        found = self._known.get(leader)
-        if found is not None:
-            return found
-        brokers = self.all()
-        return brokers[leader % len(brokers)]
+        brokers = self._by_node()
+        return brokers.get(leader) or self.all()[leader % len(brokers)]
 
     def is_down(self, node: NodeId) -> bool:
-        """Whether the cluster view says that this node is down."""
-        return node in self._down
+        return self._misses.get(node, 0) >= MISSES_MAX
 
-    def take(self, view: Mapping[str, Any]) -> None:
-        """Use a node's copy of the cluster view. While the view is down, keep what is known; its
-        last addresses are only better than none."""
-        is_up = view.get("state") == "up"
-        if not is_up and (self._has_view or not view.get("nodes")):
-            return
-        self._has_view = is_up
-        known = {self._own.node: self._own}
-        for said in view["nodes"]:
-            if said["up"] and said.get("kafka"):
-                (host, port), others = said["kafka"], said.get("kafka_listeners", {})
-                known.setdefault(said["node"], Broker(NodeId(said["node"]), host, port, others))
-        self._known = known
-        self._down = {said["node"] for said in view["nodes"] if not said["up"]} - {self._own.node}
+    def note_up(self, nodes: Iterable[NodeId]) -> None:
+        """Note nodes that have answered, or that lead: clients may reach one that we do not."""
+        for node in nodes:
+            if self.is_down(node):
+                self._made_from = None
+            self._misses[node] = 0
 
-    async def renew(self) -> None:
-        """Ask the own node for the addresses, unless it has answered a moment ago."""
-        if self._cluster.now() < self._fresh_until:
-            return
-        if self._renewing is None or self._renewing.done():
-            self._renewing = asyncio.create_task(self._ask())
-        await asyncio.shield(self._renewing)
+    def _by_node(self) -> dict[NodeId, Broker]:
+        nodes = self._cluster.metadata.nodes
+        if nodes is not self._made_from:
+            up = (self._broker_of(info) for info in nodes.values() if not self.is_down(info.node))
+            brokers = {broker.node: broker for broker in (*up, self._own) if broker}
+            self._brokers, self._made_from = dict(sorted(brokers.items())), nodes
+        return self._brokers
 
-    async def _ask(self) -> None:
-        while await self._ask_node(self.endpoint) is not True and self._others:
-            await first_answer([partial(self._ask_node, other) for other in self._others], 0)
-            if self._has_view or len(self._known) > 1 or self._cluster.now() >= self._waits_until:
+    def _broker_of(self, info: NodeInfo) -> Broker | None:
+        if info.listeners is None:
+            return self._announced.get(info.node)
+        others = {name: (host, port) for name, host, port in info.listeners}
+        first = others.pop(FIRST_LISTENER, None)
+        return first and Broker(info.node, *first, others)
+
+    # ---- looking at the nodes
+
+    def watch(self) -> None:
+        """Begin to look at the nodes regularly, unless that goes on already."""
+        self.tasks.once("watch", self._watch)
+
+    async def ready(self) -> None:
+        """Wait until a new gateway has looked at the nodes."""
+        self.watch()
+        await self._is_ready.wait()
+
+    async def _watch(self) -> None:
+        starts_until = self._cluster.now() + STARTING_S
+        pauses = Pauses(FIRST_LOOKS, starts_until)
+        try:
+            while not await self._look() and self._cluster.now() < starts_until:
+                await pauses.wait()
+        finally:
+            self._is_ready.set()
+        while True:
+            await asyncio.sleep(LOOK_EVERY_S)
+            await self._look()
+
+    async def _look(self) -> bool:
+        """Ask all nodes. Returns whether it is known of all that are up where they are reached."""
+        metadata = self._cluster.metadata
+        if (own := await self._ask(self.endpoint)) is not None:
+            metadata.merge(own, [])
+        others = {node: info for node, info in metadata.nodes.items() if node != self._own.node}
+        endpoints = {node: metadata.routes.control(info) for node, info in others.items()}
+        answers = await asyncio.gather(*map(self._ask, endpoints.values()))
+        up = [node for node, answer in zip(others, answers, strict=True) if answer is not None]
+        self.note_up(up)
+        # If nobody else knows a controller, it may be this node that is cut off.
+        if any(answer.controller for answer in answers if answer is not None):
+            before = 0 if self._is_ready.is_set() else MISSES_MAX
+            for node in sorted(others.keys() - up):
+                self._misses[node] = self._misses.get(node, before) + 1
+        unregistered = {node for node, info in others.items() if info.listeners is None}
+        for endpoint in (self.endpoint, *map(endpoints.__getitem__, up)) if unregistered else ():
+            if await self._read_view(endpoint):
                 break
-            await asyncio.sleep(AGAIN_S)
-        self._fresh_until = self._cluster.now() + FRESH_S
+        self._made_from = None
+        unknown = unregistered - self._announced.keys()
+        return bool(metadata.nodes) and all(map(self.is_down, unknown))
 
-    async def _ask_node(self, endpoint: str) -> bool | AegisError:
-        """Take a node's copy of the view. Returns True, or why it is of no use."""
-        deadline = self._cluster.now() + ASK_S
+    async def _ask(self, endpoint: str) -> Metadata | None:
+        deadline = self._cluster.now() + NODE_ANSWER_S
+        with contextlib.suppress(AegisError):
+            return await self._cluster.ask(endpoint, AskMetadata(0, [], stale_ok=True), deadline)
+        return None
+
+    async def _read_view(self, endpoint: str) -> bool:
+        """Take the addresses in a node's copy of the cluster view. Returns whether that is up;
+        otherwise its addresses are only better than none."""
+        deadline = self._cluster.now() + NODE_ANSWER_S
         try:
             view = (await self._cluster.ask(endpoint, AskView(), deadline)).view
-        except AegisError as error:
-            return error
-        self.take(view)
-        return view.get("state") == "up" or NotReady("The cluster view is down.")
+        except AegisError:
+            return False
+        is_up: bool = view.get("state") == "up"
+        for said in view.get("nodes", ()):
+            if is_up or said["node"] not in self._announced:
+                host, port = said.get("kafka") or ("", 0)
+                broker = Broker(said["node"], host, port, said.get("kafka_listeners", {}))
+                self._announced[broker.node] = broker if host else None
+        return is_up

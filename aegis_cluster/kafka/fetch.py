@@ -197,7 +197,7 @@ class Reads:
             key = frozenset((one.log_id, one.offset) for one in fetch.items)
             watch = earlier.get(key)
             if watch is None or watch.done():
-                watch = self._gateway.start(self.ask(peer, leg, fetch))
+                watch = self._gateway.tasks.start(self.ask(peer, leg, fetch))
             watches[key] = watch
         self._watches[peer] = watches
         await asyncio.wait(watches.values(), timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)

@@ -12,19 +12,17 @@ gets its object from `gateway.state(Groups)`.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
 
-from aegis_cluster.kafka.brokers import FIRST_LISTENER
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.limits import KAFKA_PARTITIONS_DEFAULT
+from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.ids import NodeId
     from aegis_cluster.kafka.brokers import Brokers
@@ -98,15 +96,15 @@ class Gateway:
     """One node's gateway.
 
     cluster: its own client of the cluster. node: the node that it belongs to. brokers: the
-    addresses of all gateways.
+    addresses of all gateways. tasks: what runs beside the requests.
     """
 
     cluster: ClusterClient
     node: NodeId
     brokers: Brokers
     settings: Settings = Settings()
+    tasks: Tasks = field(default_factory=Tasks)
     _states: dict[type[Any], Any] = field(default_factory=dict)
-    _tasks: set[asyncio.Task[Any]] = field(default_factory=set)
 
     def state(self, kind: Callable[[Gateway], S]) -> S:
         """Return the gateway's one object of this class, which is made on first use."""
@@ -115,26 +113,9 @@ class Gateway:
             self._states[key] = kind(self)
         return cast("S", self._states[key])
 
-    def start(self, work: Coroutine[Any, Any, S]) -> asyncio.Task[S]:
-        """Run something beside the requests, until it is done or the gateway closes."""
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._ended)
-        return task
-
-    def _ended(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (failure := task.exception()) is not None:
-            task.get_loop().call_exception_handler(
-                {"message": "The gateway's own work has failed.", "exception": failure}
-            )
-
     async def close(self) -> None:
-        """End what `start` has started."""
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self.tasks.close()
+        await self.brokers.tasks.close()
 
 
 Handler = Callable[[Gateway, Caller, Any], Awaitable[Any]]

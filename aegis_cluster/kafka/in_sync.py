@@ -55,7 +55,7 @@ class InSync:
         is_replicated = len(self._gateway.cluster.metadata.nodes) > 1
         if is_free and is_replicated and self._now() >= self._fresh_until:
             self._asked_at = self._now()
-            self._asking = self._gateway.start(self._ask())
+            self._asking = self._gateway.tasks.start(self._ask())
 
     async def wait(self) -> None:
         """Renew, and give the shards a moment to answer."""

@@ -14,7 +14,8 @@ import contextlib
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.client.connection.cluster import CONNECT_S, Pause
+from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.errors import AegisError, NotLeader, TopicNotFound, Unavailable
 from aegis_cluster.ids import LogId, NodeId, is_internal_topic
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, read_only
@@ -24,7 +25,7 @@ from aegis_cluster.wire.messages.records import AskMetadata
 from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Sequence
 
     from aegis_cluster.client.connection.link import Link
     from aegis_cluster.kafka.gateway import Gateway, Peer
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
 ELECTION_S: Final = 0.3
 """The longest wait for partitions without a leader. A client that is told of none pauses longer."""
+ELECTION_PAUSES: Final = Backoff(0.005, 0.02)
 ASK_S: Final = 0.25
 """The longest wait for one shard's knowledge of leaders, for each `MANY_TOPICS`."""
 MANY_TOPICS: Final = 100
@@ -92,7 +94,7 @@ class Leaders:
         self, names: Sequence[str] | None, patience_s: float = ELECTION_S
     ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
         deadline = self._cluster.now() + patience_s
-        pause = Pause(deadline, first_s=0.005, longest_s=0.02)
+        pauses = Pauses(ELECTION_PAUSES, deadline)
         while True:
             topics, leads = await self._look_here(names)
             for answer in await asyncio.gather(*self._ask_replicas(topics, leads)):
@@ -101,7 +103,7 @@ class Leaders:
             leads = {log: self._known[log] for log in logs if log in leads and log in self._known}
             if len(leads) == len(logs) or self._cluster.now() >= deadline:
                 return topics, leads
-            await pause.wait()
+            await pauses.wait()
 
     async def routes(self, places: Sequence[tuple[str, int]]) -> list[Route | AegisError]:
         """Return for each partition where its requests go, or why they go nowhere."""
@@ -114,7 +116,7 @@ class Leaders:
         } | self._doubted.intersection(topic for topic, _ in places)
         if unknown:
             try:
-                await self._gateway.brokers.renew()
+                await self._gateway.brokers.ready()
                 await self.look(sorted(unknown), 0)
             except AegisError as error:
                 return [error] * len(places)
@@ -184,7 +186,7 @@ class Leaders:
 
     def _ask_replicas(
         self, topics: Sequence[TopicInfo], leads: dict[LogId, Lead]
-    ) -> list[asyncio.Task[Metadata | None]]:
+    ) -> list[Awaitable[Metadata | None]]:
         """Ask the shards that have a replica of a partition whose leader is still unknown."""
         metadata = self._cluster.metadata
         wanted: defaultdict[str, set[str]] = defaultdict(set)
@@ -195,7 +197,7 @@ class Leaders:
                     if node is not None and not self._gateway.brokers.is_down(node.node):
                         endpoint = metadata.routes.control(node, node.shard_of(one.log_id))
                         wanted[endpoint].add(info.name)
-        return [asyncio.create_task(self._ask(at, sorted(names))) for at, names in wanted.items()]
+        return [self._ask(endpoint, sorted(names)) for endpoint, names in wanted.items()]
 
     async def _ask(self, endpoint: str, names: Sequence[str] | None) -> Metadata | None:
         request = AskMetadata(self._cluster.metadata.index, None if names is None else list(names))
@@ -217,6 +219,7 @@ class Leaders:
                     term = known.term
                 if leader and (known is None or term >= known.term):
                     leads[one.log_id] = self._known[one.log_id] = Lead(term, NodeId(leader))
+        self._gateway.brokers.note_up({lead.node for lead in leads.values()})
         self._routes.clear()
         self._forget_deleted()
         return leads

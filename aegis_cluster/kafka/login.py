@@ -53,7 +53,7 @@ class Logins:
         self.begun: WeakKeyDictionary[Peer, str | Challenge] = WeakKeyDictionary()
         """The mechanism that a client has chosen, or the challenge that it has to answer."""
         self._admitted: WeakKeyDictionary[Peer, tuple[str, Credential]] = WeakKeyDictionary()
-        gateway.start(self._keep_checking())
+        gateway.tasks.start(self._keep_checking())
 
     async def step(self, peer: Peer, message: bytes) -> bytes:
         """Answer the next message of a login that has begun. Raises `Unauthorized`."""

@@ -56,7 +56,7 @@ CREATED_MAX: Final = 100
 async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -> MetadataResponse:
     asked = request.topics if request.topics or caller.version > 0 else None
     try:
-        await gateway.brokers.renew()
+        await gateway.brokers.ready()
         topics = await (_all(gateway) if asked is None else _named(gateway, request))
     except AegisError as error:
         # The response has no code for this, and a list without topics would say that none exists.
@@ -176,7 +176,7 @@ async def describe_cluster(
     if request.endpoint_type != _BROKERS:
         why = "This address is a broker's. There are no addresses for controllers."
         return DescribeClusterResponse(error_code=ErrorCode.INVALID_REQUEST, error_message=why)
-    await gateway.brokers.renew()
+    await gateway.brokers.ready()
     with contextlib.suppress(AegisError):
         await gateway.state(Leaders).topics([])
     listener = caller.connection.listener
@@ -215,7 +215,7 @@ async def _coordinators(
         return [_nobody(key, ErrorCode.INVALID_REQUEST, why) for key in keys]
     try:
         info = await internal_topic(gateway.cluster, gateway.cluster.deadline_in(METADATA_S), home)
-        await gateway.brokers.renew()
+        await gateway.brokers.ready()
         _, leads = await gateway.state(Leaders).look([home])
     except AegisError as error:
         return [_nobody(key, ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error)) for key in keys]

@@ -127,7 +127,7 @@ class Writer:
         else:
             self._waiting.append(write)
             if len(self._waiting) == 1:
-                self._gateway.start(self._send_waiting())
+                self._gateway.tasks.start(self._send_waiting())
 
     async def _send_waiting(self) -> None:
         while self._waiting:

@@ -41,7 +41,7 @@ class Rounds(Generic[T]):
     async def join(self, names: Sequence[str] | None) -> T:
         """Return an answer about at least these topics. Raises what `ask` does."""
         if self._next is None:
-            self._next, self._names = self._gateway.start(self._run()), set()
+            self._next, self._names = self._gateway.tasks.start(self._run()), set()
         if self._names is not None:
             self._names.update(names or ())
             if names is None or len(self._names) > NAMES_MAX:

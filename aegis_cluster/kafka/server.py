@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
-from aegis_cluster.kafka.brokers import FIRST_LISTENER
 from aegis_cluster.kafka.connection import Connection
 from aegis_cluster.kafka.gateway import HangUp, Peer
 from aegis_cluster.kafka.messages.records import ProduceRequest
 from aegis_cluster.kafka.outlet import Outlet
 from aegis_cluster.kafka.produce import Writer
 from aegis_cluster.kafka.room import Room
+from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -222,7 +222,7 @@ class Client(asyncio.Protocol):
         if isinstance(call.request, ProduceRequest):
             self._writer.write(call.caller.version, call.request, partial(self._end, call))
         else:
-            self._server.gateway.start(self._carry_out(call))
+            self._server.gateway.tasks.start(self._carry_out(call))
 
     async def _carry_out(self, call: Call) -> None:
         handler = self._server.handlers[type(call.request)]

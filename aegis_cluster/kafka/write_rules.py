@@ -8,11 +8,11 @@ The rule it protects: a changed setting reaches running producers as soon as the
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
+from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.leaders import METADATA_S, Leaders
 from aegis_cluster.kafka.topic_settings import write_rules
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
 
 WATCH_S: Final = 30.0
-AGAIN_S: Final = 0.5
-"""The pause after the own node has not answered."""
+AGAIN: Final = Backoff(0.1, 0.5)
+"""The pauses after the own node has not answered."""
 UNFINALIZED_S: Final = 1.0
 """A node notes a new release some time after the metadata has it, so it is asked this often."""
 
@@ -41,7 +41,6 @@ class TopicRules:
         self._metadata = gateway.cluster.metadata
         self._index = -1
         self._rules: dict[str, WriteRules] = {}
-        self._watching: asyncio.Task[None] | None = None
 
     def are_current(self, places: Sequence[tuple[str, int]]) -> bool:
         """Whether `renew` has nothing to do for the topics of these partitions."""
@@ -57,7 +56,7 @@ class TopicRules:
         names = sorted(filter(is_topic_name, {topic for topic, _ in places}))
         if not names or self.are_current(places):
             return
-        self._watching = self._watching or self._gateway.start(self._watch())
+        self._gateway.tasks.once(self, self._watch)
         with contextlib.suppress(AegisError):
             topics = await self._gateway.state(Leaders).topics(names)
             if self._index != self._metadata.index:
@@ -74,6 +73,7 @@ class TopicRules:
             endpoint, deadline = self._gateway.brokers.endpoint, cluster.now() + wait_s
             metadata.merge(await cluster.ask(endpoint, AskMetadata(index, []), deadline), [])
 
+        pauses = Pauses(AGAIN)
         while True:
             try:
                 is_finalized = metadata.release >= versions.NEWEST
@@ -82,4 +82,4 @@ class TopicRules:
                 try:
                     await ask(0, METADATA_S)
                 except AegisError:
-                    await asyncio.sleep(AGAIN_S)
+                    await pauses.wait()

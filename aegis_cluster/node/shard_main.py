@@ -53,6 +53,7 @@ from aegis_cluster.storage.files.reserve import NO_ROOM
 from aegis_cluster.storage.files.shard_disk import NO_DESCRIPTOR
 from aegis_cluster.storage.store import ShardStore
 from aegis_cluster.storage.types import StoreLimits
+from aegis_cluster.wire import descriptions
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.sockets import Sockets
@@ -97,6 +98,7 @@ def open_shard(
         event_index=str(config.data / "index" / f"streams-{shard}.sqlite"),
         finalized=identity.release,
         embedded=embedded,
+        listeners=listeners_of(config),
     )
     stack.callback(sockets.close)
     limits = StoreLimits(page_cache_bytes=config.page_cache_bytes)
@@ -118,6 +120,14 @@ def open_shard(
     )
     after_workers.callback(loop.shard.events.close)
     return loop, workers
+
+
+def listeners_of(config: NodeConfig) -> tuple[descriptions.Listener, ...]:
+    """Return the addresses that Kafka's clients are told for this node."""
+    if config.kafka_reached_at is None:
+        return ()
+    told = {descriptions.FIRST_LISTENER: config.kafka_reached_at, **config.listeners_reached_at}
+    return tuple(descriptions.Listener(name, *address) for name, address in told.items())
 
 
 def _lead_what_is_alone(loop: ShardLoop) -> None:

@@ -80,6 +80,7 @@ class ViewHost:
             "since_ms": _wall_ms(),
             "host": config.host,
             "base_port": config.base_port,
+            # For the gateways of a cluster that is not finalized for `versions.BROKER_ADDRESSES`:
             "kafka": config.kafka_reached_at and tuple(config.kafka_reached_at),
         }
         if listeners := config.listeners_reached_at:

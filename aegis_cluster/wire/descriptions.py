@@ -26,14 +26,26 @@ Word = Annotated[str, Meta(max_length=100)]
 Configs = Annotated[tuple[tuple[Word, Word], ...], Meta(max_length=64)]
 EVENT_STORE: Final = "eventstore"
 """The kind of a topic whose records are events of streams."""
+FIRST_LISTENER: Final = ""
+"""The name of the listener at the address `kafka` of a node's file."""
+
+
+class Listener(NamedTuple):
+    """An address at which Kafka's clients reach a node."""
+
+    name: Text
+    host: Text
+    port: Annotated[int, Meta(ge=0, le=PORT_MAX)]
 
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """A node as it last registered.
+    """A node as it last registered. It registers again whenever this differs from its own file, so
+    what others decide about a node has no place here.
 
     base_port: its first port; the ports of its shards follow from it.
     shards: how many shards it runs; a log lives on shard `log_id % shards`.
+    listeners: empty if it has no gateway for Kafka; None: it has not said, as before release 0.3.
     """
 
     node: Annotated[NodeId, Meta(ge=1, le=NUMBER_MAX)]
@@ -43,6 +55,7 @@ class NodeInfo:
     base_port: Annotated[int, Meta(ge=1, le=PORT_MAX)]
     shards: Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
     boot_id: Text
+    listeners: tuple[Listener, ...] | None = None
 
     @property
     def member(self) -> Member:
@@ -111,7 +124,8 @@ class TopicInfo:
 
 
 def node_to_fields(info: NodeInfo) -> list[Any]:
-    return [getattr(info, field.name) for field in fields(info)]
+    values = [getattr(info, field.name) for field in fields(info)]
+    return values[:-1] if info.listeners is None else values
 
 
 def node_from_fields(values: Sequence[Any]) -> NodeInfo:

@@ -37,7 +37,7 @@ from aegis_cluster.errors import (
     UnsupportedVersion,
 )
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, LogIndex, NodeId, ProducerId
-from aegis_cluster.wire.descriptions import EVENT_STORE, NodeInfo, TopicSettings
+from aegis_cluster.wire.descriptions import EVENT_STORE, Listener, NodeInfo, TopicSettings
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable
@@ -88,6 +88,17 @@ def test_kafkas_configs_are_stored_once_the_cluster_is_finalized_and_keep_their_
     golden = Path(__file__).parents[1] / "data" / "golden" / "kafka-configs-v1.hex"
     stored = bytes.fromhex(golden.read_text())
     assert (CODEC.encode(created), CODEC.decode(stored)) == (stored, created)
+
+
+def test_the_addresses_of_a_broker_are_stored_once_the_cluster_is_finalized() -> None:
+    table, broker = table_of(1), replace(node(1), listeners=(Listener("", "a", 9092),))
+    table.apply(LogIndex(2), Finalize(2))
+    assert controller.register_node(table, broker) is None
+    assert controller.register_node(table, broker, noted=3) == RegisterNode(broker)
+    table.apply(LogIndex(3), Finalize(3))
+    table.apply(LogIndex(4), controller.register_node(table, broker))
+    assert reloaded(table).nodes == {broker.node: broker}
+    assert controller.register_node(table, broker) is None
 
 
 def test_defaults_are_one_partition_and_three_replicas() -> None:

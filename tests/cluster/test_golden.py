@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import msgpack
 import pytest
 
@@ -21,7 +23,13 @@ from aegis_cluster.cluster.metadata import (
     SetUser,
 )
 from aegis_cluster.ids import LogId, Member, NodeId, ProducerId
-from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo, TopicInfo, TopicSettings
+from aegis_cluster.wire.descriptions import (
+    Listener,
+    NodeInfo,
+    PartitionInfo,
+    TopicInfo,
+    TopicSettings,
+)
 from aegis_cluster.wire.messages.users import Credential, User
 
 MEMBER = Member(NodeId(2), "ab" * 16)
@@ -75,6 +83,11 @@ OLD = Member(NodeId(2), "old")
 PLACEMENTS, PLACED = (Placement(LogId(7), (OLD,)),), [[7, [[2, "old"]]]]
 STORED_FIELDS = [
     (RegisterNode(NODE), [1, "register_node", NODE_FIELDS]),
+    (RegisterNode(replace(NODE, listeners=())), [1, "register_node", [*NODE_FIELDS, []]]),
+    (
+        RegisterNode(replace(NODE, listeners=(Listener("", "a", 9092), Listener("out", "b", 1)))),
+        [1, "register_node", [*NODE_FIELDS, [["", "a", 9092], ["out", "b", 1]]]],
+    ),
     (ReplaceMember(NODE, OLD), [1, "replace_member", NODE_FIELDS, [2, "old"]]),
     (
         CreateTopic(TopicInfo("t", SETTINGS, (PartitionInfo(0, LogId(7), (OLD,)),), "token")),

@@ -168,7 +168,7 @@ def test_an_idempotent_producer_goes_on_after_its_first_record_was_too_large():
         assert world.run(main(), timeout=10) == 0
 
 
-def test_a_gateway_that_starts_without_a_cluster_view_names_the_other_brokers():
+def test_a_gateway_that_starts_cut_off_names_the_other_brokers():
     async def main():
         await asyncio.sleep(2)
         world.network.cut([(2, 1), (3, 1)], break_after_us=None)

@@ -79,6 +79,8 @@ async def write_and_read(world) -> list[bytes]:
 
 def run(seed):
     with simulated(seed, faults=dict.fromkeys(FAULTS, 1)) as world:
+        for node in world.nodes:
+            node.listeners = ()
         world.start(serve(world.bootstrap), "gateway")
         return world.run(write_and_read(world), timeout=3_000), world.trace
 

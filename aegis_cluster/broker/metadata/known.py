@@ -73,13 +73,16 @@ class Metadata:
         """Return the nodes with the addresses for clients.
 
         An address that was registered before this start may be one of the original, of which this
-        cluster is a copy. So the node's own file counts until that node has registered again.
+        cluster is a copy. So this node's file counts until that node has registered again, and
+        one that has moved is no broker until then.
         """
         peers, nodes = self._env.context.peers, []
         for node, info in sorted(self.table().nodes.items()):
             if node <= len(peers) and (not self.is_fresh or self._inherited.get(node) == info):
                 host, base_port = peers[node - 1]
-                nodes.append(replace(info, host=host, base_port=base_port))
+                is_moved = (host, base_port) != (info.host, info.base_port)
+                listeners = () if is_moved and info.listeners else info.listeners
+                nodes.append(replace(info, host=host, base_port=base_port, listeners=listeners))
             else:
                 nodes.append(info)
         return nodes

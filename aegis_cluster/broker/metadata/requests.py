@@ -269,9 +269,9 @@ class MetadataRequests:
 
     def _register_node(self, exchange: Exchange, request: peers.RegisterNode) -> None:
         """Register a node in the metadata."""
-        info = node_from_fields(request.node)
+        info, noted = node_from_fields(request.node), self._finalizing.release
         self._controller.submit(
-            lambda table: controller.register_node(table, info), with_index(exchange)
+            lambda table: controller.register_node(table, info, noted), with_index(exchange)
         )
         for name in INTERNAL_TOPICS:  # the topics may have been waiting for this node
             self._controller.submit(partial(_widened, name), _ignore)

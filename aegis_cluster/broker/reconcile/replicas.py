@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.reconcile.members import has_left, prefers_us
 from aegis_cluster.broker.replica.patrol import Patrol
+from aegis_cluster.cluster.controller import register_node
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
 from aegis_cluster.storage.files.manifest import ManifestEntry
@@ -177,13 +178,12 @@ class ReplicaReconciler:
         self._prepare()  # new replicas may have waited for room on the disk
         if env.context.shard != 0 or env.now_ms < self._register_at_ms:
             return
-        info = env.context.node_info
-        if env.table.nodes.get(info.node) == info:
-            self._register_at_ms = env.now_ms + REGISTER_EVERY_MS
-            return
         self._register_at_ms = env.now_ms + REGISTER_EVERY_MS
-        request = RegisterNode(node_to_fields(info))
-        env.call_controller(request, self._registered, wait_ms=CALL_MS)
+        # Asks for no more than the controller may store, or it would ask for ever.
+        change = register_node(env.table, env.context.node_info, env.context.finalized)
+        if change is not None:
+            request = RegisterNode(node_to_fields(change.info))
+            env.call_controller(request, self._registered, wait_ms=CALL_MS)
 
     def _registered(self, reply: Reply | AegisError) -> None:
         if isinstance(reply, AegisError):

@@ -94,7 +94,7 @@ class Hosts:
                 why = f"This node coordinates {KAFKA_GROUPS_MAX} groups with members, the limit."
                 raise Refusal(ErrorCode.COORDINATOR_NOT_AVAILABLE, why)
             host = self._hosts[name] = Host(self._gateway, name)
-            self._gateway.start(self._run(host))
+            self._gateway.tasks.start(self._run(host))
         answer: asyncio.Future[T | Refusal] = asyncio.get_running_loop().create_future()
         host.take(_Request(step, answer, is_fenced_later))
         found = await answer
@@ -292,7 +292,7 @@ class Host:
         """Raise `Refusal` unless clients are sent here for the groups of this node."""
         gateway = self._gateway
         if coordinator != gateway.node:
-            await gateway.brokers.renew()
+            await gateway.brokers.ready()
             if gateway.brokers.of(NodeId(coordinator)).node != gateway.node:
                 raise Refusal(ErrorCode.NOT_COORDINATOR, f"Node {coordinator} coordinates it.")
 

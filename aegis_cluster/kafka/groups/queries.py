@@ -66,8 +66,8 @@ async def list_groups(
     """Clients ask every broker and join the lists, so each names only the groups that it serves."""
     cluster, brokers = gateway.cluster, gateway.brokers
     try:
-        parts, _renewed = await asyncio.gather(
-            coordinators.ask_all(cluster, native.ListGroups, cluster.now() + ASK_S), brokers.renew()
+        parts, _ready = await asyncio.gather(
+            coordinators.ask_all(cluster, native.ListGroups, cluster.now() + ASK_S), brokers.ready()
         )
     except AegisError:
         return ListGroupsResponse(error_code=ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)

@@ -92,7 +92,7 @@ async def list_transactions(
         found = await transaction_calls.list_all(cluster, cluster.now() + ANSWER_S)
     except AegisError:
         return ListTransactionsResponse(error_code=ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
-    await gateway.brokers.renew()
+    await gateway.brokers.ready()
     brokers = gateway.brokers.all()
     states, producers = set(request.state_filters), set(request.producer_id_filters)
     listed = []

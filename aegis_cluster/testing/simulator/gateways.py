@@ -21,6 +21,7 @@ from aegis_cluster.network.gateway_arguments import GatewayArguments
 from aegis_cluster.testing.simulator.network import Port
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.testing.simulator.supervisor import SimulatedSupervisor
+from aegis_cluster.wire.descriptions import FIRST_LISTENER, Listener
 
 if TYPE_CHECKING:
     import asyncio
@@ -112,11 +113,11 @@ class SimulatedGateway:
 
 
 def add_gateways(nodes: Sequence[SimulatedNode], programs: Programs) -> None:
-    """Give each node its gateways, and a supervisor that tells them of the others."""
+    """Give each node its gateways, and a supervisor with a cluster view for them."""
     endpoints = {node: control_endpoint(*node.address_of(node.number)) for node in nodes}
-    brokers = {node: HostPort(node.name, KAFKA_PORT) for node in nodes}
     for node in nodes:
-        node.supervisor = SimulatedSupervisor(node, brokers)
+        node.supervisor = SimulatedSupervisor(node, nodes)
+        node.listeners = (Listener(FIRST_LISTENER, node.name, KAFKA_PORT),)
         for port, serve in ((KAFKA_PORT, _kafka), (HTTP_PORT, _http)):
             arguments = GatewayArguments(
                 node=NodeId(node.number),

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.types import StoreLimits
     from aegis_cluster.testing.simulator.network import Network
     from aegis_cluster.testing.simulator.scheduler import Scheduler
+    from aegis_cluster.wire.descriptions import Listener
 
 NODE_DIR: Final = "/node"
 CLUSTER_ID: Final = "simulated"
@@ -57,6 +58,8 @@ class Machine:
         self.rng = rng
         self.paused = False
         self.supervisor: SupervisorLine | None = None
+        self.listeners: tuple[Listener, ...] = ()
+        """Where Kafka's clients reach it, from its next start on."""
         self.run_job: Callable[[Any, Callable[[], None]], None] = lambda _process, job: job()
         """Runs a job of a process's helper thread; `Interruptions` may pause it."""
         self.keeps_settled = False
@@ -111,6 +114,7 @@ class Machine:
             founders=self._founders if self.is_founder else (),
             peers=tuple(self.address_of(number) for number in range(1, len(self._founders) + 1)),
             finalized=self.finalized,
+            listeners=self.listeners,
         )
 
     def note_release(self, release: int) -> None:

@@ -1,121 +1,161 @@
-"""Clients of Kafka always hear of a broker for what a node leads."""
+"""Clients of Kafka always hear of a live broker for what a node leads, whatever the view does."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from dataclasses import replace
 
 import pytest
+from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
+from aegis_cluster import StreamingEngine
 from aegis_cluster.errors import NotReady
-from aegis_cluster.ids import NodeId
-from aegis_cluster.kafka.brokers import FRESH_S, Broker, Brokers
-from aegis_cluster.wire.messages.records import View
-from tests.places import run_simulated
+from aegis_cluster.kafka.messages.cluster import MetadataRequest
+from aegis_cluster.testing import simulated
+from aegis_cluster.testing.simulator.supervisor import SimulatedSupervisor
+from aegis_cluster.wire.descriptions import Listener
+from tests.kafka.test_failures import conversation, create_orders
+
+pytestmark = pytest.mark.usefixtures("quiet")
+
+ALL = {1: "node-1", 2: "node-2", 3: "node-3"}
+NOTICED_S = 8
 
 
-class FakeCluster:
-    """Answers with its `view`, or fails without one."""
+def break_view(monkeypatch):
+    """Returns the requests that the view gets from now on."""
+    asked = []
 
-    def __init__(self) -> None:
-        self.view: dict[str, Any] | None = None
-        self.time = 0.0
-        self.asked = 0
+    def refuse(_supervisor, exchange, _now_ms):
+        asked.append(exchange)
+        raise NotReady("The cluster view is down.")
 
-    def now(self) -> float:
-        return self.time
-
-    async def ask(self, endpoint: str, _request: object, _deadline: float) -> View:
-        self.asked += 1
-        await asyncio.sleep(0)
-        if self.view is None:
-            raise NotReady(f"{endpoint} has no view yet.")
-        return View(self.view)
+    monkeypatch.setattr(SimulatedSupervisor, "pass_on", refuse)
+    return asked
 
 
-def node(number: int, *, up: bool = True, kafka: bool = True) -> dict[str, Any]:
-    address = ["127.0.0.1", 9090 + number] if kafka else None
-    return {"node": number, "up": up, "kafka": address}
+async def told_by(host):
+    with conversation(host) as talk:
+        return await (await talk.dial()).ask("metadata", MetadataRequest(None))
 
 
-def view(*nodes: dict[str, Any], state: str = "up") -> dict[str, Any]:
-    return {"state": state, "nodes": list(nodes)}
+async def brokers_of(host):
+    return {broker.node_id: broker.host for broker in (await told_by(host)).brokers}
 
 
-def brokers(cluster: Any, own: int = 1) -> Brokers:
-    return Brokers(Broker(NodeId(own), "127.0.0.1", 9090 + own), cluster, "tcp://127.0.0.1:7101")
+async def leaders_of(host):
+    (topic,) = (topic for topic in (await told_by(host)).topics if topic.name == "orders")
+    return [partition.leader_id for partition in topic.partitions]
 
 
-def leaders(found: Brokers, *nodes: int) -> list[int]:
-    return [found.of(NodeId(number)).node for number in nodes]
+def tables(world):
+    return [shard.env.table for node in world.nodes for shard in node.running()]
 
 
-def test_before_the_view_is_up_the_own_gateway_serves_everything() -> None:
-    cluster = FakeCluster()
-    found = brokers(cluster)
-    asyncio.run(found.renew())
-    assert found.all() == [Broker(NodeId(1), "127.0.0.1", 9091)]
-    assert leaders(found, 1, 2, 3) == [1, 1, 1]
+def registered(world):
+    return {info.listeners for table in tables(world) for info in table.nodes.values()}
 
 
-def test_each_node_with_a_gateway_is_the_broker_of_what_it_leads() -> None:
-    found = brokers(FakeCluster())
-    found.take(view(node(1), node(2), node(3)))
-    assert [str(one.port) for one in found.all()] == ["9091", "9092", "9093"]
-    assert leaders(found, 1, 2, 3) == [1, 2, 3]
+def restart(node):
+    node.kill("it gets another file")
+    node.start()
 
 
-def test_all_gateways_name_the_same_stand_in_for_a_node_without_one() -> None:
-    announced = view(node(1), node(2), node(3, kafka=False), node(4, up=False))
-    named = []
-    for own in (1, 2):
-        found = brokers(FakeCluster(), own)
-        found.take(announced)
-        assert [one.node for one in found.all()] == [1, 2]
-        named.append(leaders(found, 3, 4))
-    assert named[0] == named[1]
+@pytest.mark.simulation
+def test_clients_find_all_brokers_and_follow_a_failover_while_the_view_is_down(monkeypatch):
+    async def main():
+        await create_orders(world, partitions=3)
+        await asyncio.sleep(1)
+        options = {"bootstrap_servers": "node-1:9092"}
+        async with AIOKafkaProducer(enable_idempotence=True, **options) as producer:
+            assert await brokers_of("node-1") == ALL
+            assert sorted(await leaders_of("node-1")) == [1, 2, 3]
+            for value in b"before", b"after":
+                for partition in range(3):
+                    await producer.send_and_wait("orders", value, partition=partition)
+                if world.nodes[0].up:
+                    world.nodes[0].kill("the only broker that the client was given fails")
+        options = {"bootstrap_servers": "node-2:9092", "auto_offset_reset": "earliest"}
+        async with AIOKafkaConsumer("orders", group_id="billing", **options) as consumer:
+            values = [(await consumer.getone()).value for _ in range(6)]
+        assert sorted(values) == [b"after"] * 3 + [b"before"] * 3
+        await asyncio.sleep(NOTICED_S)
+        assert [*await brokers_of("node-2")] == [*await brokers_of("node-3")] == [2, 3]
+        world.nodes[0].start()
+        await asyncio.sleep(NOTICED_S)
+        assert await brokers_of("node-1") == await brokers_of("node-2") == ALL
+
+    asked = break_view(monkeypatch)
+    with simulated(1) as world:
+        world.run(main())
+    assert not asked
 
 
-def test_the_last_known_brokers_stay_while_the_view_is_down() -> None:
-    found = brokers(FakeCluster())
-    found.take(view(node(1), node(2)))
-    found.take(view(state="down"))
-    assert leaders(found, 2) == [2]
+def test_the_addresses_come_from_the_view_until_finalize_and_are_never_missing(monkeypatch):
+    async def main():
+        await asyncio.sleep(2)
+        indexes = [table.index for table in tables(world)]
+        assert await brokers_of("node-1") == ALL
+        await asyncio.sleep(3)
+        assert registered(world) == {None}
+        assert [table.index for table in tables(world)] == indexes, "nobody registers again"
+        break_view(monkeypatch)
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            await engine.cluster.finalize("", engine.deadline(10))
+        for _ in range(30):
+            assert await brokers_of("node-1") == ALL
+            await asyncio.sleep(0.1)
+        assert registered(world) == {(Listener("", host, 9092),) for host in ALL.values()}
+        assert await brokers_of("node-2") == ALL
+
+    with simulated(1, finalized=2) as world:
+        world.run(main())
 
 
-def test_the_node_is_asked_once_for_many_clients_and_again_after_a_while() -> None:
-    cluster = FakeCluster()
-    cluster.view = view(node(1), node(2))
-    found = brokers(cluster)
+def test_a_node_without_a_gateway_has_one_stand_in_until_it_gets_a_gateway():
+    async def main():
+        await create_orders(world, partitions=3)
+        await asyncio.sleep(1)
+        third = world.nodes[2]
+        listeners, third.listeners = third.listeners, ()
+        restart(third)
+        await asyncio.sleep(NOTICED_S)
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            await engine.delete_topic("orders")
+        await create_orders(world, partitions=3, replication_factor=1)
+        await asyncio.sleep(1)
+        assert [*await brokers_of("node-1")] == [1, 2]
+        assert await leaders_of("node-1") == await leaders_of("node-2") == [1, 2, 2]
+        third.listeners = listeners
+        restart(third)
+        await asyncio.sleep(3)
+        assert await brokers_of("node-1") == ALL
+        assert await leaders_of("node-1") == [1, 2, 3]
 
-    async def renew_all() -> None:
-        await asyncio.gather(*(found.renew() for _ in range(5)))
-
-    asyncio.run(renew_all())
-    asyncio.run(renew_all())
-    assert cluster.asked == 1
-    cluster.time += FRESH_S
-    asyncio.run(renew_all())
-    assert cluster.asked == 2
-    assert leaders(found, 2) == [2]
+    with simulated(1) as world:
+        world.run(main())
 
 
-@pytest.mark.parametrize(("ready_s", "named"), [(0, [1, 2]), (1, [1, 2]), (60, [1])])
-def test_a_node_without_a_view_takes_that_of_another_and_waits_a_little(ready_s, named) -> None:
-    class Starting:
-        def now(self) -> float:
-            return asyncio.get_running_loop().time()
+def test_a_broker_stays_one_while_its_gateway_starts_again_and_while_it_pauses_briefly():
+    async def main():
+        assert await brokers_of("node-1") == await brokers_of("node-3") == ALL
+        world.nodes[2].kill_gateways()
+        world.nodes[2].pause()
+        await asyncio.sleep(2)
+        assert await brokers_of("node-1") == ALL
+        await asyncio.sleep(NOTICED_S)
+        assert [*await brokers_of("node-1")] == [1, 2]
 
-        async def ask(self, endpoint: str, _request: object, _deadline: float) -> View:
-            is_up = endpoint == "other" and self.now() >= began + ready_s
-            return View(view(node(1), node(2)) if is_up else view(state="down"))
+    with simulated(1) as world:
+        world.run(main())
 
-    async def main() -> list[int]:
-        nonlocal began
-        began = asyncio.get_running_loop().time()
-        found = Brokers(Broker(NodeId(1), "127.0.0.1", 9091), Starting(), "own", ["other"])
-        await found.renew()
-        return [one.node for one in found.all()]
 
-    began = 0.0
-    assert run_simulated(main()) == named
+def test_a_copy_of_a_cluster_does_not_name_the_brokers_of_its_original():
+    with simulated(1) as world:
+        world.run(asyncio.sleep(2))
+        (shard,) = world.nodes[0].running()
+        assert all(info.listeners for info in shard.metadata.nodes())
+        moved = tuple(peer._replace(host="elsewhere") for peer in shard.env.context.peers)
+        shard.env.context = replace(shard.env.context, peers=moved)
+        shard.metadata.is_fresh = False
+        assert [info.listeners for info in shard.metadata.nodes()] == [(), (), ()]
