@@ -22,7 +22,7 @@ from aegis_cluster.cluster.metadata import (
     RegisterNode,
     ReplaceMember,
 )
-from aegis_cluster.cluster.placement import place, resize
+from aegis_cluster.cluster.placement import new_partitions, resize
 from aegis_cluster.errors import (
     InvalidTopic,
     NotEnoughReplicas,
@@ -113,7 +113,7 @@ def create_topic(
     if replicas is None:
         _check_registered(table, name, factor)
     _check_folders(table, name, 0, count, release)
-    infos = place(table, 0, count, factor, down)
+    infos = new_partitions(table, 0, count, factor, down)
     random_id = b""
     if token and versions.may_write(versions.RANDOM_TOPIC_IDS, release):
         random_id = _random_id(token, infos[0].log_id)
@@ -180,7 +180,7 @@ def alter_topic(
     added: tuple[PartitionInfo, ...] = ()
     if want > have:
         _check_folders(table, name, have, want - have, release)
-        added = place(table, have, want - have, factor, down)
+        added = new_partitions(table, have, want - have, factor, down)
     return AlterTopic(name, settings, have if added else 0, _placements(added), _placements(moved))
 
 
@@ -246,7 +246,7 @@ def internal_topic(table: MetadataTable, name: str, founders: int) -> CreateTopi
     known = founders if len(table.nodes) < DEFAULT_REPLICATION else DEFAULT_REPLICATION
     replicas = max(1, min(DEFAULT_REPLICATION, known))
     _check_registered(table, name, replicas)
-    infos = place(table, 0, INTERNAL_PARTITIONS, replicas)
+    infos = new_partitions(table, 0, INTERNAL_PARTITIONS, replicas)
     return CreateTopic(TopicInfo(name, TopicSettings(), infos))
 
 
@@ -292,9 +292,9 @@ def place_replicas(
     unknown = [node for node in nodes if node not in table.nodes]
     if unknown:
         raise NotEnoughReplicas(f"Node {unknown[0]} is not registered.", node=unknown[0])
-    placed = partitions[partition]
+    _, log_id, present = partitions[partition]
     replicas = tuple(table.nodes[node].member for node in nodes)
-    return None if placed.replicas == replicas else PlaceReplicas(placed.log_id, replicas)
+    return None if present == replicas else PlaceReplicas(log_id, replicas)
 
 
 class Running(NamedTuple):

@@ -77,12 +77,12 @@ class MetadataTable:
                 self._add_topic(info)
             case AlterTopic(name, settings, first, added, moved):
                 for placement in moved:
-                    self._place(*placement)
+                    self._move(*placement)
                 self._alter_topic(name, settings, partitions_from_fields(added, first=first))
             case DeleteTopic(name):
                 self._drop_topic(name)
             case PlaceReplicas(log_id, replicas):
-                self._place(log_id, replicas)
+                self._move(log_id, replicas)
             case GrantProducerIds(first, count):
                 invariant(first >= self.next_producer_id, "producer ids granted twice", first=first)
                 self.next_producer_id = ProducerId(first + count)
@@ -102,25 +102,25 @@ class MetadataTable:
 
     def founders_of(self, log_id: LogId) -> tuple[Member, ...]:
         """Return the first voters of the log. Members that came later join as learners."""
-        placed = self._by_log[log_id][1]
-        return self._founders.get(log_id, placed.replicas)
+        partition = self._by_log[log_id][1]
+        return self._founders.get(log_id, partition.replicas)
 
     def _replace(self, old: Member, new: Member) -> None:
         """Replace `old` by `new` in all partitions with another replica to copy from."""
         for topic in list(self.topics.values()):
             partitions = []
-            for placed in topic.partitions:
-                replicas = placed.replicas
+            for partition in topic.partitions:
+                replicas = partition.replicas
                 if old in replicas and len(replicas) > 1:  # a single replica has no other copy
-                    self._founders.setdefault(placed.log_id, replicas)
+                    self._founders.setdefault(partition.log_id, replicas)
                     replicas = tuple(new if member == old else member for member in replicas)
-                partitions.append(placed._replace(replicas=replicas))
+                partitions.append(partition._replace(replicas=replicas))
             self._put_topic(replace(topic, partitions=tuple(partitions)))
 
-    def _place(self, log_id: LogId, replicas: tuple[Member, ...]) -> None:
-        topic, placed = self._by_log[log_id]
-        self._founders.setdefault(log_id, placed.replicas)
-        moved = placed._replace(replicas=replicas)
+    def _move(self, log_id: LogId, replicas: tuple[Member, ...]) -> None:
+        topic, partition = self._by_log[log_id]
+        self._founders.setdefault(log_id, partition.replicas)
+        moved = partition._replace(replicas=replicas)
         partitions = tuple(moved if p.log_id == log_id else p for p in topic.partitions)
         self._put_topic(replace(topic, partitions=partitions))
 
@@ -134,7 +134,7 @@ class MetadataTable:
     ) -> None:
         invariant(name in self.topics, "altered topic was not there", topic=name)
         info = self.topics[name]
-        numbers = [placed.partition for placed in added]
+        numbers = [partition.partition for partition in added]
         count = len(info.partitions)
         invariant(numbers == list(range(count, count + len(added))), "partitions with a gap")
         self._take_log_ids(added)
@@ -142,7 +142,7 @@ class MetadataTable:
 
     def _put_topic(self, info: TopicInfo) -> None:
         self.topics[info.name] = info
-        self._by_log |= {placed.log_id: (info, placed) for placed in info.partitions}
+        self._by_log |= {partition.log_id: (info, partition) for partition in info.partitions}
 
     def _take_log_ids(self, partitions: Sequence[PartitionInfo]) -> None:
         for partition in partitions:
@@ -223,7 +223,7 @@ class TableLoader:
             case "release":
                 (table.release,) = values
             case "users":
-                table.users |= {user.name: user for user in (read(User, one) for one in values)}
+                table.users |= {user.name: user for user in (read(User, row) for row in values)}
             case _:
                 raise ValueError(f"unknown piece of a metadata table: {kind!r}")
 

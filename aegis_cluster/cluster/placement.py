@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
 
 
-def place(
+def new_partitions(
     table: MetadataTable, first: int, count: int, replicas: int, down: Container[NodeId] = ()
 ) -> tuple[PartitionInfo, ...]:
     """Place `count` new partitions, numbered from `first` on, in new logs.
@@ -33,17 +33,17 @@ def place(
     """
     members = _members(table, replicas)
     leads, holds = _load(table.topics.values())
-    placed = []
+    partitions = []
     for number in range(count):
-        turn = {member: (rank - number) % len(members) for rank, member in enumerate(members)}
-        least = sorted(members, key=lambda m: (m.node in down, holds[m], turn[m]))[:replicas]
-        leader = min(least, key=lambda m: (m.node in down, leads[m], turn[m]))
+        order = {member: (rank - number) % len(members) for rank, member in enumerate(members)}
+        least = sorted(members, key=lambda m: (m.node in down, holds[m], order[m]))[:replicas]
+        leader = min(least, key=lambda m: (m.node in down, leads[m], order[m]))
         chosen = (leader, *(member for member in least if member != leader))
         leads[leader] += 1
         holds.update(chosen)
         log_id = LogId(table.next_log_id + number)
-        placed.append(PartitionInfo(first + number, log_id, chosen))
-    return tuple(placed)
+        partitions.append(PartitionInfo(first + number, log_id, chosen))
+    return tuple(partitions)
 
 
 def resize(
@@ -55,24 +55,24 @@ def resize(
     Replicas stay where they are if possible, with the preferred leader first. If some are removed,
     those on nodes that are down go first. Raises `NotEnoughReplicas`.
     """
-    if all(len(placed.replicas) == replicas for placed in topic.partitions):
+    if all(len(partition.replicas) == replicas for partition in topic.partitions):
         return ()
     members = _members(table, replicas)
     _, holds = _load(table.topics.values())
     resized = []
-    for placed in topic.partitions:
-        turn = {m: (rank - placed.partition) % len(members) for rank, m in enumerate(members)}
-        held = {member.node for member in placed.replicas}
+    for partition in topic.partitions:
+        order = {m: (rank - partition.partition) % len(members) for rank, m in enumerate(members)}
+        held = {member.node for member in partition.replicas}
         others = sorted(
             (member for member in members if member.node not in held),
-            key=lambda member: (member.node in down, holds[member], turn[member]),
+            key=lambda member: (member.node in down, holds[member], order[member]),
         )
-        kept = placed.replicas
+        kept = partition.replicas
         if len(kept) > replicas:
             kept = tuple(sorted(kept, key=lambda member: member.node in down)[:replicas])
         added = others[: replicas - len(kept)]
         holds.update(added)
-        resized.append(placed._replace(replicas=(*kept, *added)))
+        resized.append(partition._replace(replicas=(*kept, *added)))
     return tuple(resized)
 
 

@@ -37,7 +37,7 @@ FEATURES: Final = {
 """The level of each feature (KIP-848, KIP-890), and what it needs; until then it is at 0."""
 LEVEL_0_SINCE: Final = 4
 """Clients of earlier versions fail on a feature whose lowest level is 0 (KAFKA-17011)."""
-ASK_S: Final = 1.0
+RELEASE_ANSWER_S: Final = 1.0
 FRESH_S: Final = 1.0
 
 
@@ -58,7 +58,7 @@ class Release:
     async def _ask(self) -> None:
         cluster = self._gateway.cluster
         with contextlib.suppress(AegisError):
-            await is_finalized_at(cluster, versions.NEWEST, cluster.now() + ASK_S)
+            await is_finalized_at(cluster, versions.NEWEST, cluster.now() + RELEASE_ANSWER_S)
         self._fresh_until = cluster.now() + FRESH_S
 
 

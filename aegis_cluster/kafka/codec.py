@@ -46,7 +46,7 @@ _ALL: Final = versions("0+")
 
 
 class Output(bytearray):
-    """Bytes to send, and the places at which record batches belong between them."""
+    """Bytes to send, and the positions at which record batches belong between them."""
 
     def __init__(self) -> None:
         self._records: list[tuple[int, Sequence[Buffer]]] = []
@@ -83,7 +83,7 @@ class Budget:
 
 
 Read = Callable[[memoryview, int, list[Any], Budget], int]
-"""Reads what stands at this place, appends it to the list, and returns the place behind it."""
+"""Reads what stands at this position, appends it to the list, and returns the next position."""
 Write = Callable[[Output, Any], None]
 
 
@@ -96,22 +96,22 @@ class Coder(NamedTuple):
 
 
 def decode(kind: type[P], version: int, data: Buffer, at: int = 0, *, tags: bool = False) -> P:
-    """Return the message that begins at this place. As in Kafka, bytes behind it are ignored.
+    """Return the message that begins at this position. As in Kafka, bytes behind it are ignored.
 
     tags: whether the optional fields of a header come first.
     Raises `PeerViolation` if the bytes are no such message.
     """
-    found: list[P] = []
+    messages: list[P] = []
     try:
         view = memoryview(data)
-        _message(kind, version).read(view, skip_tags(view, at) if tags else at, found, Budget())
+        _message(kind, version).read(view, skip_tags(view, at) if tags else at, messages, Budget())
     except (IndexError, struct.error) as error:
         raise PeerViolation(f"A {kind.__name__} (version {version}) is cut off.") from error
     except UnicodeDecodeError as error:
         raise PeerViolation(
             f"A {kind.__name__} (version {version}) has a text that is not UTF-8."
         ) from error
-    return found[0]
+    return messages[0]
 
 
 def encode(message: Part, version: int, out: Output | None = None) -> Output:
@@ -121,19 +121,13 @@ def encode(message: Part, version: int, out: Output | None = None) -> Output:
     return out
 
 
-def has_field(kind: type[Part], version: int, name: str) -> bool:
-    """Whether this version of the message has a field of that name."""
-    hints = get_type_hints(kind, include_extras=True)
-    return name in kind.__struct_fields__ and version in _versions(hints[name])
-
-
 def skip_tags(data: memoryview, at: int) -> int:
-    """Return the place behind the optional fields of a compact message."""
+    """Return the position behind the optional fields of a compact message."""
     return _read_tags(data, at)[1] if data[at] else at + 1
 
 
 def _read_tags(data: memoryview, at: int) -> tuple[dict[int, memoryview], int]:
-    """Return the bytes of the optional fields by their tags, and the place behind them."""
+    """Return the bytes of the optional fields by their tags, and the position behind them."""
     count, at = read_varint(data, at)
     if count > _TAGS_MAX:
         raise PeerViolation(f"A message has {count} optional fields.")
@@ -416,8 +410,8 @@ def _array(length: Length, nullable: bool, item: Coder) -> Coder:
             length.write(out, NULL)
             return
         length.write(out, len(items))
-        for one in items:
-            item.write(out, one)
+        for value in items:
+            item.write(out, value)
 
     return Coder(read, write, length.bytes)
 
@@ -442,7 +436,7 @@ def _nullable(row: Coder) -> Coder:
 
 
 def _end(data: memoryview, at: int, size: int) -> int:
-    """Return the place behind so many bytes. Raises `PeerViolation` if fewer are left."""
+    """Return the position behind so many bytes. Raises `PeerViolation` if fewer are left."""
     end = at + size
     if end > len(data):
         raise PeerViolation(f"A length says {size} bytes, and {len(data) - at} are left.")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits
 from aegis_cluster.config import HostPort
@@ -42,10 +42,9 @@ from aegis_cluster.kafka.topics import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.messages.topics import DescribeConfigsResource
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -69,16 +68,18 @@ async def describe_configs(
         except (AegisError, Refusal) as error:
             return DescribeConfigsResult(*refusal_of(error), *which)
         keys = set(asked.configuration_keys or ())
-        wanted = [one for one in configs if not keys or one.name in keys]
-        for one in wanted:
-            one.config_type = type_of(one.name, one.value or "")
+        wanted = [entry for entry in configs if not keys or entry.name in keys]
+        for config in wanted:
+            config.config_type = type_of(config.name, config.value or "")
             if request.include_documentation:
-                one.documentation = _documentation(one)
+                config.documentation = _documentation(config)
             if request.include_synonyms:
-                one.synonyms = [DescribeConfigsSynonym(one.name, one.value, one.config_source)]
+                config.synonyms = [
+                    DescribeConfigsSynonym(config.name, config.value, config.config_source)
+                ]
         return DescribeConfigsResult(ErrorCode.NONE, None, *which, wanted)
 
-    return DescribeConfigsResponse(results=[await describe(one) for one in request.resources])
+    return DescribeConfigsResponse(results=[await describe(row) for row in request.resources])
 
 
 def _documentation(config: DescribeConfigsResourceResult) -> str:
@@ -157,12 +158,12 @@ async def alter_configs(
 ) -> AlterConfigsResponse:
     """The request has all configs of a topic: those that it leaves out get their defaults."""
     responses = []
-    for one in request.resources:
-        given = [new for new in one.configs if new.value is not None]
+    for resource in request.resources:
+        given = [new for new in resource.configs if new.value is not None]
         left_out = sorted(CONFIGS.keys() - {new.name for new in given})
         steps = [IncrementalAlterableConfig(name, DELETE) for name in left_out]
         steps += [IncrementalAlterableConfig(new.name, SET, new.value) for new in given]
-        which = one.resource_type, one.resource_name
+        which = resource.resource_type, resource.resource_name
         responses.append(await _alter(gateway, *which, steps, dry=request.validate_only))
     return AlterConfigsResponse(responses=responses)
 
@@ -173,8 +174,10 @@ async def alter_incrementally(
     dry = request.validate_only
     return IncrementalAlterConfigsResponse(
         responses=[
-            await _alter(gateway, one.resource_type, one.resource_name, one.configs, dry=dry)
-            for one in request.resources
+            await _alter(
+                gateway, resource.resource_type, resource.resource_name, resource.configs, dry=dry
+            )
+            for resource in request.resources
         ]
     )
 
@@ -191,12 +194,12 @@ async def _alter(
         if kind != TOPIC:
             why = "Only topics can be changed here. A broker's settings are in its node's file."
             raise Refusal(ErrorCode.INVALID_REQUEST, why)
-        if len({one.name for one in steps}) < len(steps):
+        if len({step.name for step in steps}) < len(steps):
             raise Refusal(ErrorCode.INVALID_REQUEST, "The request names a config twice.")
-        if any(one.value is None and one.config_operation != DELETE for one in steps):
+        if any(step.value is None and step.config_operation != DELETE for step in steps):
             raise Refusal(ErrorCode.INVALID_REQUEST, "Only a deletion can be without a value.")
         info = await changeable(gateway, name)
-        configs = {one.name: _after(info, one) for one in steps}
+        configs = {step.name: _after(info, step) for step in steps}
         changes = changes_for(name, info.settings, configs, stores=stores_configs(gateway))
         if changes and not dry:
             deadline = gateway.cluster.deadline_in(METADATA_S)
@@ -221,7 +224,7 @@ def _after(info: TopicInfo, step: IncrementalAlterableConfig) -> str | None:
     return ",".join(item for item in have if item not in given)
 
 
-HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {
+HANDLERS: Final[Handlers] = {
     DescribeConfigsRequest: describe_configs,
     AlterConfigsRequest: alter_configs,
     IncrementalAlterConfigsRequest: alter_incrementally,

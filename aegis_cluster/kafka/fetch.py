@@ -30,7 +30,7 @@ from aegis_cluster.kafka.messages.records import (
 )
 from aegis_cluster.kafka.offsets_topic import take_from_fetch
 from aegis_cluster.kafka.room import Room
-from aegis_cluster.kafka.shards import Leg, legs_of, results_of
+from aegis_cluster.kafka.shards import SubRequest, results_of, sub_requests_of
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.layout import batch_header
@@ -40,13 +40,12 @@ from aegis_cluster.wire.protocol import NUMBER_MAX, Isolation
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler, Peer
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers, Peer
     from aegis_cluster.kafka.messages.records import FetchPartition
     from aegis_cluster.wire.protocol import Part
 
 READ_COMMITTED: Final = 1
-ANSWER_S: Final = 5.0
+SHARD_ANSWER_S: Final = 5.0
 """The time that a shard has for its reply, after the wait that was asked for."""
 MORE_S: Final = 0.025
 """The pause before the next look, while there are records but fewer than the client wants."""
@@ -85,39 +84,43 @@ class Reads:
         self._watches: WeakKeyDictionary[Peer, dict[Any, asyncio.Task[Any]]] = WeakKeyDictionary()
         """Fetches that wait in shards for a client that reads from several, by what they ask."""
 
-    async def ask(self, peer: Peer, leg: Leg, fetch: Fetch) -> Sequence[Read | AegisError]:
+    async def ask(self, peer: Peer, sub: SubRequest, fetch: Fetch) -> Sequence[Read | AegisError]:
         """Send a fetch to its shard, and return the outcome of each partition."""
         try:
-            link = await self._leaders.link(leg.endpoint, peer)
+            link = await self._leaders.link(sub.endpoint, peer)
             reply = await link.request_patiently(
-                fetch.api, fetch, answer_s=ANSWER_S, wait_s=fetch.wait_ms / 1_000
+                fetch.api, fetch, answer_s=SHARD_ANSWER_S, wait_s=fetch.wait_ms / 1_000
             )
             return [
-                one if isinstance(one, AegisError) else Read(one, batches_in(frames, one))
-                for one, frames in zip(
-                    results_of(FetchResult, reply, leg), reply.parts, strict=True
+                result
+                if isinstance(result, AegisError)
+                else Read(result, batches_in(frames, result))
+                for result, frames in zip(
+                    results_of(FetchResult, reply, sub), reply.parts, strict=True
                 )
             ]
         except AegisError as error:
-            return [error] * len(leg.routes)
+            return [error] * len(sub.routes)
 
-    async def _records(self, peer: Peer, leg: Leg, fetch: Fetch) -> Sequence[Read | AegisError]:
+    async def _records(
+        self, peer: Peer, sub: SubRequest, fetch: Fetch
+    ) -> Sequence[Read | AegisError]:
         """Like `ask`, but read on where compaction has left no record."""
         now = self._gateway.cluster.now
-        outcomes = dict(zip(leg.routes, await self.ask(peer, leg, fetch), strict=True))
-        items = dict(zip(leg.routes, fetch.items, strict=True))
+        outcomes = dict(zip(sub.routes, await self.ask(peer, sub, fetch), strict=True))
+        items = dict(zip(sub.routes, fetch.items, strict=True))
         deadline = now() + READ_ON_S
         while True:
             following: dict[int, FetchItem] = {}
-            for slot, item in items.items():
-                outcomes[slot], offset = _shown(outcomes[slot], item.offset)
+            for index, item in items.items():
+                outcomes[index], offset = _shown(outcomes[index], item.offset)
                 if offset is not None and now() < deadline:
                     size = max(item.bytes_max, READ_ON_BYTES)
-                    following[slot] = FetchItem(item.log_id, offset, size)
+                    following[index] = FetchItem(item.log_id, offset, size)
             if not following:
                 return list(outcomes.values())
             items = following
-            rest = Leg(leg.endpoint, {slot: leg.routes[slot] for slot in items})
+            rest = SubRequest(sub.endpoint, {index: sub.routes[index] for index in items})
             more = await self.ask(peer, rest, Fetch(0, list(items.values()), fetch.isolation))
             outcomes.update(zip(items, more, strict=True))
 
@@ -130,74 +133,74 @@ class Reads:
         """
         now = self._gateway.cluster.now
         deadline = now() + min(request.max_wait_ms, limits.FETCH_WAIT_MS_MAX) / 1_000
-        asked = [(topic.topic, one) for topic in request.topics for one in topic.partitions]
-        partitions = [one for _, one in asked]
-        places = [(name, one.partition) for name, one in asked]
-        if len(set(places)) < len(places):  # a small request could take any amount of memory
+        asked = [(topic.topic, row) for topic in request.topics for row in topic.partitions]
+        partitions = [row for _, row in asked]
+        keys = [(name, row.partition) for name, row in asked]
+        if len(set(keys)) < len(keys):  # a small request could take any amount of memory
             raise HangUp("A fetch names a partition twice.")
         if not self._room.for_records():
             await self._room.wait_for_records(deadline - now())
         request.max_bytes = min(request.max_bytes, self._room.for_records())
-        routes = await self._leaders.routes(places)
-        for slot, route in enumerate(routes if ids else ()):
-            if not isinstance(route, AegisError) and topic_id(route.topic) != ids[places[slot][0]]:
-                routes[slot] = TopicNotFound("Another topic has this name.")
-        for slot, one in enumerate(partitions):
-            if not 0 <= one.fetch_offset <= NUMBER_MAX:
-                routes[slot] = OffsetOutOfRange(f"There is no offset {one.fetch_offset}.")
-        refused = {slot: one for slot, one in enumerate(routes) if isinstance(one, AegisError)}
-        legs = legs_of(routes)
+        routes = await self._leaders.routes(keys)
+        for index, route in enumerate(routes if ids else ()):
+            if not isinstance(route, AegisError) and topic_id(route.topic) != ids[keys[index][0]]:
+                routes[index] = TopicNotFound("Another topic has this name.")
+        for index, partition in enumerate(partitions):
+            if not 0 <= partition.fetch_offset <= NUMBER_MAX:
+                routes[index] = OffsetOutOfRange(f"There is no offset {partition.fetch_offset}.")
+        refused = {index: why for index, why in enumerate(routes) if isinstance(why, AegisError)}
+        subs = sub_requests_of(routes)
         may_wait = request.min_bytes > 0 and not refused
         while True:
-            wait_s = deadline - now() if may_wait and len(legs) == 1 else 0
-            found = await self._once(peer, request, partitions, legs, wait_s) | refused
-            outcomes = [found[slot] for slot in range(len(asked))]
+            wait_s = deadline - now() if may_wait and len(subs) == 1 else 0
+            by_index = await self._once(peer, request, partitions, subs, wait_s) | refused
+            outcomes = [by_index[index] for index in range(len(asked))]
             size = _size_if_incomplete(outcomes, request)
             if not may_wait or size is None or now() >= deadline - 0.001:
                 return _within(self._room.for_records(), request, partitions, outcomes)
-            if size or not legs:
+            if size or not subs:
                 await asyncio.sleep(min(MORE_S, deadline - now()))
-            elif len(legs) > 1:
-                await self._watch(peer, request, partitions, legs, deadline - now())
+            elif len(subs) > 1:
+                await self._watch(peer, request, partitions, subs, deadline - now())
 
     async def _once(
         self,
         peer: Peer,
         request: FetchRequest,
         partitions: Sequence[FetchPartition],
-        legs: Sequence[Leg],
+        subs: Sequence[SubRequest],
         wait_s: float,
     ) -> dict[int, Read | AegisError]:
         asks = [
-            self._records(peer, leg, _forwarded(request, partitions, leg, wait_s)) for leg in legs
+            self._records(peer, sub, _forwarded(request, partitions, sub, wait_s)) for sub in subs
         ]
         answers = [await asks[0]] if len(asks) == 1 else await asyncio.gather(*asks)
-        found: dict[int, Read | AegisError] = {}
-        for leg, outcomes in zip(legs, answers, strict=True):
-            for (slot, route), outcome in zip(leg.routes.items(), outcomes, strict=True):
-                found[slot] = outcome
+        by_index: dict[int, Read | AegisError] = {}
+        for sub, outcomes in zip(subs, answers, strict=True):
+            for (index, route), outcome in zip(sub.routes.items(), outcomes, strict=True):
+                by_index[index] = outcome
                 if isinstance(outcome, AegisError):
                     self._leaders.doubt(route, outcome)
-        return found
+        return by_index
 
     async def _watch(
         self,
         peer: Peer,
         request: FetchRequest,
         partitions: Sequence[FetchPartition],
-        legs: Sequence[Leg],
+        subs: Sequence[SubRequest],
         wait_s: float,
     ) -> None:
         """Wait until one of several shards has something. A fetch cannot be taken back, so those
         that still wait at the other shards serve the client's next request, too."""
         earlier, watches = self._watches.get(peer, {}), {}
-        for leg in legs:
-            fetch = _forwarded(request, partitions, leg, wait_s)
-            fetch.items = [FetchItem(one.log_id, one.offset, 1) for one in fetch.items]
-            key = frozenset((one.log_id, one.offset) for one in fetch.items)
+        for sub in subs:
+            fetch = _forwarded(request, partitions, sub, wait_s)
+            fetch.items = [FetchItem(item.log_id, item.offset, 1) for item in fetch.items]
+            key = frozenset((item.log_id, item.offset) for item in fetch.items)
             watch = earlier.get(key)
             if watch is None or watch.done():
-                watch = self._gateway.tasks.start(self.ask(peer, leg, fetch))
+                watch = self._gateway.tasks.start(self.ask(peer, sub, fetch))
             watches[key] = watch
         self._watches[peer] = watches
         await asyncio.wait(watches.values(), timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
@@ -222,16 +225,16 @@ def _shown(
 
 
 def _forwarded(
-    request: FetchRequest, partitions: Sequence[FetchPartition], leg: Leg, wait_s: float
+    request: FetchRequest, partitions: Sequence[FetchPartition], sub: SubRequest, wait_s: float
 ) -> Fetch:
     most = min(request.max_bytes, limits.FETCH_BYTES_MAX)
     items = [
         FetchItem(
             route.log,
-            RecordOffset(partitions[slot].fetch_offset),
-            max(1, min(partitions[slot].partition_max_bytes, most)),
+            RecordOffset(partitions[index].fetch_offset),
+            max(1, min(partitions[index].partition_max_bytes, most)),
         )
-        for slot, route in leg.routes.items()
+        for index, route in sub.routes.items()
     ]
     committed = request.isolation_level == READ_COMMITTED
     isolation = Isolation.COMMITTED if committed else Isolation.UNCOMMITTED
@@ -240,8 +243,8 @@ def _forwarded(
 
 def _size_if_incomplete(outcomes: Sequence[Read | AegisError], request: FetchRequest) -> int | None:
     """Return the bytes that were read if waiting may bring more and the client wants more."""
-    reads = [one for one in outcomes if isinstance(one, Read)]
-    size = sum(len(batch) for one in reads for batch in one.batches)
+    reads = [outcome for outcome in outcomes if isinstance(outcome, Read)]
+    size = sum(len(batch) for read in reads for batch in read.batches)
     if size >= request.min_bytes or len(reads) < len(outcomes):
         return None
     for result, batches in reads:
@@ -259,7 +262,7 @@ def _within(
     outcomes: Sequence[Read | AegisError],
 ) -> list[PartitionData]:
     """Return the answers that the gateway's memory has room for."""
-    read = sum(len(batch) for one in outcomes if isinstance(one, Read) for batch in one.batches)
+    read = sum(len(batch) for got in outcomes if isinstance(got, Read) for batch in got.batches)
     if read <= room:
         return _answers(request, partitions, outcomes)
     answers = _answers(
@@ -291,8 +294,8 @@ def _answers(
             sent += len(batch)
         result, aborted = outcome.result, None
         if request.isolation_level == READ_COMMITTED:
-            found = (AbortedTransaction(producer, first) for producer, first, _ in result.aborted)
-            aborted = sorted(found, key=attrgetter("first_offset"))
+            ranges = (AbortedTransaction(producer, first) for producer, first, _ in result.aborted)
+            aborted = sorted(ranges, key=attrgetter("first_offset"))
         answers.append(
             PartitionData(
                 partition_index=asked.partition,
@@ -330,23 +333,23 @@ async def _by_id(gateway: Gateway, caller: Caller, request: FetchRequest) -> lis
     asked, code = request.topics_by_id, ErrorCode.UNKNOWN_TOPIC_ID
     try:
         names = await gateway.state(TopicNames).of(
-            caller.connection, [one.topic_id for one in asked]
+            caller.connection, [topic.topic_id for topic in asked]
         )
     except AegisError as error:
         names, code = {}, fetch_code_of(error)
-    known = [one for one in asked if one.topic_id in names]
+    known = [topic for topic in asked if topic.topic_id in names]
     unknown = [
         FetchedById(
-            one.topic_id, [PartitionData(row.partition, code, -1) for row in one.partitions]
+            topic.topic_id, [PartitionData(row.partition, code, -1) for row in topic.partitions]
         )
-        for one in asked
-        if one.topic_id not in names
+        for topic in asked
+        if topic.topic_id not in names
     ]
-    ids = {names[one.topic_id]: one.topic_id for one in known}
-    request.topics = [FetchTopic(names[one.topic_id], one.partitions) for one in known]
+    ids = {names[topic.topic_id]: topic.topic_id for topic in known}
+    request.topics = [FetchTopic(names[topic.topic_id], topic.partitions) for topic in known]
     request.min_bytes = 0 if unknown else request.min_bytes
     responses = await _by_name(gateway, caller, request, ids)
-    return [FetchedById(ids[one.topic], one.partitions) for one in responses] + unknown
+    return [FetchedById(ids[read.topic], read.partitions) for read in responses] + unknown
 
 
-HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {FetchRequest: fetch}
+HANDLERS: Final[Handlers] = {FetchRequest: fetch}

@@ -4,7 +4,7 @@
         gateway: Gateway, caller: Caller, request: HeartbeatRequest
     ) -> HeartbeatResponse: ...
 
-    HANDLERS: Final = {HeartbeatRequest: heartbeat}
+    HANDLERS: Final[Handlers] = {HeartbeatRequest: heartbeat}
 
 A module that keeps state between requests has a class for it, `Groups(gateway)` for example, and
 gets its object from `gateway.state(Groups)`.
@@ -12,13 +12,14 @@ gets its object from `gateway.state(Groups)`.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
 
 from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.kafka.messages.base import Request
 from aegis_cluster.limits import KAFKA_PARTITIONS_DEFAULT
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
@@ -120,3 +121,4 @@ class Gateway:
 
 Handler = Callable[[Gateway, Caller, Any], Awaitable[Any]]
 """Answers one kind of request with its response, or with None if the client expects none."""
+Handlers = Mapping[type[Request[Any]], Handler]

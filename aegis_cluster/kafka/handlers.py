@@ -7,7 +7,7 @@ Each module brings a table of its own.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.kafka import (
     configs,
@@ -27,12 +27,9 @@ from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest
 from aegis_cluster.kafka.transactions import partitions, producers, queries, steps
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from aegis_cluster.kafka.gateway import Handlers
 
-    from aegis_cluster.kafka.gateway import Handler
-    from aegis_cluster.kafka.messages.base import Request
-
-_OTHERS: Final[Mapping[type[Request[Any]], Handler]] = {
+_OTHERS: Final[Handlers] = {
     **metadata.HANDLERS,
     **fetch.HANDLERS,
     **offsets.HANDLERS,
@@ -49,7 +46,7 @@ _OTHERS: Final[Mapping[type[Request[Any]], Handler]] = {
     **queries.HANDLERS,
     **partitions.HANDLERS,
 }
-HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {
+HANDLERS: Final[Handlers] = {
     **_OTHERS,
     ApiVersionsRequest: partial(api_versions, _OTHERS),
 }

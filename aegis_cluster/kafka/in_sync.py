@@ -28,9 +28,9 @@ FRESH_S: Final = 2.0
 """Seconds without asking again, for each thousand partitions, whose status takes a shard's time."""
 KEPT_S: Final = 30.0
 """Seconds for which an answer is used. Kafka's own list may be that much behind."""
-AGAIN_S: Final = 0.05
+SECOND_LOOK_S: Final = 0.05
 """The pause before the second look."""
-WAIT_S: Final = 0.15
+STATUS_WAIT_S: Final = 0.15
 """The longest that anybody waits for the shards, from when they were asked."""
 
 
@@ -60,21 +60,21 @@ class InSync:
     async def wait(self) -> None:
         """Renew, and give the shards a moment to answer."""
         self.renew()
-        left_s = self._asked_at + WAIT_S - self._now()
+        left_s = self._asked_at + STATUS_WAIT_S - self._now()
         if self._asking is not None and not self._asking.done() and left_s > 0:
             await asyncio.wait([self._asking], timeout=left_s)
 
     async def _ask(self) -> None:
         nodes, is_down = self._gateway.cluster.metadata.nodes, self._gateway.brokers.is_down
         first = await self._look(info for info in nodes.values() if not is_down(info.node))
-        found = caught_up(first, first)
+        in_sync = caught_up(first, first)
         answering = [info for info, shards in first.items() if any(shards)]
         leading, numbers = leaders_in(first)[0], {info.node for info in answering}
-        if any(numbers.intersection(leading[log]["voters"]) - found[log] for log in found):
-            await asyncio.sleep(AGAIN_S)
+        if any(numbers.intersection(leading[log]["voters"]) - in_sync[log] for log in in_sync):
+            await asyncio.sleep(SECOND_LOOK_S)
             for log, later in caught_up(first, await self._look(answering)).items():
-                found[log] |= later
-        self._nodes = found
+                in_sync[log] |= later
+        self._nodes = in_sync
         self._fresh_until = self._now() + FRESH_S * (1 + len(leading) // 1_000)
         self._kept_until = self._fresh_until + KEPT_S
 
@@ -88,15 +88,15 @@ def caught_up(first: Look, later: Look) -> dict[int, set[int]]:
     """Return the nodes that are in sync at the later look, for each log that had a leader and
     records at the first. In a log without records, no replica can lack one."""
     before, leading = leaders_in(first)[0], leaders_in(later)[0]
-    found: dict[int, set[int]] = {
+    in_sync: dict[int, set[int]] = {
         log: set() for log, led in before.items() if led["high_watermark"]
     }
     for info, shards in later.items():
-        for replica in (one for shard in shards if shard for one in shard["replicas"]):
+        for replica in (row for shard in shards if shard for row in shard["replicas"]):
             log = replica["group"]
-            if log in found and (
+            if log in in_sync and (
                 info.node in leading.get(log, {}).get("in_sync", ())
                 or replica["commit_index"] >= before[log]["commit_index"]
             ):
-                found[log].add(info.node)
-    return found
+                in_sync[log].add(info.node)
+    return in_sync

@@ -35,12 +35,12 @@ if TYPE_CHECKING:
 ELECTION_S: Final = 0.3
 """The longest wait for partitions without a leader. A client that is told of none pauses longer."""
 ELECTION_PAUSES: Final = Backoff(0.005, 0.02)
-ASK_S: Final = 0.25
+LEADERS_ANSWER_S: Final = 0.25
 """The longest wait for one shard's knowledge of leaders, for each `MANY_TOPICS`."""
 MANY_TOPICS: Final = 100
 """Looks at so many topics are shared."""
 METADATA_S: Final = 5.0
-LANES: Final = 16
+LINKS_PER_SHARD: Final = 16
 """Links to each shard. It limits what it does for one link, and many clients share them."""
 
 
@@ -99,37 +99,37 @@ class Leaders:
             topics, leads = await self._look_here(names)
             for answer in await asyncio.gather(*self._ask_replicas(topics, leads)):
                 leads |= {} if answer is None else self._learn(answer)
-            logs = [one.log_id for info in topics for one in info.partitions]
+            logs = [partition.log_id for info in topics for partition in info.partitions]
             leads = {log: self._known[log] for log in logs if log in leads and log in self._known}
             if len(leads) == len(logs) or self._cluster.now() >= deadline:
                 return topics, leads
             await pauses.wait()
 
-    async def routes(self, places: Sequence[tuple[str, int]]) -> list[Route | AegisError]:
+    async def routes(self, partitions: Sequence[tuple[str, int]]) -> list[Route | AegisError]:
         """Return for each partition where its requests go, or why they go nowhere."""
         known = self._cluster.metadata.topics
         unknown = {
             topic
-            for topic, number in places
+            for topic, number in partitions
             if (topic not in known or number >= len(known[topic].partitions))
             and is_topic_name(topic)
-        } | self._doubted.intersection(topic for topic, _ in places)
+        } | self._doubted.intersection(topic for topic, _ in partitions)
         if unknown:
             try:
                 await self._gateway.brokers.ready()
                 await self.look(sorted(unknown), 0)
             except AegisError as error:
-                return [error] * len(places)
-        return [self._route(*place) for place in places]
+                return [error] * len(partitions)
+        return [self._route(*partition) for partition in partitions]
 
-    def open_routes(self, places: Sequence[tuple[str, int]], peer: Peer) -> list[Route] | None:
+    def open_routes(self, partitions: Sequence[tuple[str, int]], peer: Peer) -> list[Route] | None:
         """Return the routes, if all of them are known and this client's links are ready."""
         topics, routes = self._cluster.metadata.topics, []
-        for place in places:
-            route = self._routes.get(place)
-            if route is None or route.topic is not topics.get(place[0]):
+        for partition in partitions:
+            route = self._routes.get(partition)
+            if route is None or route.topic is not topics.get(partition[0]):
                 return None
-            if not self.lane(route.endpoint, peer).is_ready:
+            if not self.link_of(route.endpoint, peer).is_ready:
                 return None
             routes.append(route)
         return routes
@@ -140,13 +140,13 @@ class Leaders:
             self._doubted.add(route.topic.name)
             self._routes.clear()
 
-    def lane(self, endpoint: str, peer: Peer) -> Link:
+    def link_of(self, endpoint: str, peer: Peer) -> Link:
         """Return this client's link to a shard, which may not be ready."""
-        return self._cluster.link(endpoint, 1 + peer.number % LANES)
+        return self._cluster.link(endpoint, 1 + peer.number % LINKS_PER_SHARD)
 
     async def link(self, endpoint: str, peer: Peer) -> Link:
         """Return this client's link to a shard, once it is ready. Raises `Unavailable`."""
-        link = self.lane(endpoint, peer)
+        link = self.link_of(endpoint, peer)
         if not link.is_ready:
             await link.ready(self._cluster.now() + CONNECT_S)
         return link
@@ -191,18 +191,18 @@ class Leaders:
         metadata = self._cluster.metadata
         wanted: defaultdict[str, set[str]] = defaultdict(set)
         for info in topics:
-            for one in info.partitions:
-                for member in () if one.log_id in leads else one.replicas:
+            for partition in info.partitions:
+                for member in () if partition.log_id in leads else partition.replicas:
                     node = metadata.nodes.get(member.node)
                     if node is not None and not self._gateway.brokers.is_down(node.node):
-                        endpoint = metadata.routes.control(node, node.shard_of(one.log_id))
+                        endpoint = metadata.routes.control(node, node.shard_of(partition.log_id))
                         wanted[endpoint].add(info.name)
         return [self._ask(endpoint, sorted(names)) for endpoint, names in wanted.items()]
 
     async def _ask(self, endpoint: str, names: Sequence[str] | None) -> Metadata | None:
         request = AskMetadata(self._cluster.metadata.index, None if names is None else list(names))
         count = len(self._cluster.metadata.topics) if names is None else len(names)
-        wait_s = min(ASK_S * (1 + count // MANY_TOPICS), METADATA_S)
+        wait_s = min(LEADERS_ANSWER_S * (1 + count // MANY_TOPICS), METADATA_S)
         with contextlib.suppress(AegisError):
             return await self._cluster.ask(endpoint, request, self._cluster.now() + wait_s)
         return None
@@ -213,12 +213,14 @@ class Leaders:
         for led in answer.topics:
             partitions = topic_from_fields(led.topic).partitions
             terms = led.terms or (0,) * len(partitions)
-            for one, leader, term in zip(partitions, led.leaders, terms, strict=False):
-                known = self._known.get(one.log_id)
+            for partition, leader, term in zip(partitions, led.leaders, terms, strict=False):
+                known = self._known.get(partition.log_id)
                 if leader and known is not None and not term:  # release 0.1 names no terms
                     term = known.term
                 if leader and (known is None or term >= known.term):
-                    leads[one.log_id] = self._known[one.log_id] = Lead(term, NodeId(leader))
+                    leads[partition.log_id] = self._known[partition.log_id] = Lead(
+                        term, NodeId(leader)
+                    )
         self._gateway.brokers.note_up({lead.node for lead in leads.values()})
         self._routes.clear()
         self._forget_deleted()

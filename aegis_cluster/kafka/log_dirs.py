@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode
@@ -19,17 +19,14 @@ from aegis_cluster.wire.messages.records import AskStatus
 from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
 
 
 async def describe_log_dirs(
     gateway: Gateway, _: Caller, request: DescribeLogDirsRequest
 ) -> DescribeLogDirsResponse:
     cluster = gateway.cluster
-    wanted = {(one.topic, number) for one in request.topics or () for number in one.partitions}
+    wanted = {(row.topic, number) for row in request.topics or () for number in row.partitions}
     try:
         await gateway.state(Leaders).topics([])
     except AegisError:
@@ -43,11 +40,11 @@ async def describe_log_dirs(
             return DescribeLogDirsResult(ErrorCode.KAFKA_STORAGE_ERROR, directory)
         topics = defaultdict(list)
         for replica in status.replicas:
-            topic, number = place = replica["topic"], replica["partition"]
-            if is_topic_name(topic) and (request.topics is None or place in wanted):
+            topic, number = partition = replica["topic"], replica["partition"]
+            if is_topic_name(topic) and (request.topics is None or partition in wanted):
                 topics[topic].append(DescribeLogDirsPartition(number, replica["bytes"]))
-        found = [DescribeLogDirsTopic(*one) for one in topics.items()]
-        return DescribeLogDirsResult(ErrorCode.NONE, directory, found)
+        described = [DescribeLogDirsTopic(*sizes) for sizes in topics.items()]
+        return DescribeLogDirsResult(ErrorCode.NONE, directory, described)
 
     if node is None:
         return DescribeLogDirsResponse()
@@ -61,4 +58,4 @@ async def describe_log_dirs(
     )
 
 
-HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {DescribeLogDirsRequest: describe_log_dirs}
+HANDLERS: Final[Handlers] = {DescribeLogDirsRequest: describe_log_dirs}

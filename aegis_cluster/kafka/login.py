@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from aegis_cluster.errors import AegisError, Unauthorized
@@ -31,14 +31,13 @@ from aegis_cluster.limits import USER_NAME_CHARS_MAX
 from aegis_cluster.security import passwords
 
 if TYPE_CHECKING:
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler, Peer
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers, Peer
     from aegis_cluster.wire.messages.users import Credential
 
 PLAIN: Final = "PLAIN"
 MECHANISMS: Final = (PLAIN, *passwords.DIGESTS)
 PLAIN_CHECKED_BY: Final = "SCRAM-SHA-256"
-ASK_S: Final = 5.0
+USERS_ANSWER_S: Final = 5.0
 REFUSAL_S: Final = 0.1
 """The delay of a refusal, as in Kafka: a client with a wrong password tries again at once."""
 RECHECK_S: Final = 2.0
@@ -80,10 +79,10 @@ class Logins:
     async def _credential(self, name: str, mechanism: str) -> Credential:
         names = [name] if len(name) <= USER_NAME_CHARS_MAX else []
         try:
-            users = await self._cluster.users(names, self._cluster.deadline_in(ASK_S))
+            users = await self._cluster.users(names, self._cluster.deadline_in(USERS_ANSWER_S))
         except AegisError as error:
             raise HangUp(f"Its login cannot be checked now. {error}") from error
-        known = (one for user in users for one in user.credentials if one.mechanism == mechanism)
+        known = (kept for user in users for kept in user.credentials if kept.mechanism == mechanism)
         return next(known, None) or passwords.decoy(mechanism, name, self._secret)
 
     def _admit(self, peer: Peer, name: str, credential: Credential) -> None:
@@ -101,7 +100,7 @@ class Logins:
         admitted = dict(self._admitted)
         if not admitted:
             return
-        users = await self._cluster.users(None, self._cluster.deadline_in(ASK_S))
+        users = await self._cluster.users(None, self._cluster.deadline_in(USERS_ANSWER_S))
         credentials = {user.name: user.credentials for user in users}
         for peer, (name, credential) in admitted.items():
             if credential not in credentials.get(name, ()):
@@ -147,7 +146,7 @@ async def authenticate(
         return SaslAuthenticateResponse(ErrorCode.SASL_AUTHENTICATION_FAILED, str(error))
 
 
-HANDLERS: Final[dict[type[Request[Any]], Handler]] = {
+HANDLERS: Final[Handlers] = {
     SaslHandshakeRequest: handshake,
     SaslAuthenticateRequest: authenticate,
 }

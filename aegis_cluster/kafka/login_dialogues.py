@@ -46,11 +46,11 @@ class Opening(NamedTuple):
 
 
 def read_opening(message: bytes) -> Opening:
-    found = _FIRST.fullmatch(message)
-    if found is None:
+    match = _FIRST.fullmatch(message)
+    if match is None:
         raise _malformed("SCRAM")
-    name = _name(found["name"], found["acts_as"]).replace("=2C", ",").replace("=3D", "=")
-    return Opening(name, found["header"], found["bare"], found["nonce"])
+    name = _name(match["name"], match["acts_as"]).replace("=2C", ",").replace("=3D", "=")
+    return Opening(name, match["header"], match["bare"], match["nonce"])
 
 
 class Challenge:
@@ -67,18 +67,18 @@ class Challenge:
 
     def check(self, answer: bytes) -> bytes:
         """Return the server's last message if the client knows the password."""
-        found = _FINAL.fullmatch(answer)
+        match = _FINAL.fullmatch(answer)
         # librdkafka before 2.6.1 repeats its own nonce in front.
         nonces = (self._nonce, self._opening.nonce + self._nonce)
-        if found is None or found["nonce"] not in nonces:
+        if match is None or match["nonce"] not in nonces:
             raise _malformed("SCRAM")
         try:
-            header, proof = (b64decode(found[one], validate=True) for one in ("header", "proof"))
+            header, proof = (b64decode(match[part], validate=True) for part in ("header", "proof"))
         except binascii.Error:
             raise _malformed("SCRAM") from None
         if header != self._opening.header:
             raise _malformed("SCRAM")
-        dialogue = b",".join((self._opening.bare, self.message, found["unproven"]))
+        dialogue = b",".join((self._opening.bare, self.message, match["unproven"]))
         if not passwords.is_proof(self.credential, dialogue, proof):
             raise Unauthorized(WRONG, user=self.name)
         return b"v=" + b64encode(passwords.signature(self.credential, dialogue))

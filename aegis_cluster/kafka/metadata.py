@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import internal_topic
@@ -39,9 +39,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from aegis_cluster.ids import LogId, NodeId
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.leaders import Lead
-    from aegis_cluster.kafka.messages.base import Request
     from aegis_cluster.kafka.messages.cluster import MetadataRequestTopic
     from aegis_cluster.wire.descriptions import PartitionInfo, TopicInfo
 
@@ -96,7 +95,7 @@ async def _all(gateway: Gateway) -> list[MetadataResponseTopic]:
 async def _named(gateway: Gateway, request: MetadataRequest) -> list[MetadataResponseTopic]:
     leaders, asked = gateway.state(Leaders), request.topics or ()
     everything = visible(await leaders.topics(None)) if any(map(_is_by_id, asked)) else []
-    names = [_name_of(one, everything) for one in asked]
+    names = [_name_of(wanted, everything) for wanted in asked]
     valid = own_names(filter(None, names))
     topics, leads = await leaders.look(valid)
     missing = sorted(set(valid) - {info.name for info in topics})
@@ -106,17 +105,19 @@ async def _named(gateway: Gateway, request: MetadataRequest) -> list[MetadataRes
         topics, leads = await leaders.look(valid)
     if topics:
         gateway.state(InSync).renew()
-    found: dict[str | bytes, MetadataResponseTopic] = {
+    answers: dict[str | bytes, MetadataResponseTopic] = {
         info.name: _topic(gateway, info, leads) for info in visible(topics)
     }
-    for one, name in zip(asked, names, strict=True):
+    for topic, name in zip(asked, names, strict=True):
         if name is None:
-            found[one.topic_id] = MetadataResponseTopic(
-                ErrorCode.UNKNOWN_TOPIC_ID, "", one.topic_id
+            answers[topic.topic_id] = MetadataResponseTopic(
+                ErrorCode.UNKNOWN_TOPIC_ID, "", topic.topic_id
             )
-        elif name not in found:
-            found[name] = MetadataResponseTopic(_why_missing(gateway, name, creates=creates), name)
-    return list(found.values())
+        elif name not in answers:
+            answers[name] = MetadataResponseTopic(
+                _why_missing(gateway, name, creates=creates), name
+            )
+    return list(answers.values())
 
 
 def _is_by_id(asked: MetadataRequestTopic) -> bool:
@@ -140,7 +141,7 @@ def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:
 
 
 def _topic(gateway: Gateway, info: TopicInfo, leads: Mapping[LogId, Lead]) -> MetadataResponseTopic:
-    partitions = [_partition(gateway, one, leads.get(one.log_id)) for one in info.partitions]
+    partitions = [_partition(gateway, row, leads.get(row.log_id)) for row in info.partitions]
     is_internal = info.name == OFFSETS_TOPIC
     return MetadataResponseTopic(ErrorCode.NONE, info.name, topic_id(info), is_internal, partitions)
 
@@ -196,12 +197,14 @@ async def find_coordinator(
     gateway: Gateway, caller: Caller, request: FindCoordinatorRequest
 ) -> FindCoordinatorResponse:
     keys = request.coordinator_keys if caller.version >= 4 else [request.key]
-    found = await _coordinators(gateway, request.key_type, list(keys), caller.connection.listener)
+    coordinators = await _coordinators(
+        gateway, request.key_type, list(keys), caller.connection.listener
+    )
     if caller.version >= 4:
-        return FindCoordinatorResponse(coordinators=found)
-    (one,) = found
+        return FindCoordinatorResponse(coordinators=coordinators)
+    (only,) = coordinators
     return FindCoordinatorResponse(
-        0, one.error_code, one.error_message, one.node_id, one.host, one.port
+        0, only.error_code, only.error_message, only.node_id, only.host, only.port
     )
 
 
@@ -237,7 +240,7 @@ def _nobody(key: str, code: ErrorCode, why: str) -> Coordinator:
     return Coordinator(key, -1, "", -1, code, why)
 
 
-HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {
+HANDLERS: Final[Handlers] = {
     MetadataRequest: metadata,
     DescribeClusterRequest: describe_cluster,
     FindCoordinatorRequest: find_coordinator,

@@ -9,7 +9,7 @@ from msgspec import UNSET
 from aegis_cluster.errors import AegisError, CorruptRecord
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.kafka.errors import ErrorCode, fetch_code_of
-from aegis_cluster.kafka.fetch import ANSWER_S, READ_COMMITTED, Reads
+from aegis_cluster.kafka.fetch import READ_COMMITTED, SHARD_ANSWER_S, Reads
 from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.kafka.messages.records import (
     EpochEndOffset,
@@ -22,19 +22,18 @@ from aegis_cluster.kafka.messages.records import (
     OffsetForLeaderTopicResult,
 )
 from aegis_cluster.kafka.offsets_topic import is_offsets_partition
-from aegis_cluster.kafka.shards import Leg, legs_of, results_of
+from aegis_cluster.kafka.shards import SubRequest, results_of, sub_requests_of
 from aegis_cluster.wire.batch import decode_columns
 from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.messages.records import Fetch, FetchItem, FoundOffsets, ListOffsets
 from aegis_cluster.wire.protocol import NUMBER_MAX, Isolation
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Sequence
 
     from aegis_cluster.kafka.fetch import Read
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler, Peer
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers, Peer
     from aegis_cluster.kafka.leaders import Route
-    from aegis_cluster.kafka.messages.base import Request
 
 LATEST: Final = -1
 EARLIEST: Final = -2
@@ -60,24 +59,24 @@ class Search:
         self._peer = peer
 
     async def ends(
-        self, places: Sequence[tuple[str, int]]
+        self, partitions: Sequence[tuple[str, int]]
     ) -> list[tuple[Route, FoundOffsets] | AegisError]:
         """Return the route and the ends of each partition, or why they are not known."""
-        routes = await self._leaders.routes(places)
-        found: dict[int, tuple[Route, FoundOffsets] | AegisError] = {
-            slot: one for slot, one in enumerate(routes) if isinstance(one, AegisError)
+        routes = await self._leaders.routes(partitions)
+        by_index: dict[int, tuple[Route, FoundOffsets] | AegisError] = {
+            index: why for index, why in enumerate(routes) if isinstance(why, AegisError)
         }
-        for leg in legs_of(routes):
-            for (slot, route), one in zip(leg.routes.items(), await self._ask(leg), strict=True):
-                found[slot] = one if isinstance(one, AegisError) else (route, one)
-                if isinstance(one, AegisError):
-                    self._leaders.doubt(route, one)
-        return [found[slot] for slot in range(len(places))]
+        for sub in sub_requests_of(routes):
+            for (index, route), ends in zip(sub.routes.items(), await self._ask(sub), strict=True):
+                by_index[index] = ends if isinstance(ends, AegisError) else (route, ends)
+                if isinstance(ends, AegisError):
+                    self._leaders.doubt(route, ends)
+        return [by_index[index] for index in range(len(partitions))]
 
     async def at(self, route: Route, time_ms: int, end: int) -> Found:
         """Return the first record before `end` that has this time or a later one."""
-        leg = Leg(route.endpoint, {0: route})
-        offset = _raised((await self._ask(leg, time_ms))[0]).at_time
+        sub = SubRequest(route.endpoint, {0: route})
+        offset = _raised((await self._ask(sub, time_ms))[0]).at_time
         while offset is not None and offset < end:
             first, offset = offset, None
             for batch in await self._read(route, first, _STEP_BYTES):
@@ -85,9 +84,9 @@ class Search:
                 offset = header.base_offset + header.last_offset_delta + 1
                 if header.is_control or header.max_timestamp < time_ms:
                     continue
-                for found in _records_of(batch, first):
-                    if found.time_ms >= time_ms and first <= found.offset < end:
-                        return found
+                for record in _records_of(batch, first):
+                    if record.time_ms >= time_ms and first <= record.offset < end:
+                        return record
         return Found()
 
     async def newest(self, route: Route, start: int, end: int) -> Found:
@@ -102,27 +101,27 @@ class Search:
             best, too_late = await self.at(route, 0, end), guess
         while best.offset >= 0 and best.time_ms + 1 < too_late:
             time_ms = min(best.time_ms + step, (best.time_ms + 1 + too_late) // 2)
-            found = await self.at(route, time_ms, end)
-            best, too_late = (best, time_ms) if found.offset < 0 else (found, too_late)
+            record = await self.at(route, time_ms, end)
+            best, too_late = (best, time_ms) if record.offset < 0 else (record, too_late)
             step *= _GROWTH
         return best
 
     async def _read(self, route: Route, offset: int, most: int) -> list[memoryview]:
-        leg = Leg(route.endpoint, {0: route})
+        sub = SubRequest(route.endpoint, {0: route})
         fetch = Fetch(0, [FetchItem(route.log, RecordOffset(offset), most)], Isolation.UNCOMMITTED)
-        read: Read = _raised((await self._gateway.state(Reads).ask(self._peer, leg, fetch))[0])
+        read: Read = _raised((await self._gateway.state(Reads).ask(self._peer, sub, fetch))[0])
         return read.batches
 
     async def _ask(
-        self, leg: Leg, time_ms: int | None = None
+        self, sub: SubRequest, time_ms: int | None = None
     ) -> Sequence[FoundOffsets | AegisError]:
-        logs = [route.log for route in leg.routes.values()]
+        logs = [route.log for route in sub.routes.values()]
         request = ListOffsets(logs, UNSET if time_ms is None else min(time_ms, NUMBER_MAX))
         try:
-            link = await self._leaders.link(leg.endpoint, self._peer)
-            deadline = self._gateway.cluster.now() + ANSWER_S
+            link = await self._leaders.link(sub.endpoint, self._peer)
+            deadline = self._gateway.cluster.now() + SHARD_ANSWER_S
             reply = await link.request(request.api, request, deadline=deadline)
-            return results_of(FoundOffsets, reply, leg)
+            return results_of(FoundOffsets, reply, sub)
         except AegisError as error:
             return [error] * len(logs)
 
@@ -161,22 +160,22 @@ async def list_offsets(
     gateway: Gateway, caller: Caller, request: ListOffsetsRequest
 ) -> ListOffsetsResponse:
     search, stable = Search(gateway, caller.connection), request.isolation_level == READ_COMMITTED
-    places = [(t.name, one.partition_index) for t in request.topics for one in t.partitions]
-    in_order = iter(await search.ends(places))
+    partitions = [(t.name, row.partition_index) for t in request.topics for row in t.partitions]
+    in_order = iter(await search.ends(partitions))
     topics = []
     for topic in request.topics:
         answers = []
-        for one in topic.partitions:
-            code, found = ErrorCode.NONE, Found()
+        for asked in topic.partitions:
+            code, record = ErrorCode.NONE, Found()
             known = next(in_order)
             try:
-                if not is_offsets_partition(topic.name, one.partition_index):
-                    found = await _offset(search, known, one.timestamp, stable=stable)
-                elif one.timestamp in (EARLIEST, LATEST):
-                    found = Found(offset=0)
+                if not is_offsets_partition(topic.name, asked.partition_index):
+                    record = await _offset(search, known, asked.timestamp, stable=stable)
+                elif asked.timestamp in (EARLIEST, LATEST):
+                    record = Found(offset=0)
             except AegisError as error:
                 code = fetch_code_of(error)
-            answers.append(ListOffsetsPartitionResponse(one.partition_index, code, *found))
+            answers.append(ListOffsetsPartitionResponse(asked.partition_index, code, *record))
         topics.append(ListOffsetsTopicResponse(topic.name, answers))
     return ListOffsetsResponse(topics=topics)
 
@@ -186,8 +185,8 @@ async def offset_for_leader_epoch(
 ) -> OffsetForLeaderEpochResponse:
     """A consumer asks whether a new leader lacks records that it has read. It reads only committed
     ones, which every leader has, so the end of the log is the right answer for any epoch."""
-    places = [(t.topic, one.partition) for t in request.topics for one in t.partitions]
-    in_order = iter(await Search(gateway, caller.connection).ends(places))
+    partitions = [(t.topic, row.partition) for t in request.topics for row in t.partitions]
+    in_order = iter(await Search(gateway, caller.connection).ends(partitions))
 
     def answer(topic: str, partition: int, epoch: int) -> EpochEndOffset:
         known = next(in_order)
@@ -201,14 +200,14 @@ async def offset_for_leader_epoch(
         topics=[
             OffsetForLeaderTopicResult(
                 topic.topic,
-                [answer(topic.topic, one.partition, one.leader_epoch) for one in topic.partitions],
+                [answer(topic.topic, row.partition, row.leader_epoch) for row in topic.partitions],
             )
             for topic in request.topics
         ]
     )
 
 
-HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {
+HANDLERS: Final[Handlers] = {
     ListOffsetsRequest: list_offsets,
     OffsetForLeaderEpochRequest: offset_for_leader_epoch,
 }

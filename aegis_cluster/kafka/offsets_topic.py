@@ -52,7 +52,7 @@ def take_from_fetch(request: FetchRequest) -> list[FetchableTopicResponse]:
     if not asked:
         return []
     request.topics = [topic for topic in request.topics if topic.topic != OFFSETS_TOPIC]
-    rows = [_nothing(one) for topic in asked for one in topic.partitions]
+    rows = [_nothing(partition) for topic in asked for partition in topic.partitions]
     return [FetchableTopicResponse(OFFSETS_TOPIC, rows)]
 
 

@@ -38,7 +38,7 @@ from aegis_cluster.kafka.messages.records import (
     ProduceResponse,
     TopicProduceResponse,
 )
-from aegis_cluster.kafka.shards import legs_of, results_of
+from aegis_cluster.kafka.shards import results_of, sub_requests_of
 from aegis_cluster.kafka.transactions.first_batches import FirstBatches
 from aegis_cluster.kafka.write_rules import TopicRules
 from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, batch_header
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.kafka.gateway import Gateway, Peer
     from aegis_cluster.kafka.leaders import Route
-    from aegis_cluster.kafka.shards import Leg
+    from aegis_cluster.kafka.shards import SubRequest
     from aegis_cluster.wire.layout import BatchHeader
     from aegis_cluster.wire.protocol import Part, Reply
 
@@ -67,7 +67,7 @@ _ACKS: Final = (-1, _NO_ACKS, 1)
 _QUORUM: Final = Acks.QUORUM
 _REFUSED: Final = AegisError("The batch is refused here.")
 WAIT_MS_MIN: Final = 1_000
-TURN_BYTES: Final = 16 * limits.MIB
+CHECKED_BYTES_MAX: Final = 16 * limits.MIB
 """Other connections go first when so many bytes of this one were checked without a pause."""
 
 
@@ -83,18 +83,18 @@ class Item(msgspec.Struct):
 class Write(msgspec.Struct):
     """A request under way.
 
-    places: topic and partition of each item. routes: of the items that are checked. legs: those
-    without reply.
+    partitions: topic and number of each item. routes: of the items that are checked. unanswered:
+    the sub-requests without a reply.
     """
 
     version: int
     request: ProduceRequest
     response: ProduceResponse
-    places: list[tuple[str, int]]
+    partitions: list[tuple[str, int]]
     items: list[Item]
     done: Done
     routes: list[Route | AegisError]
-    legs: int = 0
+    unanswered: int = 0
 
 
 class Writer:
@@ -108,7 +108,7 @@ class Writer:
         self._firsts = FirstBatches()
         self._checked_bytes = 0
         self._waiting: deque[Write] = deque()
-        """Writes that wait for a route, a link, rules or their turn, and all after them."""
+        """Writes that wait for a route, a link, rules or their check, and all after them."""
 
     def write(self, version: int, request: ProduceRequest, done: Done) -> None:
         """Begin a write. done: gets the response, maybe at once; None: the client expects none."""
@@ -119,8 +119,8 @@ class Writer:
             _finish(write)
         elif (
             not self._waiting
-            and self._rules.are_current(write.places)
-            and (routes := self._leaders.open_routes(write.places, self._peer))
+            and self._rules.are_current(write.partitions)
+            and (routes := self._leaders.open_routes(write.partitions, self._peer))
             and self._check(write, routes)
         ):
             self._send(write)
@@ -133,7 +133,7 @@ class Writer:
         while self._waiting:
             write = self._waiting[0]
             try:
-                routes = await self._open(write.places)
+                routes = await self._open(write.partitions)
                 while not self._check(write, routes):
                     await asyncio.sleep(0)
                     self._checked_bytes = 0
@@ -143,25 +143,25 @@ class Writer:
                 write.done(HangUp())
             self._waiting.popleft()
 
-    async def _open(self, places: Sequence[tuple[str, int]]) -> list[Route | AegisError]:
+    async def _open(self, partitions: Sequence[tuple[str, int]]) -> list[Route | AegisError]:
         """Return the routes, after their links have had the time to connect."""
-        routes = await self._leaders.routes(places)
-        await self._rules.renew(places)
-        for leg in legs_of(routes):
+        routes = await self._leaders.routes(partitions)
+        await self._rules.renew(partitions)
+        for sub in sub_requests_of(routes):
             try:
-                await self._leaders.link(leg.endpoint, self._peer)
+                await self._leaders.link(sub.endpoint, self._peer)
             except AegisError as error:
-                for slot, route in leg.routes.items():
-                    routes[slot] = error
+                for index, route in sub.routes.items():
+                    routes[index] = error
                     self._leaders.doubt(route, error)
         return routes
 
     def _check(self, write: Write, routes: Sequence[Route | AegisError]) -> bool:
-        """Check further batches, as long as it is this connection's turn. Returns whether all are
+        """Check further batches, until other connections have to go first. Returns whether all are
         checked."""
         release = self._gateway.cluster.metadata.release
         while len(write.routes) < len(write.items):
-            if self._checked_bytes >= TURN_BYTES:
+            if self._checked_bytes >= CHECKED_BYTES_MAX:
                 return False
             item, route = write.items[len(write.routes)], routes[len(write.routes)]
             write.routes.append(route)
@@ -176,26 +176,28 @@ class Writer:
             except (AegisError, Refusal) as error:
                 _fail(item, error)
                 write.routes[-1] = _REFUSED
-                self._checked_bytes += TURN_BYTES  # a few bytes may have taken long to unpack
+                self._checked_bytes += (
+                    CHECKED_BYTES_MAX  # a few bytes may have taken long to unpack
+                )
                 if len(item.batch) >= BATCH_HEADER_BYTES:
                     is_damaged = item.response.error_code == ErrorCode.CORRUPT_MESSAGE
                     self._firsts.refused(route.log, batch_header(item.batch), is_damaged=is_damaged)
         return True
 
     def _send(self, write: Write) -> None:
-        legs = legs_of(write.routes)
-        write.legs = len(legs)
-        for leg in legs:
-            self._send_leg(write, leg)
-        if not legs:
+        subs = sub_requests_of(write.routes)
+        write.unanswered = len(subs)
+        for sub in subs:
+            self._forward(write, sub)
+        if not subs:
             _finish(write)
 
-    def _send_leg(self, write: Write, leg: Leg) -> None:
+    def _forward(self, write: Write, sub: SubRequest) -> None:
         named, batches, any_sequence = [], [], True
-        for slot, route in leg.routes.items():
-            item = write.items[slot]
+        for index, route in sub.routes.items():
+            item = write.items[index]
             assert item.header is not None
-            named.append(Batch(route.log, *write.places[slot]))
+            named.append(Batch(route.log, *write.partitions[index]))
             batches.append(item.batch)
             if self._firsts.sending(route.log, item.header):
                 any_sequence = False
@@ -205,19 +207,19 @@ class Writer:
         forwarded = Produce(named, _QUORUM, request.transactional_id, any_sequence, joins)
         wait_ms = min(max(request.timeout_ms, WAIT_MS_MIN), limits.REQUEST_WAIT_MS_MAX)
         deadline = self._gateway.cluster.now() + wait_ms / 1_000
-        done = partial(self._replied, write, leg)
+        done = partial(self._replied, write, sub)
         try:
-            link = self._leaders.lane(leg.endpoint, self._peer)
+            link = self._leaders.link_of(sub.endpoint, self._peer)
             link.begin(forwarded.api, astuple(forwarded), batches, deadline=deadline, done=done)
         except AegisError as error:
             done(error)
 
-    def _replied(self, write: Write, leg: Leg, reply: Reply | AegisError) -> None:
+    def _replied(self, write: Write, sub: SubRequest, reply: Reply | AegisError) -> None:
         self._checked_bytes = 0
         try:
-            results = iter(_results(leg, reply))
-            for slot, route in leg.routes.items():
-                item, result = write.items[slot], next(results)
+            results = iter(_results(sub, reply))
+            for index, route in sub.routes.items():
+                item, result = write.items[index], next(results)
                 assert item.header is not None
                 if isinstance(result, Produced):
                     item.response.base_offset = result.offset
@@ -235,8 +237,8 @@ class Writer:
                     self._leaders.doubt(route, result)
                     if not result.retriable and not isinstance(result, OutcomeUnknown):
                         self._firsts.refused(route.log, item.header)
-            write.legs -= 1
-            if not write.legs:
+            write.unanswered -= 1
+            if not write.unanswered:
                 _finish(write)
         except Exception:  # noqa: BLE001 - the link has replies for other connections, too
             _log.exception("A write could not be answered.")
@@ -244,16 +246,16 @@ class Writer:
 
 
 def _write_of(version: int, request: ProduceRequest, done: Done) -> Write:
-    topics, places, items = [], [], []
+    topics, partitions, items = [], [], []
     for topic in request.topic_data:
         rows = []
-        for one in topic.partition_data:
-            row = PartitionProduceResponse(one.index)
+        for partition in topic.partition_data:
+            row = PartitionProduceResponse(partition.index)
             rows.append(row)
-            places.append((topic.name, one.index))
-            items.append(Item(one.records or b"", row))
+            partitions.append((topic.name, partition.index))
+            items.append(Item(partition.records or b"", row))
         topics.append(TopicProduceResponse(topic.name, rows))
-    return Write(version, request, ProduceResponse(topics), places, items, done, [])
+    return Write(version, request, ProduceResponse(topics), partitions, items, done, [])
 
 
 def _joins(write: Write) -> bool:
@@ -261,13 +263,13 @@ def _joins(write: Write) -> bool:
     return write.version >= _JOINS_SINCE and write.request.transactional_id is not None
 
 
-def _results(leg: Leg, reply: Reply | AegisError) -> Sequence[Produced | AegisError]:
+def _results(sub: SubRequest, reply: Reply | AegisError) -> Sequence[Produced | AegisError]:
     if isinstance(reply, AegisError):
-        return [reply] * len(leg.routes)
+        return [reply] * len(sub.routes)
     try:
-        return results_of(Produced, reply, leg)
+        return results_of(Produced, reply, sub)
     except AegisError as error:
-        return [error] * len(leg.routes)
+        return [error] * len(sub.routes)
 
 
 def _finish(write: Write) -> None:

@@ -6,18 +6,17 @@ list of quotas. A change is refused, so that nobody believes in a limit that doe
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, code_of
 from aegis_cluster.kafka.messages import security as messages
 
 if TYPE_CHECKING:
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.wire.messages.users import User
 
-ASK_S: Final = 5.0
+USERS_ANSWER_S: Final = 5.0
 _MECHANISM_NUMBERS: Final = {"SCRAM-SHA-256": 1, "SCRAM-SHA-512": 2}
 ON_TOPICS: Final = sum(1 << number for number in (3, 4, 5, 6, 7, 8, 10, 11))
 ON_GROUPS: Final = sum(1 << number for number in (3, 6, 8))
@@ -33,11 +32,11 @@ async def describe_users(
 ) -> messages.DescribeUserScramCredentialsResponse:
     """Name the mechanisms of some users, or of all. Kafka's tool asks this with their quotas."""
     try:
-        users = await gateway.cluster.users(None, gateway.cluster.deadline_in(ASK_S))
+        users = await gateway.cluster.users(None, gateway.cluster.deadline_in(USERS_ANSWER_S))
     except AegisError as error:
         return messages.DescribeUserScramCredentialsResponse(0, code_of(error), str(error))
     known = {user.name: user for user in users}
-    names = dict.fromkeys(one.name for one in request.users or ()) or known
+    names = dict.fromkeys(user.name for user in request.users or ()) or known
     return messages.DescribeUserScramCredentialsResponse(
         results=[_described(name, known.get(name)) for name in names]
     )
@@ -48,8 +47,10 @@ def _described(name: str, user: User | None) -> messages.DescribeUserScramCreden
         why = "There is no such user."
         return messages.DescribeUserScramCredentialsResult(name, ErrorCode.RESOURCE_NOT_FOUND, why)
     infos = [
-        messages.CredentialInfo(_MECHANISM_NUMBERS.get(one.mechanism, 0), one.iterations)
-        for one in user.credentials
+        messages.CredentialInfo(
+            _MECHANISM_NUMBERS.get(credential.mechanism, 0), credential.iterations
+        )
+        for credential in user.credentials
     ]
     return messages.DescribeUserScramCredentialsResult(name, credential_infos=infos)
 
@@ -94,7 +95,7 @@ async def alter_quotas(
     )
 
 
-HANDLERS: Final[dict[type[Request[Any]], Handler]] = {
+HANDLERS: Final[Handlers] = {
     messages.DescribeUserScramCredentialsRequest: describe_users,
     messages.DescribeAclsRequest: describe_acls,
     messages.CreateAclsRequest: create_acls,

@@ -1,7 +1,7 @@
 """Shares the memory of a gateway among its connections.
 
 The idea: the more unsent responses there are, the less the next fetch gets; at last it waits.
-While memory is short, unfinished requests are read in turn, as many as can be finished.
+While memory is short, unfinished requests are read in order, as many as can be finished.
 
 The rule it protects: a client that keeps to the protocol waits, and does not lose its connection.
 """
@@ -17,8 +17,8 @@ from aegis_cluster import limits
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Gateway
 
-TURN_S: Final = 1.0
-TURN_BYTES_MIN: Final = 64 * limits.KIB
+PROGRESS_S: Final = 1.0
+PROGRESS_BYTES_MIN: Final = 64 * limits.KIB
 """A request that gets fewer bytes in this time no longer holds up others."""
 _SHARES: Final = 4
 
@@ -49,7 +49,7 @@ class Room:
         if unsent < 0 and self.for_records():
             self._has_room.set()
         if held < 0 and self._waiting:
-            self._give_turns()
+            self._admit()
 
     # ---- responses
 
@@ -82,15 +82,15 @@ class Room:
             self._reading[reader] = lacking
         elif lacking:
             self._waiting[reader] = lacking
-            self._give_turns()
+            self._admit()
         return reader not in self._waiting
 
     def forget(self, reader: Reader) -> None:
         self._waiting.pop(reader, None)
         if self._reading.pop(reader, None):
-            self._give_turns()
+            self._admit()
 
-    def _give_turns(self) -> None:
+    def _admit(self) -> None:
         loop = asyncio.get_running_loop()
         free = self._total * 7 // 8 - self.held - sum(self._reading.values())
         while self._waiting:
@@ -101,11 +101,11 @@ class Room:
             free -= lacking
             loop.call_soon(reader.go_on)
         if self._reading and self._timer is None:
-            self._timer = loop.call_later(TURN_S, self._end_turns, dict(self._reading))
+            self._timer = loop.call_later(PROGRESS_S, self._drop_slow, dict(self._reading))
 
-    def _end_turns(self, before: dict[Reader, int]) -> None:
+    def _drop_slow(self, before: dict[Reader, int]) -> None:
         self._timer = None
         for reader, lacking in list(self._reading.items()):
-            if reader in before and 0 <= before[reader] - lacking < TURN_BYTES_MIN:
+            if reader in before and 0 <= before[reader] - lacking < PROGRESS_BYTES_MIN:
                 del self._reading[reader]
-        self._give_turns()
+        self._admit()

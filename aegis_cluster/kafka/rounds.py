@@ -1,10 +1,10 @@
-"""Lets requests about many topics share one question to the cluster.
+"""Lets requests about many topics share one read of the metadata.
 
-The idea: the members of a large group ask for the same topics at the same moment. One question for
+The idea: the members of a large group ask for the same topics at the same moment. One read for
 each would take longer than they wait, and they would all ask again. So one is under way at a time,
 and all who arrive meanwhile share the next.
 
-The rule it protects: nobody gets the answer to a question that was asked before they arrived.
+The rule it protects: nobody gets the result of a read that began before they arrived.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ import asyncio
 import itertools
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
@@ -25,11 +25,9 @@ from aegis_cluster.kafka.room import Room
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from aegis_cluster.kafka.connection import Call
-    from aegis_cluster.kafka.gateway import Gateway, Handler
-    from aegis_cluster.kafka.messages.base import Request, Response
+    from aegis_cluster.kafka.gateway import Gateway, Handlers
+    from aegis_cluster.kafka.messages.base import Response
 
 _log = logging.getLogger(__name__)
 
@@ -41,7 +39,7 @@ READ_BYTES: Final = 1_100 * limits.KIB
 """The most that one read takes. A request that arrives in several has to be joined, and clients
 send up to a megabyte by default."""
 SHORT_READ_BYTES: Final = 16 * limits.KIB
-"""The same while memory is short, for connections that do not have their turn."""
+"""The same while memory is short, for connections that `room` has not admitted."""
 _QUIET_S: Final = 1.0
 """The least time between two lines in the log about closed connections."""
 
@@ -49,9 +47,7 @@ _QUIET_S: Final = 1.0
 class Server:
     """All connections of a gateway. `accept` is the protocol factory for `create_server`."""
 
-    def __init__(
-        self, gateway: Gateway, handlers: Mapping[type[Request[Any]], Handler], *, users: bool
-    ) -> None:
+    def __init__(self, gateway: Gateway, handlers: Handlers, *, users: bool) -> None:
         """users: whether clients must log in."""
         self.gateway = gateway
         self.handlers = handlers

@@ -19,39 +19,39 @@ if TYPE_CHECKING:
 R = TypeVar("R", bound=Message)
 
 
-class Leg(msgspec.Struct):
-    """One request to a shard. routes: its partitions, by their places in the client's request."""
+class SubRequest(msgspec.Struct):
+    """One request to a shard. routes: its partitions, by their indexes in the client's request."""
 
     endpoint: str
     routes: dict[int, Route]
 
 
-def legs_of(routes: Sequence[Route | AegisError]) -> list[Leg]:
+def sub_requests_of(routes: Sequence[Route | AegisError]) -> list[SubRequest]:
     """Return the requests for all partitions that have a route."""
-    legs: list[Leg] = []
-    latest: dict[str, Leg] = {}
-    for slot, route in enumerate(routes):
+    subs: list[SubRequest] = []
+    latest: dict[str, SubRequest] = {}
+    for index, route in enumerate(routes):
         if not isinstance(route, AegisError):
-            leg = latest.get(route.endpoint)
-            if leg is None or len(leg.routes) == REQUEST_PARTS_MAX:
-                leg = latest[route.endpoint] = Leg(route.endpoint, {})
-                legs.append(leg)
-            leg.routes[slot] = route
-    return legs
+            sub = latest.get(route.endpoint)
+            if sub is None or len(sub.routes) == REQUEST_PARTS_MAX:
+                sub = latest[route.endpoint] = SubRequest(route.endpoint, {})
+                subs.append(sub)
+            sub.routes[index] = route
+    return subs
 
 
-def results_of(kind: type[R], reply: Reply, leg: Leg) -> list[R | AegisError]:
+def results_of(kind: type[R], reply: Reply, sub: SubRequest) -> list[R | AegisError]:
     """Return a shard's result or refusal for each partition. Raises `OutcomeUnknown`."""
     try:
         results = read(Results, reply.fields).results
-        if len(results) != len(leg.routes):
-            raise PeerViolation(f"It has {len(results)} results for {len(leg.routes)} partitions.")
+        if len(results) != len(sub.routes):
+            raise PeerViolation(f"It has {len(results)} results for {len(sub.routes)} partitions.")
     except PeerViolation as error:
         raise OutcomeUnknown(f"A node's reply makes no sense. {error}") from error
-    found: list[R | AegisError] = []
+    outcomes: list[R | AegisError] = []
     for fields in results:
         try:
-            found.append(read_result(kind, fields))
+            outcomes.append(read_result(kind, fields))
         except AegisError as error:
-            found.append(error)
-    return found
+            outcomes.append(error)
+    return outcomes

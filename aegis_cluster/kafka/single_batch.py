@@ -35,7 +35,7 @@ _OFFSET: Final = struct.Struct(">q")
 
 
 def decode(version: int, data: memoryview, at: int) -> ProduceRequest | None:
-    """Return the request that follows the client's id at this place; None: ask `codec`."""
+    """Return the request that follows the client's id at this position; None: ask `codec`."""
     try:
         if version >= _FIRST_COMPACT:
             return _compact(data, at)
@@ -90,11 +90,11 @@ def encode(response: ProduceResponse, version: int) -> bytes | None:
     topics = response.responses
     if len(topics) != 1 or len(topics[0].partition_responses) != 1 or response.throttle_time_ms:
         return None
-    one = topics[0].partition_responses[0]
-    if one != PartitionProduceResponse(one.index, 0, one.base_offset):
+    row = topics[0].partition_responses[0]
+    if row != PartitionProduceResponse(row.index, 0, row.base_offset):
         return None
-    before, after = _around_offset(version, topics[0].name, one.index)
-    return before + _OFFSET.pack(one.base_offset) + after
+    before, after = _around_offset(version, topics[0].name, row.index)
+    return before + _OFFSET.pack(row.base_offset) + after
 
 
 @lru_cache(4_096)

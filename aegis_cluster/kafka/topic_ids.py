@@ -61,7 +61,7 @@ class TopicNames:
         read, now = self._read.setdefault(peer, {}), self._cluster.now()
         if len(read) > len(self._names) + _DELETED_MAX:
             read.clear()
-        names = {one: self._names[one] for one in ids if one in self._names}
+        names = {asked: self._names[asked] for asked in ids if asked in self._names}
         for wanted, name in names.items():
             if read.setdefault(name, (wanted, now))[0] != wanted:
                 read[name] = wanted, now + SUCCESSOR_S

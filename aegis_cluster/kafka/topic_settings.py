@@ -125,7 +125,7 @@ def write_rules(settings: TopicSettings) -> WriteRules:
 def configs_of(settings: TopicSettings, replicas: int) -> dict[str, str]:
     """Return all configs of a topic, sorted by name."""
     defaults = {name: config.default for name, config in CONFIGS.items() if name != INTERNAL}
-    own = {name: one.write(getattr(settings, one.field)) for name, one in SETTINGS.items()}
+    own = {name: kind.write(getattr(settings, kind.field)) for name, kind in SETTINGS.items()}
     majority = {"min.insync.replicas": str(replicas // 2 + 1)}
     return dict(sorted((defaults | own | majority | _stored(settings)).items()))
 
@@ -134,8 +134,8 @@ def set_in(settings: TopicSettings) -> set[str]:
     """Return the names of the configs that somebody has set, be it to their defaults."""
     changed = {
         name
-        for name, one in SETTINGS.items()
-        if getattr(settings, one.field) != getattr(DEFAULTS, one.field)
+        for name, setting in SETTINGS.items()
+        if getattr(settings, setting.field) != getattr(DEFAULTS, setting.field)
     }
     return changed | dict(settings.kafka_configs).keys()
 
@@ -154,9 +154,9 @@ def changes_for(
         if text is not None or name in CONFIGS
     }
     changes = {
-        one.field: getattr(DEFAULTS, one.field) if text is None else one.read(text)
+        setting.field: getattr(DEFAULTS, setting.field) if text is None else setting.read(text)
         for name, text in texts.items()
-        if (one := SETTINGS.get(name))
+        if (setting := SETTINGS.get(name))
     }
     if stores and texts:
         changes["kafka_configs"] = _in_pieces(texts)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits, versions
 from aegis_cluster.client.connection.coordinators import internal_topic
@@ -40,10 +40,9 @@ from aegis_cluster.wire.descriptions import settings_to_fields, settings_with
 from aegis_cluster.wire.topic_rules import check_schemas_topic, check_topic_name, check_underscores
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.messages.topics import CreatePartitionsTopic
     from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
 
@@ -60,10 +59,10 @@ FROM_DEFAULT: Final = 5
 
 async def existing(gateway: Gateway, name: str) -> TopicInfo:
     """Return a topic as it is now. Raises `TopicNotFound`, `Unavailable`."""
-    found = visible(await gateway.state(Leaders).topics(own_names([name])))
-    if not found:
+    topics = visible(await gateway.state(Leaders).topics(own_names([name])))
+    if not topics:
         raise TopicNotFound(f"There is no topic {name[:300]!r}.", topic=name)
-    return found[0]
+    return topics[0]
 
 
 async def changeable(gateway: Gateway, name: str) -> TopicInfo:
@@ -115,15 +114,17 @@ async def create_topics(
     gateway: Gateway, _: Caller, request: CreateTopicsRequest
 ) -> CreateTopicsResponse:
     deadline, results = _deadline(gateway, request.timeout_ms), {}
-    times = Counter(one.name for one in request.topics)
-    for one in request.topics:
+    times = Counter(topic.name for topic in request.topics)
+    for asked in request.topics:
         try:
-            if times[one.name] > 1:
+            if times[asked.name] > 1:
                 raise Refusal(ErrorCode.INVALID_REQUEST, "The request names this topic twice.")
-            results[one.name] = await _create(gateway, one, deadline, dry=request.validate_only)
+            results[asked.name] = await _create(gateway, asked, deadline, dry=request.validate_only)
         except (AegisError, Refusal) as error:
             code, why = refusal_of(error)
-            results[one.name] = CreatableTopicResult(one.name, error_code=code, error_message=why)
+            results[asked.name] = CreatableTopicResult(
+                asked.name, error_code=code, error_message=why
+            )
     return CreateTopicsResponse(topics=list(results.values()))
 
 
@@ -136,7 +137,7 @@ async def _create(
         raise TopicExists(f"Topic {name!r} exists already.", topic=name)
     check_underscores(name, cluster.metadata.release)
     partitions, replicas = _counts(asked, gateway.settings.partitions)
-    configs = {one.name: one.value for one in asked.configs}
+    configs = {config.name: config.value for config in asked.configs}
     if None in configs.values():
         raise Refusal(ErrorCode.INVALID_CONFIG, "A config has no value; leave it out.")
     changes = changes_for(name, DEFAULTS, configs, stores=stores_configs(gateway))
@@ -179,7 +180,7 @@ async def _await_leaders(gateway: Gateway, name: str, deadline: float) -> None:
 def _check_assignments(lists: Sequence[Sequence[int]], partitions: int, replicas: int) -> None:
     """Raise `Refusal` unless these name so many different nodes for so many partitions. Which ones
     does not matter, so a script for a broker with the number 0 works, too."""
-    fit = all(0 < replicas == len(one) == len(set(one)) for one in lists)
+    fit = all(0 < replicas == len(nodes) == len(set(nodes)) for nodes in lists)
     if not fit or len(lists) != partitions:
         raise Refusal(
             ErrorCode.INVALID_REPLICA_ASSIGNMENT,
@@ -196,7 +197,7 @@ def _counts(asked: CreatableTopic, default_partitions: int) -> tuple[int, int | 
         if (partitions, replicas) != (_DEFAULT, _DEFAULT):
             raise Refusal(ErrorCode.INVALID_REQUEST, "Give numbers or an assignment, not both.")
         partitions, replicas = len(asked.assignments), len(asked.assignments[0].broker_ids)
-        numbered = {one.partition_index: one.broker_ids for one in asked.assignments}
+        numbered = {row.partition_index: row.broker_ids for row in asked.assignments}
         lists = [numbered.get(number, ()) for number in range(partitions)]
         _check_assignments(lists, partitions, replicas)
     partitions = default_partitions if partitions == _DEFAULT else partitions
@@ -226,7 +227,7 @@ async def create_partitions(
         try:
             info = await changeable(gateway, asked.name)
             _check_partitions(asked.count, len(info.partitions) + 1)
-            if lists := [one.broker_ids for one in asked.assignments or ()]:
+            if lists := [row.broker_ids for row in asked.assignments or ()]:
                 more = asked.count - len(info.partitions)
                 _check_assignments(lists, more, info.replication_factor)
             if not request.validate_only:
@@ -238,7 +239,7 @@ async def create_partitions(
             return CreatePartitionsTopicResult(asked.name, *refusal_of(error))
         return CreatePartitionsTopicResult(asked.name)
 
-    return CreatePartitionsResponse(results=[await extend(one) for one in request.topics])
+    return CreatePartitionsResponse(results=[await extend(topic) for topic in request.topics])
 
 
 async def delete_topics(
@@ -264,10 +265,10 @@ async def delete_topics(
         return DeletableTopicResult(info.name, topic_id(info))
 
     asked = [*request.topics, *map(DeleteTopicState, request.topic_names)]
-    return DeleteTopicsResponse(responses=[await delete(one) for one in asked])
+    return DeleteTopicsResponse(responses=[await delete(topic) for topic in asked])
 
 
-HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {
+HANDLERS: Final[Handlers] = {
     CreateTopicsRequest: create_topics,
     CreatePartitionsRequest: create_partitions,
     DeleteTopicsRequest: delete_topics,

@@ -42,19 +42,19 @@ class TopicRules:
         self._index = -1
         self._rules: dict[str, WriteRules] = {}
 
-    def are_current(self, places: Sequence[tuple[str, int]]) -> bool:
+    def are_current(self, partitions: Sequence[tuple[str, int]]) -> bool:
         """Whether `renew` has nothing to do for the topics of these partitions."""
         if self._index != self._metadata.index:
             return False
-        for topic, _ in places:  # noqa: SIM110 - a generator takes three times as long
+        for topic, _ in partitions:  # noqa: SIM110 - a generator takes three times as long
             if topic not in self._rules:
                 return False
         return True
 
-    async def renew(self, places: Sequence[tuple[str, int]]) -> None:
+    async def renew(self, partitions: Sequence[tuple[str, int]]) -> None:
         """Ask for the settings of these topics. If no node answers, the last known ones count."""
-        names = sorted(filter(is_topic_name, {topic for topic, _ in places}))
-        if not names or self.are_current(places):
+        names = sorted(filter(is_topic_name, {topic for topic, _ in partitions}))
+        if not names or self.are_current(partitions):
             return
         self._gateway.tasks.once(self, self._watch)
         with contextlib.suppress(AegisError):

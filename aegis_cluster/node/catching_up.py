@@ -28,16 +28,16 @@ class CatchingUp:
         view: the output of `aegis cluster status --json`.
         """
         alive = {node["name"] for node in view["nodes"] if node["alive"]}
-        found = []
+        behind = []
         for topic in view["topics"]:
-            for one in topic["partitions"]:
-                place, replicas = (topic["name"], one["partition"]), set(one["replicas"])
-                if self._name in one["in_sync"]:
-                    self._done.add(place)
+            for partition in topic["partitions"]:
+                key, replicas = (topic["name"], partition["partition"]), set(partition["replicas"])
+                if self._name in partition["in_sync"]:
+                    self._done.add(key)
                 elif (
-                    place not in self._done
+                    key not in self._done
                     and self._name in replicas
                     and 2 * len(alive & replicas) > len(replicas)
                 ):
-                    found.append(f"{topic['name']}/{one['partition']}")
-        return found
+                    behind.append(f"{topic['name']}/{partition['partition']}")
+        return behind

@@ -73,10 +73,10 @@ def separate_nodes(
     configs = [node.config for node in nodes]
     ids = set(filter(None, (cluster_id_in(config.data) for config in configs)))
     for file, config in nodes:
-        old, place = cluster_id_in(config.data), original_of(config, file) or original
+        old, source = cluster_id_in(config.data), original_of(config, file) or original
         # With any other id, these are no nodes of one cluster, which the caller reports.
-        if old and place is not None and ids <= {old, _copy_id(old, config)}:
-            _separate(configs, old, place, tell)
+        if old and source is not None and ids <= {old, _copy_id(old, config)}:
+            _separate(configs, old, source, tell)
             return
 
 
@@ -108,7 +108,7 @@ def original_of(config: NodeConfig, file: Path | None) -> str | None:
 
 def _advertised(config: NodeConfig) -> dict[HostPort, HostPort | None]:
     """Return where the node listens for each address that its file advertises."""
-    pairs = [(one.advertised, one.address) for one in config.kafka_listeners]
+    pairs = [(listener.advertised, listener.address) for listener in config.kafka_listeners]
     return {told: at for told, at in [*pairs, (config.kafka_advertised, config.kafka)] if told}
 
 
@@ -148,8 +148,8 @@ def _real(path: Path) -> bytes:
     return os.fsencode(os.path.realpath(path))
 
 
-def _is_same(one: Path | bytes, other: Path) -> bool:
+def _is_same(path: Path | bytes, other: Path) -> bool:
     try:
-        return os.path.samefile(one, other)
+        return os.path.samefile(path, other)
     except OSError:
         return False

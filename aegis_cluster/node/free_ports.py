@@ -35,9 +35,9 @@ def free_base_port(nodes: int = 3, shards: int = 1) -> int:
         Unavailable: every block is taken, by other processes or by clusters of this one.
     """
     for base in [*_taken, *(base for base in BLOCKS if base not in _taken)]:
-        places = [base + PORTS_PER_NODE * node for node in range(1, nodes + 1)]
+        ports = [base + PORTS_PER_NODE * node for node in range(1, nodes + 1)]
         if _is_ours(base) and not any(
-            taken_port(NodeAddress("127.0.0.1", place), shards) for place in places
+            taken_port(NodeAddress("127.0.0.1", port), shards) for port in ports
         ):
             return base
     raise Unavailable(

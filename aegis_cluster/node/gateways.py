@@ -29,8 +29,9 @@ from aegis_cluster.config import HostPort, control_endpoint, is_loopback
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import ShardId
 from aegis_cluster.network.gateway_arguments import EXIT_CONFIG, GatewayArguments, Listening
+from aegis_cluster.node.polling import tries_for
 from aegis_cluster.node.python_command import python_command, with_large_buffers
-from aegis_cluster.node.supervision import backoff_ms, exit_reason
+from aegis_cluster.node.supervision import RESTARTS, exit_reason
 from aegis_cluster.security.keys import load_pair
 
 if TYPE_CHECKING:
@@ -42,7 +43,6 @@ BACKLOG: Final = 1_024
 """Clients that may wait until the gateway accepts them."""
 BIND_S: Final = 2.0
 """The longest wait for a port of a process that is ending."""
-_BIND_AGAIN_S: Final = 0.02
 STOP_S: Final = 1.0
 
 
@@ -68,15 +68,15 @@ HTTP_MODULE: Final = "aegis_cluster.http"
 
 def gateways_of(config: NodeConfig) -> list[Gateway]:
     """Return the gateways that a node's file asks for."""
-    found = []
+    gateways = []
     if config.kafka is not None:
         told = config.listeners_reached_at
         others = tuple((name, address, told[name]) for name, address, _ in config.kafka_listeners)
         reached_at, users = config.kafka_reached_at, config.kafka_users
-        found.append(Gateway("kafka", KAFKA_MODULE, config.kafka, reached_at, users, others))
+        gateways.append(Gateway("kafka", KAFKA_MODULE, config.kafka, reached_at, users, others))
     if config.http is not None:
-        found.append(Gateway("http", HTTP_MODULE, config.http))
-    return found
+        gateways.append(Gateway("http", HTTP_MODULE, config.http))
+    return gateways
 
 
 def warnings_of(config: NodeConfig) -> Iterator[str]:
@@ -105,7 +105,7 @@ def arguments_of(config: NodeConfig, cluster_id: str = "") -> GatewayArguments:
         node=config.node_id,
         nodes=(config.endpoint, *others),
         cluster_id=cluster_id,
-        shards=tuple(config.control_endpoint(ShardId(one)) for one in range(config.shards)),
+        shards=tuple(config.control_endpoint(ShardId(shard)) for shard in range(config.shards)),
         insecure=config.insecure,
         first_join_ms=config.kafka_first_join_ms,
         create_topics=config.kafka_create_topics,
@@ -205,7 +205,7 @@ class GatewayProcess:
                 self._give_up(why)
                 return
             failures = 0 if lived_s * 1_000 >= limits.RESTART_CALM_MS else failures
-            delay_s = backoff_ms(failures) / 1_000
+            delay_s = RESTARTS.pause_s(failures)
             failures += 1
             self._tell(f"{why} after {lived_s:.1f} s; it starts again in {delay_s:.1f} s")
             self._is_ending.wait(delay_s)
@@ -246,23 +246,22 @@ def end_all(gateways: Sequence[GatewayProcess]) -> None:
         gateway.end()
 
 
-def _listen(name: str, place: HostPort) -> socket.socket:
+def _listen(name: str, wanted: HostPort) -> socket.socket:
     """Open a gateway's port, and wait a moment for a process that is ending. Raises
     `ConfigError`."""
-    deadline = time.monotonic() + BIND_S
-    while True:
+    for _try in tries_for(BIND_S):
         try:
-            (family, *_, address), *_ = socket.getaddrinfo(*place, type=socket.SOCK_STREAM)
-            both = place.host == "::" and socket.has_dualstack_ipv6()  # "all addresses"
+            (family, *_, address), *_ = socket.getaddrinfo(*wanted, type=socket.SOCK_STREAM)
+            both = wanted.host == "::" and socket.has_dualstack_ipv6()  # "all addresses"
             return socket.create_server(
                 address, family=family, backlog=BACKLOG, dualstack_ipv6=both
             )
         except OSError as error:
-            if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
-                raise ConfigError(
-                    f"The address {place} of `{name}` cannot be used:"
-                    f" {error.strerror or error}. Stop the program that has it, or choose another"
-                    " port.",
-                    address=str(place),
-                ) from error
-        time.sleep(_BIND_AGAIN_S)
+            failure = error
+            if error.errno != errno.EADDRINUSE:
+                break
+    raise ConfigError(
+        f"The address {wanted} of `{name}` cannot be used: {failure.strerror or failure}. Stop the"
+        " program that has it, or choose another port.",
+        address=str(wanted),
+    ) from failure

@@ -50,8 +50,8 @@ def cluster_here(directory: Path) -> Here:
 
 def embedded_engines(directory: Path) -> list[Path]:
     """Return the subdirectories in which `StreamingEngine.open` has stored data."""
-    places = [file.parent for file in directory.glob(f"*/{IDENTITY_NAME}")]
-    return sorted(place for place in places if cluster_id_in(place))
+    folders = [file.parent for file in directory.glob(f"*/{IDENTITY_NAME}")]
+    return sorted(folder for folder in folders if cluster_id_in(folder))
 
 
 def runs_here(data: Path) -> bool | None:
@@ -70,11 +70,15 @@ def _is_stopped(nodes: list[LocalNode]) -> bool:
     runs = [runs_here(node.config.data) for node in nodes]
     if any(runs):
         return False
-    unknown = [node.config for node, one in zip(nodes, runs, strict=True) if one is None]
+    unknown = [node.config for node, run in zip(nodes, runs, strict=True) if run is None]
     if False not in runs:
-        return all(cluster_id_in(one.data) for one in unknown) and not any(map(_listens, unknown))
+        return all(cluster_id_in(config.data) for config in unknown) and not any(
+            map(_listens, unknown)
+        )
     is_copy = any(original_of(config, file) for file, config in nodes)
-    return is_copy or not any(_listens(one) for one in unknown if not is_loopback(one.host))
+    return is_copy or not any(
+        _listens(config) for config in unknown if not is_loopback(config.host)
+    )
 
 
 def _listens(config: NodeConfig) -> bool:

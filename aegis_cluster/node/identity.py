@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 import uuid
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -29,6 +28,7 @@ from aegis_cluster import versions
 from aegis_cluster.errors import AegisError, ConfigError, CorruptLog, NotReady
 from aegis_cluster.ids import Member, NodeId
 from aegis_cluster.node.log import LOG_NAME, OLD_LOG_NAME
+from aegis_cluster.node.polling import tries_for
 from aegis_cluster.node.run_file import RUN_NAME, holder_of
 from aegis_cluster.storage.files.checked_file import (
     TEMPORARY_SUFFIX,
@@ -53,8 +53,7 @@ PLAN_NAME: Final = "format-plan"
 _NO_DATA: Final = {HOME_NAME, LOCK_NAME, LOG_NAME, OLD_LOG_NAME, RUN_NAME}
 """Files that do not matter for voting. A directory with only these counts as empty."""
 
-_LOCK_TRIES: Final = 5
-_LOCK_AGAIN_S: Final = 0.01
+_LOCK_WAIT_S: Final = 0.05
 _RESTORE: Final = (
     "Restore the file, or move the directory away to start this node with an empty one"
 )
@@ -141,14 +140,14 @@ def read_identity(disk: Disk, directory: str) -> Identity | None:
             path=path,
         )
     with shape_of(path):
-        found = msgspec.convert(body, _Body)
-        founders = found.first
+        stored = msgspec.convert(body, _Body)
+        founders = stored.first
         if founders is None:
-            founders = msgspec.convert(found.founders, tuple[Founder, ...])
-    if found.release > versions.NEWEST:
-        why = " ".join(map(str, found.founders))  # the message from `_for_older_programs`
+            founders = msgspec.convert(stored.founders, tuple[Founder, ...])
+    if stored.release > versions.NEWEST:
+        why = " ".join(map(str, stored.founders))  # the message from `_for_older_programs`
         raise ConfigError(f"{directory} is not opened by {versions.PROGRAM}. {why}")
-    return Identity(found.cluster, found.node, found.incarnation, founders, found.release)
+    return Identity(stored.cluster, stored.node, stored.incarnation, founders, stored.release)
 
 
 def cluster_id_in(data: Path) -> str:
@@ -235,10 +234,9 @@ def lock_directory(disk: Disk, directory: str) -> Lock:
     """Lock the data directory. Raises `NotReady`, which names the process that has it."""
     path = f"{directory}/{LOCK_NAME}"
     try:
-        for _ in range(_LOCK_TRIES):  # a command that looks has it for a moment
+        for _ in tries_for(_LOCK_WAIT_S):  # a command that looks has it for a moment
             with contextlib.suppress(NotReady):
                 return disk.lock(path)
-            time.sleep(_LOCK_AGAIN_S)
         return disk.lock(path)
     except NotReady as error:
         holder = holder_of(directory, LOCK_NAME) or "another engine or node"
@@ -260,15 +258,15 @@ def format_nodes(disk: Disk, configs: Sequence[NodeConfig], plan_path: str) -> l
     which exists if an earlier formatting failed.
     """
     plan = _read_plan(disk, plan_path)
-    found = [read_identity(disk, str(config.data)) for config in configs]
-    if plan is None and not any(found):
+    stored = [read_identity(disk, str(config.data)) for config in configs]
+    if plan is None and not any(stored):
         plan = _new_plan(configs)
         version, body = versions.FORMAT_PLAN.newest, msgspec.to_builtins(plan)
         write_checked(disk, plan_path, kind=PLAN_NAME, version=version, body=body)
     if plan is None:
         identities = join_cluster(disk, configs)
     else:
-        identities = _carry_out(disk, configs, found, plan)
+        identities = _carry_out(disk, configs, stored, plan)
         disk.remove(plan_path)
     _sync_names(disk, configs, plan_path)
     return identities
@@ -297,15 +295,15 @@ def _new_plan(configs: Sequence[NodeConfig]) -> FormatPlan:
 def _carry_out(
     disk: Disk,
     configs: Sequence[NodeConfig],
-    found: Sequence[Identity | None],
+    identities: Sequence[Identity | None],
     plan: FormatPlan,
 ) -> list[Identity]:
     """Write the missing identities of the plan."""
-    places = [(config.node_id, config.host, config.base_port) for config in configs]
-    if places != [(founder.node, founder.host, founder.base_port) for founder in plan.founders]:
+    addresses = [(config.node_id, config.host, config.base_port) for config in configs]
+    if addresses != [(founder.node, founder.host, founder.base_port) for founder in plan.founders]:
         raise _plan_differs("names other nodes than the node files do")
     wanted = [plan.identity_of(founder) for founder in plan.founders]
-    for config, have, want in zip(configs, found, wanted, strict=True):
+    for config, have, want in zip(configs, identities, wanted, strict=True):
         if have is None:
             write_identity(disk, str(config.data), want)
         elif have != want:
@@ -330,8 +328,8 @@ def join_cluster(
     cluster_id: None for the cluster of the other nodes. Raises `ConfigError` if a directory belongs
     to another cluster; nothing was written then.
     """
-    found = [read_identity(disk, str(config.data)) for config in configs]
-    for config, identity in zip(configs, found, strict=True):
+    identities = [read_identity(disk, str(config.data)) for config in configs]
+    for config, identity in zip(configs, identities, strict=True):
         if identity is not None:
             check_identity(config, identity)
             cluster_id = cluster_id or identity.cluster_id
@@ -343,7 +341,7 @@ def join_cluster(
     assert cluster_id is not None
     return [
         identity or format_joining(disk, config, cluster_id)
-        for config, identity in zip(configs, found, strict=True)
+        for config, identity in zip(configs, identities, strict=True)
     ]
 
 

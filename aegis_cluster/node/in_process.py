@@ -25,6 +25,7 @@ from aegis_cluster import versions
 from aegis_cluster.broker.loop import READ, monotonic_ms
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
+from aegis_cluster.cluster.controller import register_node
 from aegis_cluster.config import NodeAddress, NodeConfig
 from aegis_cluster.errors import ConfigError, CorruptLog, InvariantBroken
 from aegis_cluster.ids import METADATA_LOG, NodeId, ShardId
@@ -84,8 +85,8 @@ class InProcessNode:
         """
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         # `~` stands for the home directory, unless a folder of that name exists.
-        found = directory if directory.exists() else os.path.expanduser(directory)
-        self._directory = Path(os.path.abspath(found))
+        expanded = directory if directory.exists() else os.path.expanduser(directory)
+        self._directory = Path(os.path.abspath(expanded))
         self._durability = durability
         self._on_failed = on_failed
         self._listens_also = listens_also
@@ -221,19 +222,20 @@ def _catch_up(loop: ShardLoop, directory: str) -> None:
     missing.
     """
     shard = loop.shard
-    info = shard.context.node_info
     waited_ms, last_ms = 0, monotonic_ms()
+
+    def is_registered() -> bool:
+        return register_node(shard.table, shard.context.node_info, shard.context.finalized) is None
 
     def is_over() -> bool:
         """Count at most one tick per turn, because a turn that replays logs may take long."""
         nonlocal waited_ms, last_ms
         now_ms = monotonic_ms()
         waited_ms, last_ms = waited_ms + min(now_ms - last_ms, RAFT_TICK_MS), now_ms
-        is_registered = shard.table.nodes.get(info.node) == info
-        return is_registered or _damage(shard) is not None or waited_ms > CATCH_UP_MS
+        return is_registered() or _damage(shard) is not None or waited_ms > CATCH_UP_MS
 
     loop.run(is_over)
-    if shard.table.nodes.get(info.node) != info:
+    if not is_registered():
         raise CorruptLog(
             f"The metadata in {directory} cannot be used: {_damage(shard) or 'it took too long'}."
             " Restore the directory from a backup, or see what is readable in it.",

@@ -19,7 +19,7 @@ def machine_load(directory: Path) -> dict[str, Any]:
     """Return the load of the machine: processor use in percent of all processors, memory and the
     disk of this directory in bytes."""
     memory = psutil.virtual_memory()
-    found: dict[str, Any] = {
+    load: dict[str, Any] = {
         "cpu_percent": psutil.cpu_percent(None),
         "memory_bytes": memory.total,
         "memory_free_bytes": memory.available,
@@ -27,8 +27,8 @@ def machine_load(directory: Path) -> dict[str, Any]:
     try:
         disk = psutil.disk_usage(str(directory))
     except OSError:
-        return found
-    return found | {"disk_bytes": disk.total, "disk_free_bytes": disk.free}
+        return load
+    return load | {"disk_bytes": disk.total, "disk_free_bytes": disk.free}
 
 
 def process_load(process: psutil.Process) -> dict[str, Any]:

@@ -55,6 +55,7 @@ from aegis_cluster.node.node_files import (
     prepare,
     write,
 )
+from aegis_cluster.node.polling import tries_until
 from aegis_cluster.node.python_command import python_command
 from aegis_cluster.node.run_file import remove_run_file, running_mark, write_run_file
 from aegis_cluster.node.supervisor import STOP_SIGNALS
@@ -68,7 +69,6 @@ if TYPE_CHECKING:
 
 UP_SECONDS: Final = 60.0
 _PROBE_SECONDS: Final = 1.0
-_POLL_SECONDS: Final = 0.05
 _LOG_LINES: Final = 8
 _OUTPUT_BYTES: Final = 4_096
 _KILL_MS: Final = 10_000
@@ -311,7 +311,7 @@ class LocalCluster:
         nodes = load_nodes(self._directory)
         node = _named(nodes, name)
         with alone_in(self._directory / NODES_DIRECTORY):
-            if not any(runs_here(one.config.data) for one in nodes):
+            if not any(runs_here(other.config.data) for other in nodes):
                 self._prepare_start(nodes)
             elif not runs_here(node.config.data):
                 self._require_ports(node.config, needs_view=False)
@@ -355,26 +355,21 @@ class LocalCluster:
         self, nodes: list[LocalNode], started: dict[str, _Started], deadline: float
     ) -> None:
         waiting = list(nodes)
-        reason = "no node was asked yet"
-        unready = waiting[0]
-        while waiting:
-            if time.monotonic() > deadline:
-                raise _too_late(waiting, reason, unready)
+        for _ in tries_until(deadline):
             for node in waiting:
                 _check_alive(node, started.get(node.name))
-            node = waiting[0]
             try:
-                self._check_serves(node, nodes)
+                while waiting:
+                    self._check_serves(waiting[0], nodes)
+                    self._tell(f"{waiting.pop(0).name} serves")
             except (WrongCluster, ConfigError, UnsupportedVersion):
                 raise  # waiting cannot solve these
             except AegisError as error:
-                reason = str(error)
-                missing = error.details.get("missing")
-                unready = next((other for other in nodes if other.name == missing), node)
-                time.sleep(_POLL_SECONDS)
+                reason, missing = str(error), error.details.get("missing")
             else:
-                self._tell(f"{node.name} serves")
-                waiting.pop(0)
+                return
+        unready = next((node for node in nodes if node.name == missing), waiting[0])
+        raise _too_late(waiting, reason, unready)
 
     def _wait_for_gateways(self, nodes: list[LocalNode], deadline: float) -> None:
         """Return when every gateway answers, and those for clients of Kafka know all others."""
@@ -389,20 +384,17 @@ class LocalCluster:
     def _wait_until_caught_up(self, node: LocalNode, deadline: float) -> None:
         catching_up = CatchingUp(node.name)
         missing = ["no node has answered yet"]
-        while True:
+        for _ in tries_until(deadline):
             _check_alive(node, None)
             with contextlib.suppress(AegisError):
                 missing = catching_up.missing(self._probe(node.config.endpoint, _PROBE_SECONDS))
             if not missing:
                 return
-            if time.monotonic() > deadline:
-                raise Unavailable(
-                    f"{node.name} serves, but has not caught up in time: {', '.join(missing[:5])}."
-                    " Restart no other node before `aegis cluster status` shows its replicas in"
-                    " sync.",
-                    node=node.name,
-                )
-            time.sleep(_POLL_SECONDS)
+        raise Unavailable(
+            f"{node.name} serves, but has not caught up in time: {', '.join(missing[:5])}. Restart"
+            " no other node before `aegis cluster status` shows its replicas in sync.",
+            node=node.name,
+        )
 
     def _check_serves(self, node: LocalNode, nodes: list[LocalNode]) -> None:
         """Raise `NotReady` unless the node answers and sees itself and all others as alive.
@@ -495,11 +487,10 @@ def _wait_for_gateway(
     node: LocalNode, address: HostPort, answers: Callable[[float], bool], deadline: float
 ) -> None:
     """Return when a gateway is ready. answers: asks it, with a timeout in seconds."""
-    while (left_s := deadline - time.monotonic()) > 0:
+    for _ in tries_until(deadline):
         _check_alive(node, None)
-        if answers(min(left_s, _PROBE_SECONDS)):
+        if answers(_PROBE_SECONDS):
             return
-        time.sleep(_POLL_SECONDS)
     raise _too_late([node], f"its gateway at {address} is not ready", node)
 
 

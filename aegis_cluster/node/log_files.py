@@ -50,19 +50,19 @@ def find(name: str, directories: list[Path]) -> list[Target]:
     if named is None:
         raise ConfigError(f"There is no file or directory {name}, and it names no TOPIC/PARTITION.")
     topic, partition = named[1], int(named[2])
-    places = directories or _local_directories(name)
-    found = [
-        Target(place, replica)
-        for place in places
-        for replica in _replicas(place)
+    node_dirs = directories or _local_directories(name)
+    targets = [
+        Target(node_dir, replica)
+        for node_dir in node_dirs
+        for replica in _replicas(node_dir)
         if (replica.entry.topic, replica.entry.partition) == (topic, partition)
     ]
-    if not found:
-        looked = ", ".join(map(str, places))
+    if not targets:
+        looked = ", ".join(map(str, node_dirs))
         raise ConfigError(
             f"No replica of {name} lies in {looked}; name other directories by --data."
         )
-    return found
+    return targets
 
 
 def _local_directories(name: str) -> list[Path]:
@@ -162,14 +162,14 @@ def inspect(target: Target, *, frames: bool = False) -> dict[str, Any]:
         except CorruptLog as error:
             raise CorruptLog(f"{target.segment}: {error}", path=str(target.segment)) from error
         return {"segment": _plain(report)}
-    found: dict[str, Any] = {}
+    summary: dict[str, Any] = {}
     if target.node_dir is not None:
-        found = {"directory": str(target.node_dir), "in_use": is_in_use(target.node_dir)}
+        summary = {"directory": str(target.node_dir), "in_use": is_in_use(target.node_dir)}
     if target.replica is not None:
-        return found | {"partitions": [_report(target.replica, frames=frames)]}
+        return summary | {"partitions": [_report(target.replica, frames=frames)]}
     assert target.node_dir is not None
     shards, problems = read_shards(str(target.node_dir))
-    return found | {
+    return summary | {
         "identity": _identity(target.node_dir, problems),
         "problems": problems,
         "shards": [describe_shard(shard) for shard in shards],
@@ -180,16 +180,16 @@ def inspect(target: Target, *, frames: bool = False) -> dict[str, Any]:
 
 
 def _report(replica: LogFiles, *, frames: bool) -> dict[str, Any]:
-    found = inspect_replica(replica, frames=frames)
-    return asdict(found) | {"segments": [_plain(segment) for segment in found.segments]}
+    report = inspect_replica(replica, frames=frames)
+    return asdict(report) | {"segments": [_plain(segment) for segment in report.segments]}
 
 
 def _plain(report: SegmentReport) -> dict[str, Any]:
     """Return a segment's report as plain values, with a list of frames if requested."""
-    found = asdict(report)
+    fields = asdict(report)
     if report.frame_list is None:
-        del found["frame_list"]
-    return found
+        del fields["frame_list"]
+    return fields
 
 
 def _identity(node_dir: Path, problems: list[str]) -> dict[str, Any] | None:

@@ -33,22 +33,22 @@ def moves_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[Change]:
         return []
     check_wanted(len(nodes), max(node.config.shards for node in nodes), base)
     changes = []
-    for place, (file, config) in enumerate(nodes):
+    for index, (file, config) in enumerate(nodes):
         if config.kafka_listeners:
             raise ConfigError(
                 f"{file} has `kafka_listeners`, whose ports this command cannot choose. Change all"
                 " ports and `peers` in the node files while the cluster is down.",
                 file=str(file),
             )
-        kafka = (wanted.kafka_port or base + KAFKA_OFFSET) + place
-        http = (wanted.http_port or base + HTTP_OFFSET) + place
+        kafka = (wanted.kafka_port or base + KAFKA_OFFSET) + index
+        http = (wanted.http_port or base + HTTP_OFFSET) + index
         ports = {"kafka": kafka, "kafka_advertised": kafka, "http": http}
         gateways: dict[str, Any] = {
             key: address._replace(port=port)
             for key, port in ports.items()
             if (address := getattr(config, key)) is not None
         }
-        moved = replace(config, base_port=peers[place].base_port, peers=peers, **gateways)
+        moved = replace(config, base_port=peers[index].base_port, peers=peers, **gateways)
         values: dict[str, object] = {key: str(address) for key, address in gateways.items()}
         values |= {"base_port": moved.base_port, "peers": [str(peer) for peer in peers]}
         settings = {f"node.{key}": value for key, value in values.items()}

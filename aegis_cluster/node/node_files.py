@@ -231,7 +231,7 @@ def new_gateways(
     node: NodeConfig, wanted: Wanted, nodes: Sequence[NodeConfig]
 ) -> dict[str, HostPort]:
     """Return the addresses of the gateways that one of the nodes lacks. Raises `ConfigError`."""
-    found = {}
+    gateways = {}
     for name, is_wanted, port, default in (
         ("kafka", wanted.kafka, wanted.kafka_port, KAFKA_PORT_DEFAULT),
         ("http", wanted.http, wanted.http_port, HTTP_PORT_DEFAULT),
@@ -243,8 +243,8 @@ def new_gateways(
                 raise ConfigError(
                     f"{len(nodes)} nodes from port {first} take ports over {PORT_MAX}"
                 )
-            found[name] = HostPort("127.0.0.1", first + node.node_id - 1)
-    return found
+            gateways[name] = HostPort("127.0.0.1", first + node.node_id - 1)
+    return gateways
 
 
 def _first_port(node: NodeConfig, gateway: str) -> int | None:
@@ -256,8 +256,8 @@ def _first_port(node: NodeConfig, gateway: str) -> int | None:
 def changes_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[Change]:
     """Return the changes that existing files need; nothing is written. Raises `ConfigError`."""
     configs = [node.config for node in nodes]
-    found = [_change(one, one.file.read_text("utf-8-sig"), wanted, configs) for one in nodes]
-    return [change for change in found if change.settings]
+    changes = [_change(node, node.file.read_text("utf-8-sig"), wanted, configs) for node in nodes]
+    return [change for change in changes if change.settings]
 
 
 def _change(node: LocalNode, text: str, wanted: Wanted, nodes: Sequence[NodeConfig]) -> Change:
@@ -303,8 +303,8 @@ def write(changes: Sequence[Change]) -> None:
 
 def _highest_with_data(directory: Path) -> int:
     """Return the highest number of a node that has a data directory here."""
-    found = [path.name.removeprefix("node-") for path in directory.glob("data/node-*")]
-    return max((int(number) for number in found if number.isdecimal()), default=0)
+    numbers = [path.name.removeprefix("node-") for path in directory.glob("data/node-*")]
+    return max((int(number) for number in numbers if number.isdecimal()), default=0)
 
 
 def check_wanted(count: int, shards: int, base_port: int) -> None:
@@ -340,11 +340,11 @@ def check_agrees(nodes: list[LocalNode], wanted: Wanted) -> None:
         base_port = config.base_port - PORTS_PER_NODE * config.node_id
         rows.append(("--shards", wanted.shards, config.shards, file))
         rows.append(("--base-port", wanted.base_port, base_port, file))
-    for option, value, found, place in rows:
-        if found is not None and value not in (None, found):
+    for option, value, present, source in rows:
+        if present is not None and value not in (None, present):
             raise ConfigError(
-                f"{option} is {value}, but {found} according to {place}. Leave the option out, or"
-                " change the node files while the cluster is down"
+                f"{option} is {value}, but {present} according to {source}. Leave the option out,"
+                " or change the node files while the cluster is down"
             )
 
 

@@ -32,10 +32,14 @@ OPERATOR_NAME: Final = "operator.key"
 def node_keys(config: NodeConfig, operator: PublicKey | None = None) -> NodeKeys | None:
     """Load the keys that the node's file names, or return None if it names none. Raises
     `ConfigError` if a file is missing or invalid, or if other users can read the secret key."""
-    found = config.security
-    if found.key is None or found.peers is None or found.clients is None:
+    security = config.security
+    if security.key is None or security.peers is None or security.clients is None:
         return None
-    own, peers, clients = load_pair(found.key), KeyList(found.peers), KeyList(found.clients)
+    own, peers, clients = (
+        load_pair(security.key),
+        KeyList(security.peers),
+        KeyList(security.clients),
+    )
     return NodeKeys(own, peers=peers, clients=clients, operator=operator)
 
 
@@ -72,7 +76,7 @@ def operator_links(config: NodeConfig) -> LinkKeys | None:
 def listening_host(config: NodeConfig) -> str:
     """Return the numeric address to bind. Raises `ConfigError` if a name has none."""
     try:
-        found = socket.getaddrinfo(config.listens_at, None, type=socket.SOCK_STREAM)
+        addresses = socket.getaddrinfo(config.listens_at, None, type=socket.SOCK_STREAM)
     except OSError as error:
         raise ConfigError(
             f"`node.host` is {config.listens_at!r}, a name that leads to no address here: {error}."
@@ -80,5 +84,5 @@ def listening_host(config: NodeConfig) -> str:
             host=config.listens_at,
         ) from error
     # Clients connect to a name's IPv4 address if it has one, so the node listens there.
-    found.sort(key=lambda item: item[0] != socket.AF_INET)
-    return str(found[0][4][0])
+    addresses.sort(key=lambda item: item[0] != socket.AF_INET)
+    return str(addresses[0][4][0])

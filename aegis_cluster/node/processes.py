@@ -19,13 +19,13 @@ import psutil
 
 from aegis_cluster.basics import system
 from aegis_cluster.errors import Misuse, Unauthorized
+from aegis_cluster.node.polling import tries_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 CREATED_TOLERANCE_SECONDS: Final = 2.0
 """The tolerance for marks without ticks, because the clock may be adjusted."""
-_POLL_SECONDS: Final = 0.02
 _SEARCH_SECONDS: Final = 2.0
 _NAMELESS_SECONDS: Final = 1.0
 """The longest time until a new process has its command line, on a busy machine."""
@@ -77,10 +77,10 @@ def _began(process: psutil.Process, mark: ProcessMark) -> bool:
 
 def _command_line(process: psutil.Process) -> list[str]:
     """Return the command line, which a new process may get only after a moment."""
-    deadline = time.monotonic() + _NAMELESS_SECONDS
-    while not (found := process.cmdline()) and _runs(process) and time.monotonic() < deadline:
-        time.sleep(_POLL_SECONDS)
-    return found
+    for _ in tries_for(_NAMELESS_SECONDS):
+        if (words := process.cmdline()) or not _runs(process):
+            break
+    return words
 
 
 def user_of_file(path: str) -> tuple[int, str] | None:
@@ -160,12 +160,10 @@ def _permitted(pid: int) -> Iterator[None]:
 
 def wait_for_end(processes: list[psutil.Process], timeout_ms: int) -> list[psutil.Process]:
     """Wait until all processes have ended. Returns those that still run after the time limit."""
-    deadline = time.monotonic() + timeout_ms / 1000
-    left = [process for process in processes if _runs(process)]
-    while left and time.monotonic() < deadline:
-        time.sleep(_POLL_SECONDS)
-        left = [process for process in left if _runs(process)]
-    return left
+    for _ in tries_for(timeout_ms / 1000):
+        if not (processes := list(filter(_runs, processes))):
+            break
+    return processes
 
 
 def _runs(process: psutil.Process) -> bool:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 import uuid
 from dataclasses import dataclass
 from functools import partial
@@ -33,6 +32,7 @@ from aegis_cluster.node.gateways import (
 from aegis_cluster.node.identity import load_identity, lock_directory
 from aegis_cluster.node.log import NodeLog
 from aegis_cluster.node.node_security import listening_host, new_operator, operator_links
+from aegis_cluster.node.polling import tries_for
 from aegis_cluster.node.processes import mark_of
 from aegis_cluster.node.python_command import python_command
 from aegis_cluster.node.run_file import remove_run_file, write_run_file
@@ -84,8 +84,8 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
             say(f"WARNING {warning}")
         told = arguments_of(config, identity.cluster_id)
         gateways = [
-            GatewayProcess(one, told, tell=partial(log.write, one.name))
-            for one in gateways_of(config)
+            GatewayProcess(gateway, told, tell=partial(log.write, gateway.name))
+            for gateway in gateways_of(config)
         ]
         supervisor = Supervisor(
             shards=config.shards,
@@ -140,15 +140,14 @@ class _Announcer:
 def _require_ports(config: NodeConfig) -> None:
     """Raise `ConfigError` if another process listens at the node's address. It may be the original
     of this directory, which nothing here may talk to."""
-    port, deadline = int(config.endpoint.rpartition(":")[2]), time.monotonic() + BIND_S
-    while is_taken(listening_host(config), port):
-        if time.monotonic() > deadline:  # the shards of a killed node have ended by now
-            raise ConfigError(
-                f"Port {port}, which {config.name} needs, is taken; `ss -ltnp` shows by which"
-                " program. Stop that, or choose other ports in the node files.",
-                port=port,
-            )
-        time.sleep(BIND_S / 100)
+    port = int(config.endpoint.rpartition(":")[2])
+    # The shards of a killed node take a moment to end.
+    if all(is_taken(listening_host(config), port) for _ in tries_for(BIND_S)):
+        raise ConfigError(
+            f"Port {port}, which {config.name} needs, is taken; `ss -ltnp` shows by which"
+            " program. Stop that, or choose other ports in the node files.",
+            port=port,
+        )
 
 
 def shard_command(

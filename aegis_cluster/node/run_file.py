@@ -67,20 +67,20 @@ def read_run_file(directory: Path) -> RunFile | None:
 
 def running_mark(directory: Path) -> ProcessMark | None:
     """Return the mark of the process that runs this directory's node, or None if none does."""
-    found = _running(directory)
-    return None if found is None else found.mark
+    run = _running(directory)
+    return None if run is None else run.mark
 
 
 def _running(directory: Path) -> RunFile | None:
-    found = read_run_file(directory)
-    if found is None or not is_alive(found.mark):
+    run = read_run_file(directory)
+    if run is None or not is_alive(run.mark):
         return None
     with contextlib.suppress(AegisError, OSError):  # its file may have moved with the directory
-        theirs = load_node_config(Path(found.marker)).data
+        theirs = load_node_config(Path(run.marker)).data
         other = None if theirs.samefile(directory) else read_run_file(theirs)
-        if other is not None and other.pid == found.pid:
+        if other is not None and other.pid == run.pid:
             return None
-    return found
+    return run
 
 
 def remove_run_file(directory: Path) -> None:
@@ -92,9 +92,9 @@ def remove_run_file(directory: Path) -> None:
 def holder_of(directory: str, lock: str) -> str | None:
     """Describe the process that uses this directory; None if none is found. lock: the name of the
     file that it keeps open."""
-    found = _running(Path(directory))
-    if found is not None:
-        return f"process {found.mark.pid} (`aegis node run`, since {found.started})"
+    run = _running(Path(directory))
+    if run is not None:
+        return f"process {run.mark.pid} (`aegis node run`, since {run.started})"
     user = user_of_file(f"{directory}/{lock}")
     if user is None:
         return None

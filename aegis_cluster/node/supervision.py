@@ -20,6 +20,7 @@ from enum import Enum, auto
 from typing import Final, Protocol
 
 from aegis_cluster import limits
+from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import ShardId
 
@@ -33,6 +34,10 @@ EXIT_STORAGE: Final = 4
 
 EXIT_NO_ROOM: Final = 5
 EXIT_NO_DESCRIPTORS: Final = 6
+
+RESTARTS: Final = Backoff(
+    limits.RESTART_BACKOFF_MS_MIN / 1_000, limits.RESTART_BACKOFF_MS_MAX / 1_000, jitter=0
+)
 
 
 class Phase(Enum):
@@ -165,7 +170,7 @@ class Supervision:
         if self._is_hopeless(state):
             self.give_up(f"shard {shard} {exit_reason(code)}", now_ms)
             return
-        delay_ms = backoff_ms(state.failures)
+        delay_ms = round(RESTARTS.pause_s(state.failures) * 1_000)
         state.failures += 1
         state.due_ms = now_ms + delay_ms
         self.actions.report(
@@ -210,12 +215,6 @@ class Supervision:
             for shard in self._running():
                 self.actions.report(f"shard {shard} does not end by itself; it is killed")
                 self.actions.kill(shard)
-
-
-def backoff_ms(failures: int) -> int:
-    """Return the wait in ms before the next start, after this number of earlier failures."""
-    doublings = min(failures, 16)
-    return min(limits.RESTART_BACKOFF_MS_MIN << doublings, limits.RESTART_BACKOFF_MS_MAX)
 
 
 def exit_reason(code: int) -> str:

@@ -39,9 +39,9 @@ def _with_line(text: str, table: str, key: str, value: str) -> str:
     table is added at the end."""
     lines, line = text.rstrip("\n").split("\n"), f"{key} = {value}"
     headers = {
-        number: found[1]
-        for number, one in enumerate(lines)
-        if (found := re.match(r"\s*\[\s*([\w.]+)\s*]", one))
+        number: heading[1]
+        for number, text_line in enumerate(lines)
+        if (heading := re.match(r"\s*\[\s*([\w.]+)\s*]", text_line))
     }
     start = next((number for number, name in headers.items() if name == table), None)
     if start is None:

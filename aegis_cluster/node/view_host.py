@@ -167,7 +167,7 @@ class ViewHost:
 
     def _open_view(self) -> View:
         """Open the view. A missing or broken library fails here and affects only the view."""
-        from aegis_cluster.node.view.transport import Place
+        from aegis_cluster.node.view.transport import Setup
         from aegis_cluster.node.view.view import View
 
         peers = self._config.peers[:VOTERS_MAX]
@@ -177,8 +177,8 @@ class ViewHost:
         }
         listen = view_endpoint(listening_host(self._config), self._config.base_port)
         keys = node_keys(self._config)
-        place = Place(self._cluster_id, self._node, voters, listen=listen, keys=keys)
-        return View(place, log=self._log)
+        setup = Setup(self._cluster_id, self._node, voters, listen=listen, keys=keys)
+        return View(setup, log=self._log)
 
     def _wait(self) -> bool:
         """Wait until something arrives, or the view is due. Returns whether there is something from

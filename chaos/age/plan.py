@@ -135,7 +135,7 @@ def small_limits(plan: Plan) -> AbstractContextManager[None]:
             (limits, "CONNECTIONS_MAX", 12 + 2 * len(plan.residents)),
             (raft_log, "TAIL_ENTRIES_MIN", 8),
             (record_reader, "REMEMBERED_BYTES_MAX", 1_000),
-            (leaders, "LANES", 2),
+            (leaders, "LINKS_PER_SHARD", 2),
             (membership, "NAMES_KEPT", 2),
             (listeners, "PEERS_MAX", 3),
             (EventFold.__init__, "__kwdefaults__", streams),

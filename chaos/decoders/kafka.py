@@ -95,7 +95,7 @@ DECODERS: Final = {
         consumer_format.topics_in, (), [consumer_format.subscription_of(["a", "b"])]
     ),
     "Kafka's assignment": Decoder(
-        consumer_format.places_in, (), [consumer_format.assignment_of({"a": (0, 1)})]
+        consumer_format.partitions_in, (), [consumer_format.assignment_of({"a": (0, 1)})]
     ),
     "pattern of topics": Decoder(
         of_text(lambda text: Pattern(text).matches("orders-eu.a1")),

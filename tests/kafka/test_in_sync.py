@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aegis_cluster.kafka.in_sync import FRESH_S, WAIT_S, caught_up
+from aegis_cluster.kafka.in_sync import FRESH_S, STATUS_WAIT_S, caught_up
 from aegis_cluster.kafka.messages.cluster import MetadataRequest
 from aegis_cluster.testing import simulated
 from aegis_cluster.wire.descriptions import NodeInfo
@@ -97,11 +97,11 @@ def test_a_node_that_hangs_does_not_hold_up_metadata():
         hanging = await a_follower()
         await asyncio.sleep(2 * FRESH_S)
         world.nodes[hanging - 1].pause()
-        assert (await described(metadata("kept")))[1] < WAIT_S / 2
-        assert (await described(EVERYTHING))[1] < 2 * WAIT_S
+        assert (await described(metadata("kept")))[1] < STATUS_WAIT_S / 2
+        assert (await described(EVERYTHING))[1] < 2 * STATUS_WAIT_S
         await asyncio.sleep(3 * FRESH_S)
         one, took_s = await described(EVERYTHING)
-        assert (set(one.isr_nodes), took_s < 2 * WAIT_S) == ({1, 2, 3} - {hanging}, True)
+        assert (set(one.isr_nodes), took_s < 2 * STATUS_WAIT_S) == ({1, 2, 3} - {hanging}, True)
 
     with simulated(1) as world:
         world.start(serve(world.bootstrap), "gateway")

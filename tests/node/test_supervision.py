@@ -10,9 +10,9 @@ from aegis_cluster.ids import ShardId
 from aegis_cluster.node.supervision import (
     EXIT_CONFIG,
     EXIT_STORAGE,
+    RESTARTS,
     Phase,
     Supervision,
-    backoff_ms,
     exit_reason,
 )
 
@@ -56,7 +56,7 @@ def reports(core: Core) -> list[str]:
     [(0, 100), (1, 200), (2, 400), (5, 3_200), (6, 5_000), (7, 5_000), (10_000, 5_000)],
 )
 def test_the_back_off_doubles_up_to_its_limit(failures: int, expected: int) -> None:
-    assert backoff_ms(failures) == expected
+    assert round(RESTARTS.pause_s(failures) * 1_000) == expected
 
 
 def test_every_shard_is_started_once_at_first() -> None:

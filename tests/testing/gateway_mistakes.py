@@ -64,7 +64,7 @@ def readers_of_committed_records_get_open_ones(patch):
 
 
 def a_record_of_exactly_the_time_is_not_found(patch):
-    edit(patch, offsets.Search.at, "found.time_ms >= time_ms", "found.time_ms > time_ms")
+    edit(patch, offsets.Search.at, "record.time_ms >= time_ms", "record.time_ms > time_ms")
 
 
 def the_stable_end_is_the_high_watermark(patch):
@@ -110,7 +110,12 @@ def a_commit_is_not_stored(patch):
 
 
 def a_committed_offset_is_one_too_far(patch):
-    edit(patch, group_offsets._fetched, "found.offset, found", "found.offset + 1, found")
+    edit(
+        patch,
+        group_offsets._fetched,
+        "partition, position.offset",
+        "partition, position.offset + 1",
+    )
 
 
 def a_member_of_an_old_generation_counts(patch):
@@ -135,7 +140,7 @@ def a_partition_is_given_before_it_is_given_up(patch):
 
 def an_earlier_epoch_counts_for_partitions_that_were_given_up(patch):
     check = consumer.ConsumerGroup.check_commit
-    edit(patch, check, " and frozenset().union(*held).issuperset(places)", "")
+    edit(patch, check, " and frozenset().union(*held).issuperset(partitions)", "")
 
 
 # Transactions
@@ -154,11 +159,11 @@ def an_abort_commits(patch):
 
 
 def offsets_are_taken_for_a_group_that_never_joined_the_transaction(patch):
-    edit(patch, steps.open_turn, "all(part.place != place for part in state.parts)", "False")
+    edit(patch, steps.open_turn, "all(part.place != partition for part in state.parts)", "False")
 
 
 def a_group_never_joins_the_transaction(patch):
-    edit(patch, steps.add_offsets, "await _join(cluster, request, [place], deadline)", "pass")
+    edit(patch, steps.add_offsets, "await _join(cluster, request, [partition], deadline)", "pass")
 
 
 def offsets_are_committed_outside_their_transaction(patch):
@@ -166,7 +171,7 @@ def offsets_are_committed_outside_their_transaction(patch):
 
 
 def pending_offsets_are_not_waited_for(patch):
-    edit(patch, group_offsets._fetched, "found.is_pending and stable", "False")
+    edit(patch, group_offsets._fetched, "position.is_pending and stable", "False")
 
 
 def a_replaced_producer_takes_its_id_back(patch):

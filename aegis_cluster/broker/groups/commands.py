@@ -17,13 +17,13 @@ from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.groups import places_from, places_to
 from aegis_cluster.wire.messages.rosters import Change
 
-PLACES_SHARED: Final = 65_536
+PARTITIONS_SHARED: Final = 65_536
 
 if TYPE_CHECKING:
-    Places = frozenset[TopicPartition]
+    Partitions = frozenset[TopicPartition]
 else:
 
-    class Places(frozenset):
+    class Partitions(frozenset):
         """Partitions, which a log holds as their numbers by topic. Decoders know them by this
         type."""
 
@@ -49,11 +49,11 @@ class GroupMember(msgspec.Struct, frozen=True, array_like=True):
     topics: tuple[str, ...]
     session_timeout_ms: int
     client: str
-    assigned: Places = frozenset()
-    revoking: Places = frozenset()
+    assigned: Partitions = frozenset()
+    revoking: Partitions = frozenset()
 
     @property
-    def held(self) -> Places:
+    def held(self) -> Partitions:
         return self.assigned | self.revoking
 
 
@@ -67,7 +67,7 @@ class Position(NamedTuple):
 
     @property
     def place(self) -> TopicPartition:
-        return place_of(self.topic, self.partition)
+        return shared_partition(self.topic, self.partition)
 
 
 class Note(NamedTuple):
@@ -102,7 +102,7 @@ class SetTarget(Command, frozen=True, tag="set_target"):
 
     group: str
     epoch: int
-    target: dict[str, Places]
+    target: dict[str, Partitions]
     partitions: dict[str, int]
     first_seen: dict[str, int]
     logs: dict[str, LogId] = msgspec.field(default_factory=dict)
@@ -161,13 +161,13 @@ GroupChange = PutMember | DropMember | SetTarget | ChangeRoster | ForgetTopics
 GroupCommand = GroupChange | CommitOffsets | PendOffsets | DropGroup
 
 
-def _typed(_: type[Places], by_topic: Any) -> Places:
+def _typed(_: type[Partitions], by_topic: Any) -> Partitions:
     if not isinstance(by_topic, dict):
         raise TypeError("partitions are listed by topic")
-    return Places(places_from(by_topic))
+    return Partitions(places_from(by_topic))
 
 
-def _plain(value: Places | msgspec.Struct) -> Any:
+def _plain(value: Partitions | msgspec.Struct) -> Any:
     return astuple(value) if isinstance(value, msgspec.Struct) else places_to(value)
 
 
@@ -181,8 +181,8 @@ def member_to_fields(member: GroupMember) -> list[Any]:
     return [*fields, places_to(assigned), places_to(revoking)]
 
 
-@lru_cache(maxsize=PLACES_SHARED)
-def place_of(topic: str, partition: int) -> TopicPartition:
+@lru_cache(maxsize=PARTITIONS_SHARED)
+def shared_partition(topic: str, partition: int) -> TopicPartition:
     """Return the one object that stands for this partition in all groups.
 
     With a million offsets, this takes half the time and a third less memory.

@@ -136,15 +136,15 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         member names the logs, which may be too new for this node.
         Refused with `MemberFenced`, `GroupNotEmpty`, `ProducerFenced`. Raises `NotLeader`.
         """
-        positions = tuple(Position(*one) for one in request.positions)
+        positions = tuple(Position(*row) for row in request.positions)
         command = CommitOffsets(request.group, request.session, request.number, positions)
         self._commit(exchange, _within(request, command), partial(_check_commit, request))
 
     def commit_hosted(self, exchange: Exchange, request: CommitHosted) -> None:
         """Commit offsets for a gateway's client; see `commit`."""
         rows = request.positions
-        positions = tuple(Position(*one.place, one.log, RecordOffset(one.offset)) for one in rows)
-        notes = tuple(Note(one.leader_epoch, one.note) for one in rows)
+        positions = tuple(Position(*row.place, row.log, RecordOffset(row.offset)) for row in rows)
+        notes = tuple(Note(row.leader_epoch, row.note) for row in rows)
         session = request.host if request.member else ""
         command = CommitOffsets(request.group, session, request.number, positions, notes)
         check = partial(_check_hosted, request)
@@ -171,11 +171,11 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
     def delete(self, exchange: Exchange, request: messages.DeleteGroup) -> None:
         """Delete a group without members. Refused with `GroupNotEmpty`. Raises `GroupNotFound`."""
         group = request.group
-        found = self.fold.get(group)
+        state = self.fold.get(group)
         if group not in self.fold.table.groups and not self.fold.index_of(group):
             raise GroupNotFound(f"There is no group {group!r}.", group=group)
-        if found.size:
-            self.refuse(group, exchange, _not_empty(group, found.size))
+        if state.size:
+            self.refuse(group, exchange, _not_empty(group, state.size))
             return
         self.sessions.last.pop(group, None)
         self.answer_at(self.append(group, [DropGroup(group)]), exchange, [])
@@ -295,15 +295,15 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
 
     def _reply_state(self, group: str, name: str, session: Session) -> None:
         exchange, session.exchange = session.exchange, None
-        found = self.fold.get(group)
-        member = found.members.get(name)
+        state = self.fold.get(group)
+        member = state.members.get(name)
         if exchange is None:
             return
         if member is None:
             self.refuse(group, exchange, decisions.fenced(group, name))
             return
         assigned = places_to(member.assigned)
-        logs = {topic: found.logs[topic] for topic in assigned if topic in found.logs}
+        logs = {topic: state.logs[topic] for topic in assigned if topic in state.logs}
         self.answer(group, exchange, [member.epoch, member.version, assigned, logs])
 
 

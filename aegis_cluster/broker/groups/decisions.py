@@ -21,7 +21,7 @@ from aegis_cluster.limits import GROUP_MEMBERS_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from aegis_cluster.broker.groups.commands import Places
+    from aegis_cluster.broker.groups.commands import Partitions
     from aegis_cluster.broker.groups.table import Group
     from aegis_cluster.ids import LogId, TopicPartition
     from aegis_cluster.wire.messages.groups import Beat, CommitOffsets
@@ -58,7 +58,7 @@ class Seen(NamedTuple):
     """A member's report: which version of its state it has seen, and what it reads now."""
 
     version: int
-    owned: Places
+    owned: Partitions
 
 
 class Decision:
@@ -95,10 +95,10 @@ class Decision:
         step = replace(member, epoch=epoch, version=version, assigned=assigned, revoking=revoking)
         self.commands.append(PutMember(self.group.name, step))
         self.group.members[name] = step
-        for place in member.held - step.held:
-            del self._holders[place]
-        for place in step.held:
-            self._holders[place] = name
+        for partition in member.held - step.held:
+            del self._holders[partition]
+        for partition in step.held:
+            self._holders[partition] = name
 
 
 def beat(
@@ -169,7 +169,7 @@ def check_commit(group: Group, request: CommitOffsets) -> None:
             got=request.epoch,
             stale=True,
         )
-    lost = sorted({one.place for one in request.positions} - member.held)
+    lost = sorted({row.place for row in request.positions} - member.held)
     if lost:
         raise MemberFenced(
             f"Member {name} of group {group.name} is not assigned {lost[0]}, so it cannot commit an"
@@ -270,14 +270,14 @@ def _retarget(
 def _take_back(decision: Decision, topics: set[str]) -> None:
     """Make members give up the partitions of a topic that was deleted and created again."""
     for _, member in sorted(decision.group.members.items()):
-        old = frozenset(place for place in member.assigned if place.topic in topics)
+        old = frozenset(held for held in member.assigned if held.topic in topics)
         if old:
             assigned, revoking = member.assigned - old, member.revoking | old
             step = replace(member, version=member.version + 1, assigned=assigned, revoking=revoking)
             decision.add(PutMember(decision.group.name, step))
 
 
-def _present(group: Group) -> dict[str, Places]:
+def _present(group: Group) -> dict[str, Partitions]:
     """Return the current assignment: each member's target or, without one, what it holds."""
     return {name: group.target.get(name, member.assigned) for name, member in group.members.items()}
 
@@ -317,10 +317,10 @@ def _is_news(name: str, topic: Topic, topics: Topics) -> bool:
 def _matching(subscribed: Iterable[str], topics: Mapping[str, Topic]) -> frozenset[str]:
     """Return the topics that match these names and patterns."""
     names = _names_of(subscribed)
-    found = {name for name in names if name in topics}
+    matching = {name for name in names if name in topics}
     for pattern in sorted(set(subscribed) - names):
-        found |= {topic for topic in topics if fnmatchcase(topic, pattern)}
-    return frozenset(found)
+        matching |= {topic for topic in topics if fnmatchcase(topic, pattern)}
+    return frozenset(matching)
 
 
 def _names_of(subscribed: Iterable[str]) -> frozenset[str]:

@@ -68,7 +68,7 @@ def to_forget(
     """Return what a group no longer needs. logs: those in which it has offsets."""
     topics = {name for name, log in group.logs.items() if is_gone(log)}
     for member in group.members.values() if topics else ():
-        topics.difference_update(member.topics, (place.topic for place in member.held))
+        topics.difference_update(member.topics, (partition.topic for partition in member.held))
     if group.members:
         topics -= group.partitions.keys()  # their assignment has yet to change
     gone = sorted(filter(is_gone, logs))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
 
-from aegis_cluster.broker.groups.commands import NO_NOTE, Note, place_of
+from aegis_cluster.broker.groups.commands import NO_NOTE, Note, shared_partition
 from aegis_cluster.ids import LogId, RecordOffset, TopicPartition
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ class Positions:
     def logs(self) -> set[LogId]:
         """Return the logs that have an offset. Packed offsets stay packed."""
         if self._rows is not None:
-            return {one.log for one in self._rows.values()}
+            return {position.log for position in self._rows.values()}
         return set(msgpack.unpackb(self._packed)[2][_LOG_FIELD::FIELDS])
 
     def to_change(self) -> Rows:
@@ -114,12 +114,12 @@ def unpack(packed: bytes) -> Rows:
     topics, sessions, flat, *later = msgpack.unpackb(packed)
     fields: Any = zip(*[iter(flat)] * FIELDS, strict=True)
     rows = {
-        place_of(topics[topic], partition): committed(
+        shared_partition(topics[topic], partition): committed(
             (offset, log, time_ms, sessions[session], number, NO_NOTE)
         )
         for topic, partition, offset, log, time_ms, session, number in fields
     }
     for topic, partition, *note in later[0] if later else ():
-        place = place_of(topic, partition)
-        rows[place] = rows[place]._replace(note=Note(*note))
+        key = shared_partition(topic, partition)
+        rows[key] = rows[key]._replace(note=Note(*note))
     return rows

@@ -108,9 +108,9 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         self, coordinator: GroupCoordinator, request: messages.AskOffsets
     ) -> list[list[list[Any]]]:
         group, table = request.group, coordinator.fold.table
-        asked = None if request.places is None else [one.place for one in request.places]
+        asked = None if request.places is None else [row.place for row in request.places]
         is_unsettled = request.stable and table.pending
-        unsettled = table.pending_places(group) if is_unsettled else frozenset()
+        unsettled = table.pending_partitions(group) if is_unsettled else frozenset()
         if asked is not None:
             unsettled = unsettled.intersection(asked)
         if unsettled:
@@ -120,20 +120,24 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             )
         rows = self._positions(coordinator.fold, group, asked)
         if request.noted is True:
-            committed, pending = table.positions(group), table.pending_places(group)
+            committed, pending = table.positions(group), table.pending_partitions(group)
             for row in rows:
-                place = TopicPartition(*row[:2])
-                row += (*(committed[place].note if row[2] >= 0 else NO_NOTE), place in pending)
+                partition = TopicPartition(*row[:2])
+                row += (
+                    *(committed[partition].note if row[2] >= 0 else NO_NOTE),
+                    partition in pending,
+                )
         return [rows]
 
     def _positions(
         self, fold: GroupFold, group: str, asked: list[TopicPartition] | None
     ) -> list[list[Any]]:
         committed = fold.table.positions(group)
-        found = fold.table.groups.get(group)
-        places = sorted(committed) if asked is None else asked
+        state = fold.table.groups.get(group)
+        partitions = sorted(committed) if asked is None else asked
         rows: list[list[Any]] = [
-            [*place, *self._position_in(committed, found, place)] for place in places
+            [*partition, *self._position_in(committed, state, partition)]
+            for partition in partitions
         ]
         return rows if asked is not None else [row for row in rows if row[2] >= 0]
 
@@ -141,15 +145,15 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         self,
         committed: Mapping[TopicPartition, Committed],
         group: Group | None,
-        place: TopicPartition,
+        partition: TopicPartition,
     ) -> tuple[int, int]:
-        known = committed.get(place)
+        known = committed.get(partition)
         if group is None:
             return NO_POSITION, 0
-        is_old = known is not None and group.has_left(place, known.log)
+        is_old = known is not None and group.has_left(partition, known.log)
         if known is not None and not is_old and not self._is_gone(known.log):
             return known.offset, known.time_ms
-        return (FROM_BEGINNING if group.is_later(place) else NO_POSITION), 0
+        return (FROM_BEGINNING if group.is_later(partition) else NO_POSITION), 0
 
     def _is_gone(self, log: LogId) -> bool:
         """Whether the log's topic was deleted.
@@ -164,21 +168,26 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def _describe(
         self, coordinator: GroupCoordinator, request: messages.DescribeGroup
     ) -> messages.GroupState:
-        found = coordinator.fold.table.groups.get(request.group)
-        if found is None:
+        group = coordinator.fold.table.groups.get(request.group)
+        if group is None:
             raise GroupNotFound(f"There is no group {request.group!r}.", group=request.group)
-        members = tuple(self._member(coordinator, found, name) for name in sorted(found.members))
-        epoch, last = found.epoch, coordinator.sessions.last.get(request.group, ())
-        if found.roster.guests:
-            left_ms = max(0, coordinator.sessions.hosts.get(found.name, 0) - self._env.now_ms)
-            members = tuple(_guest(one, left_ms) for _, one in sorted(found.roster.guests.items()))
-            epoch = found.roster.heading.epoch
-        return messages.GroupState(epoch, found.is_settled, self._node, members, tuple(last))
+        members = tuple(self._member(coordinator, group, name) for name in sorted(group.members))
+        epoch, last = group.epoch, coordinator.sessions.last.get(request.group, ())
+        if group.roster.guests:
+            left_ms = max(0, coordinator.sessions.hosts.get(group.name, 0) - self._env.now_ms)
+            members = tuple(_guest(row, left_ms) for _, row in sorted(group.roster.guests.items()))
+            epoch = group.roster.heading.epoch
+        return messages.GroupState(epoch, group.is_settled, self._node, members, tuple(last))
 
     def _list(self, coordinator: GroupCoordinator, _: messages.ListGroups) -> list[Any]:
         rows = [
-            [name, one.size, one.is_settled, b"" if one.members else one.roster.heading.state]
-            for name, one in sorted(coordinator.fold.table.groups.items())
+            [
+                name,
+                group.size,
+                group.is_settled,
+                b"" if group.members else group.roster.heading.state,
+            ]
+            for name, group in sorted(coordinator.fold.table.groups.items())
         ]
         return [rows, self._node]
 
@@ -207,6 +216,6 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 def _guest(guest: rosters.Guest, left_ms: int) -> messages.MemberState:
     """Describe a member of a roster. Only its gateway knows when it was last heard."""
     about = guest.name, guest.client, guest.static, guest.epoch, guest.topics
-    places = guest.assigned, guest.revoking, guest.target
+    partitions = guest.assigned, guest.revoking, guest.target
     left_ms = min(left_ms, guest.timeout_ms)
-    return messages.MemberState(*about, *places, left_ms, True, guest.timeout_ms)
+    return messages.MemberState(*about, *partitions, left_ms, True, guest.timeout_ms)

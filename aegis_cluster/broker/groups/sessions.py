@@ -95,11 +95,11 @@ class Sessions:
         self._groups[group][name] = session
 
     def drop(self, group: str, name: str) -> Session | None:
-        found = self._groups.get(group)
-        if found is None:
+        sessions = self._groups.get(group)
+        if sessions is None:
             return None
-        session = found.pop(name, None)
-        if not found:
+        session = sessions.pop(name, None)
+        if not sessions:
             del self._groups[group]
         self.last.pop(group, None)
         if session is not None and session.unacknowledged:

@@ -24,8 +24,8 @@ from aegis_cluster.broker.groups.commands import (
     GroupCommand,
     GroupMember,
     Note,
+    Partitions,
     PendOffsets,
-    Places,
     Position,
     PutMember,
     SetTarget,
@@ -79,7 +79,7 @@ class Group:
     name: str
     epoch: int = 0
     members: dict[str, GroupMember] = field(default_factory=dict)
-    target: dict[str, Places] = field(default_factory=dict)
+    target: dict[str, Partitions] = field(default_factory=dict)
     partitions: dict[str, int] = field(default_factory=dict)
     first_seen: dict[str, int] = field(default_factory=dict)
     logs: dict[str, LogId] = field(default_factory=dict)
@@ -116,12 +116,12 @@ class Group:
 
     def holders(self) -> dict[TopicPartition, str]:
         """Return the holder of each partition, including partitions that are being given up."""
-        found: dict[TopicPartition, str] = {}
+        holders: dict[TopicPartition, str] = {}
         for name, member in self.members.items():
-            for place in member.held:
-                invariant(place not in found, "two members hold one partition", place=place)
-                found[place] = name
-        return found
+            for held in member.held:
+                invariant(held not in holders, "two members hold one partition", partition=held)
+                holders[held] = name
+        return holders
 
     def apply(self, command: GroupChange) -> None:
         match command:
@@ -145,13 +145,13 @@ class Group:
                     self.first_seen.pop(topic, None)
                     self.logs.pop(topic, None)
 
-    def is_later(self, place: TopicPartition) -> bool:
+    def is_later(self, partition: TopicPartition) -> bool:
         """Whether the partition was created after the group began to follow its topic."""
-        return place.partition >= self.first_seen.get(place.topic, place.partition + 1)
+        return partition.partition >= self.first_seen.get(partition.topic, partition.partition + 1)
 
-    def has_left(self, place: TopicPartition, log: LogId) -> bool:
+    def has_left(self, partition: TopicPartition, log: LogId) -> bool:
         """Whether this log belonged to an older topic of the same name."""
-        return log < self.logs.get(place.topic, log)
+        return log < self.logs.get(partition.topic, log)
 
 
 class GroupTable:
@@ -168,7 +168,7 @@ class GroupTable:
 
     def after(self, state: Group, commands: Sequence[GroupCommand], time_ms: int) -> Group:
         """Return the group after these commands, without offsets, which no decision needs."""
-        changes = [one for one in commands if not isinstance(one, CommitOffsets | PendOffsets)]
+        changes = [each for each in commands if not isinstance(each, CommitOffsets | PendOffsets)]
         if changes:
             state = state.copy()
         for command in changes:
@@ -188,7 +188,7 @@ class GroupTable:
             case DropGroup(name):
                 self.groups.pop(name, None)
                 self._positions.pop(name, None)
-                self._drop_pending(name, self.pending_places(name))
+                self._drop_pending(name, self.pending_partitions(name))
             case ForgetTopics():
                 self._forget(command)
             case PutMember() | DropMember() | SetTarget() | ChangeRoster():
@@ -205,64 +205,63 @@ class GroupTable:
         self.group(command.group)
         rows = self._positions_to_change(command.group)
         session, number = command.session, command.number
-        for one, note in _noted(command):
-            before = rows.get(one.place)
+        for row, note in _noted(command):
+            before = rows.get(row.place)
             if before is not None and _is_late(before, command):
                 continue
-            rows[one.place] = committed((one.offset, one.log, time_ms, session, number, note))
+            rows[row.place] = committed((row.offset, row.log, time_ms, session, number, note))
         if not session or command.notes:
-            self._drop_pending(command.group, {one.place for one in command.positions})
+            self._drop_pending(command.group, {moved.place for moved in command.positions})
 
     def positions(self, group: str) -> Mapping[TopicPartition, Committed]:
         """Return the committed offsets of a group by partition."""
-        found = self._positions.get(group)
-        return {} if found is None else found.rows
+        positions = self._positions.get(group)
+        return {} if positions is None else positions.rows
 
     def logs_of(self, group: str) -> set[LogId]:
         """Return the logs in which a group has committed offsets."""
-        found = self._positions.get(group)
-        return set() if found is None else found.logs()
+        positions = self._positions.get(group)
+        return set() if positions is None else positions.logs()
 
     def _forget(self, command: ForgetTopics) -> None:
         self.get(command.group).apply(command)
         if command.logs and command.group in self._positions:
             rows, gone = self._positions_to_change(command.group), set(command.logs)
-            for place in [place for place, one in rows.items() if one.log in gone]:
-                del rows[place]
+            for partition in [key for key, row in rows.items() if row.log in gone]:
+                del rows[partition]
 
     def _positions_to_change(self, group: str) -> dict[TopicPartition, Committed]:
-        found = self._positions.get(group)
-        if found is None:
-            found = self._positions[group] = Positions()
-        return found.to_change()
+        if group not in self._positions:
+            self._positions[group] = Positions()
+        return self._positions[group].to_change()
 
     def _pend(self, command: PendOffsets, time_ms: int) -> None:
         self.group(command.group)
-        found = self.pending.get(command.producer)
-        if found is None or found.epoch < command.epoch:
-            found = self.pending[command.producer] = Pending(command.epoch)
-        if found.epoch > command.epoch:
+        pending = self.pending.get(command.producer)
+        if pending is None or pending.epoch < command.epoch:
+            pending = self.pending[command.producer] = Pending(command.epoch)
+        if pending.epoch > command.epoch:
             return  # a client broke the protocol: this transaction has already ended here
-        for one, note in _noted(command):
-            before = found.positions.get((command.group, one.place))
+        for row, note in _noted(command):
+            before = pending.positions.get((command.group, row.place))
             if before is None or not _is_late(before, command):
-                found.positions[command.group, one.place] = Committed(
-                    one.offset, one.log, time_ms, command.session, command.number, note
+                pending.positions[command.group, row.place] = Committed(
+                    row.offset, row.log, time_ms, command.session, command.number, note
                 )
 
-    def _drop_pending(self, group: str, places: Iterable[TopicPartition]) -> None:
+    def _drop_pending(self, group: str, partitions: Iterable[TopicPartition]) -> None:
         """Drop a transaction's pending offsets after an administrator or a Kafka client has set
         others, as Kafka does."""
         for pending in self.pending.values():
-            for place in places:
-                pending.positions.pop((group, place), None)
+            for partition in partitions:
+                pending.positions.pop((group, partition), None)
 
-    def pending_places(self, group: str) -> frozenset[TopicPartition]:
+    def pending_partitions(self, group: str) -> frozenset[TopicPartition]:
         """Return the partitions where an open transaction may still change the group's offset."""
         return frozenset(
-            place
+            partition
             for pending in self.pending.values()
-            for name, place in pending.positions
+            for name, partition in pending.positions
             if name == group
         )
 
@@ -270,24 +269,24 @@ class GroupTable:
         self, producer: ProducerId, epoch: int, time_ms: int, *, committed: bool
     ) -> None:
         """Apply a transaction's marker. epoch: the epoch of the transaction."""
-        found = self.pending.get(producer)
-        if found is None or found.epoch > epoch:
+        pending = self.pending.get(producer)
+        if pending is None or pending.epoch > epoch:
             return
         del self.pending[producer]
-        if not committed or found.epoch < epoch:
+        if not committed or pending.epoch < epoch:
             return
-        for (group, place), position in found.positions.items():
-            self._positions_to_change(group)[place] = position._replace(time_ms=time_ms)
+        for (group, partition), position in pending.positions.items():
+            self._positions_to_change(group)[partition] = position._replace(time_ms=time_ms)
 
     # ---- snapshots
 
     def slices(self) -> Iterator[list[Any]]:
         """Yield the table as it is at the time of the call, in pieces for `add`."""
         groups = [group.copy() for _, group in sorted(self.groups.items())]
-        positions = [(name, found.capture()) for name, found in sorted(self._positions.items())]
+        positions = [(name, rows.capture()) for name, rows in sorted(self._positions.items())]
         pending = [
-            (producer, one.epoch, sorted(one.positions.items()))
-            for producer, one in sorted(self.pending.items())
+            (producer, offsets.epoch, sorted(offsets.positions.items()))
+            for producer, offsets in sorted(self.pending.items())
         ]
         return _slices(groups, positions, pending)
 
@@ -300,11 +299,11 @@ class GroupTable:
                 self.groups[group.name] = group
             return
         if kind == PENDING:
-            producer, epoch, found = values
+            producer, epoch, rows = values
             pending = self.pending.setdefault(ProducerId(producer), Pending(epoch))
-            for group, topic, partition, *fields in found:
-                place = TopicPartition(topic, partition)
-                pending.positions[group, place] = _pending_from_fields(fields)
+            for group, topic, partition, *fields in rows:
+                key = TopicPartition(topic, partition)
+                pending.positions[group, key] = _pending_from_fields(fields)
             return
         self._positions.update({name: Positions(packed) for name, packed in values[0]})
 
@@ -329,14 +328,16 @@ def _slices(
 ) -> Iterator[list[Any]]:
     for some in _cut(groups, SLICE_GROUPS, lambda group: group.roster.state_bytes):
         yield [GROUPS, list(map(_group_to_fields, some))]
-    yield from _packed_slices(positions)
-    for producer, epoch, found in pending:
-        for part in _cut(found, SLICE_POSITIONS, lambda row: len(row[0][0])):
-            values = [[group, *place, *_pending_to_fields(one)] for (group, place), one in part]
+    packed: Iterator[list[Any]] = ([name, pack_now()] for name, pack_now in positions)
+    for offsets in _cut(packed, len(positions), lambda row: len(row[1])):
+        yield [POSITIONS, offsets]
+    for producer, epoch, rows in pending:
+        for part in _cut(rows, SLICE_POSITIONS, lambda row: len(row[0][0])):
+            values = [[group, *key, *_pending_to_fields(row)] for (group, key), row in part]
             yield [PENDING, producer, epoch, values]
 
 
-def _cut(rows: list[T], count: int, size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def _cut(rows: Iterable[T], count: int, size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Yield so many rows at a time, or fewer if they are large."""
     part: list[T] = []
     size = 0
@@ -348,20 +349,6 @@ def _cut(rows: list[T], count: int, size_of: Callable[[T], int]) -> Iterator[lis
             part, size = [], 0
     if part:
         yield part
-
-
-def _packed_slices(positions: list[tuple[str, Callable[[], bytes]]]) -> Iterator[list[Any]]:
-    rows: list[list[Any]] = []
-    size = 0
-    for name, packed_now in positions:
-        packed = packed_now()
-        rows.append([name, packed])
-        size += len(packed)
-        if size >= SLICE_BYTES:
-            yield [POSITIONS, rows]
-            rows, size = [], 0
-    if rows:
-        yield [POSITIONS, rows]
 
 
 def _noted(command: CommitOffsets | PendOffsets) -> Iterator[tuple[Position, Note]]:
@@ -399,11 +386,11 @@ def _group_to_fields(group: Group) -> list[Any]:
 
 def _group_from_fields(fields: list[Any]) -> Group:
     name, epoch, members, target, partitions, first_seen, *later = fields
-    found = map(member_from_fields, members)
+    stored = map(member_from_fields, members)
     return Group(
         name,
         epoch,
-        {member.name: member for member in found},
+        {member.name: member for member in stored},
         {member: places_from(held) for member, held in target.items()},
         dict(partitions),
         dict(first_seen),

@@ -137,9 +137,9 @@ class ClassicGroup(Group[ClassicMember]):
             return self._synced(member)
         self._wait(member.name, ticket)
         if member.name == self._leader:
-            given = {one.member_id: one.assignment for one in request.assignments}
-            for name, one in self.members.items():
-                self.members[name] = replace(one, assignment=given.get(name, b""))
+            given = {row.member_id: row.assignment for row in request.assignments}
+            for name, other in self.members.items():
+                self.members[name] = replace(other, assignment=given.get(name, b""))
             self._phase = STABLE
             for name in list(self._waiting):
                 self._answer(name, self._synced(self.members[name]), now_ms)
@@ -162,7 +162,7 @@ class ClassicGroup(Group[ClassicMember]):
         return ErrorCode.NONE
 
     def check_commit(
-        self, sender: Sender, places: Iterable[TopicPartition], now_ms: int, *, within: bool
+        self, sender: Sender, partitions: Iterable[TopicPartition], now_ms: int, *, within: bool
     ) -> int:
         member = self._current(*sender)
         if self._phase == COMPLETING and not within:
@@ -205,7 +205,7 @@ class ClassicGroup(Group[ClassicMember]):
         guest = Guest(*about, is_static, state=state)
         if member.protocol_type == CONSUMER:
             guest.topics = consumer_format.topics_in(next(iter(member.protocols.values())))
-            guest.assigned = guest.target = consumer_format.places_in(member.assignment)
+            guest.assigned = guest.target = consumer_format.partitions_in(member.assignment)
         return guest
 
     # ---- members
@@ -218,8 +218,8 @@ class ClassicGroup(Group[ClassicMember]):
 
     def check_protocols(self, member: ClassicMember, known: ClassicMember | None) -> None:
         """Raise `Refusal` unless it has a protocol in common with all others."""
-        others = [one for one in self.members.values() if one is not known]
-        fits = all(one.protocol_type == member.protocol_type for one in others)
+        others = [other for other in self.members.values() if other is not known]
+        fits = all(other.protocol_type == member.protocol_type for other in others)
         if not (member.protocol_type and fits and _shared([member, *others])):
             raise Refusal(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
 
@@ -277,8 +277,10 @@ class ClassicGroup(Group[ClassicMember]):
         if self._phase != PREPARING or now_ms < (self._gathers_until_ms or now_ms):
             return
         self._gathers_until_ms = None
-        absent = [one for name, one in self.members.items() if name not in self._waiting]
-        if absent and (now_ms < self._phase_ends_ms or any(one.instance is None for one in absent)):
+        absent = [member for name, member in self.members.items() if name not in self._waiting]
+        if absent and (
+            now_ms < self._phase_ends_ms or any(gone.instance is None for gone in absent)
+        ):
             return
         if not self._waiting:
             self._begin(PREPARING, now_ms)  # only static members are left, and none can lead
@@ -297,7 +299,9 @@ class ClassicGroup(Group[ClassicMember]):
         """Return the protocol that most members prefer, among those that all of them speak."""
         members = list(self.members.values())
         shared = _shared(members)
-        votes = Counter(next(name for name in one.protocols if name in shared) for one in members)
+        votes = Counter(
+            next(name for name in voter.protocols if name in shared) for voter in members
+        )
         return max(sorted(votes), key=votes.__getitem__)
 
     # ---- answers
@@ -320,8 +324,8 @@ class ClassicGroup(Group[ClassicMember]):
             leader=self._leader,
             member_id=member.name,
             members=[
-                JoinGroupResponseMember(one.name, one.instance, one.protocols[self._protocol])
-                for one in told
+                JoinGroupResponseMember(other.name, other.instance, other.protocols[self._protocol])
+                for other in told
             ],
         )
 
@@ -335,4 +339,4 @@ class ClassicGroup(Group[ClassicMember]):
 
 def _shared(members: list[ClassicMember]) -> set[str]:
     """Return the protocols that all of these members speak."""
-    return set(members[0].protocols).intersection(*(one.protocols for one in members))
+    return set(members[0].protocols).intersection(*(member.protocols for member in members))

@@ -180,7 +180,7 @@ class ConsumerGroup(Group[ConsumerMember]):
         )
 
     def check_commit(
-        self, sender: Sender, places: Iterable[TopicPartition], now_ms: int, *, within: bool
+        self, sender: Sender, partitions: Iterable[TopicPartition], now_ms: int, *, within: bool
     ) -> int:
         """An earlier epoch counts for partitions that the member has held ever since (KIP-1251): a
         transaction's producer does not hear of the heartbeats that raise it."""
@@ -188,7 +188,7 @@ class ConsumerGroup(Group[ConsumerMember]):
         held = (places_from(kept) for since, kept in member.kept.items() if since <= sender.epoch)
         is_earlier = JOINS < sender.epoch < member.epoch
         if JOINS < sender.epoch == member.epoch or (
-            is_earlier and frozenset().union(*held).issuperset(places)
+            is_earlier and frozenset().union(*held).issuperset(partitions)
         ):
             return member.epoch
         raise Refusal(ErrorCode.ILLEGAL_GENERATION if within else ErrorCode.STALE_MEMBER_EPOCH)
@@ -339,13 +339,17 @@ class ConsumerGroup(Group[ConsumerMember]):
         members = self.members.values()
         kinds = {(member.topics, member.regex) for member in members}
         followed = {kind: _followed(*kind, topics) for kind in kinds}
-        counts = {key: count for found in followed.values() for key, count in found.items()}
+        counts = {key: count for sizes in followed.values() for key, count in sizes.items()}
         ordered = sorted(members, key=lambda member: member.instance or member.name)
-        wanted = {one.name: frozenset(followed[one.topics, one.regex]) for one in ordered}
+        wanted = {
+            member.name: frozenset(followed[member.topics, member.regex]) for member in ordered
+        }
         if self._assignor() == RANGE:
             targets = _ranges(wanted, counts)
         else:
-            targets = assign(wanted, counts, {one.name: places_from(one.target) for one in members})
+            targets = assign(
+                wanted, counts, {member.name: places_from(member.target) for member in members}
+            )
         moved = [
             replace(member, target=target)
             for member in members
@@ -360,10 +364,10 @@ class ConsumerGroup(Group[ConsumerMember]):
 
 def _followed(names: Iterable[str], regex: str, topics: Topics) -> dict[str, int]:
     """Return the number of partitions of each topic of a subscription, by `topic_key`."""
-    found = [name for name in names if name in topics]
+    followed = [name for name in names if name in topics]
     if regex:
-        found += filter(pattern(regex).matches, topics)
-    return {topic_key(name, topics[name][0]): topics[name][1] for name in found}
+        followed += filter(pattern(regex).matches, topics)
+    return {topic_key(name, topics[name][0]): topics[name][1] for name in followed}
 
 
 def _ranges(
@@ -376,7 +380,7 @@ def _ranges(
         names = [name for name, keys in wanted.items() if key in keys]
         for number in range(count):
             targets[names[number * len(names) // count]].add(TopicPartition(key, number))
-    return {name: frozenset(places) for name, places in targets.items()}
+    return {name: frozenset(partitions) for name, partitions in targets.items()}
 
 
 def _kept(before: ConsumerMember, after: ConsumerMember) -> dict[int, Places]:
@@ -384,8 +388,8 @@ def _kept(before: ConsumerMember, after: ConsumerMember) -> dict[int, Places]:
     if before.epoch == JOINS:  # it has given up everything, or is another process
         return {}
     left, kept = places_from(before.assigned) & places_from(after.assigned), {}
-    for since, places in (*before.kept.items(), (before.epoch, before.assigned)):
-        if staying := left & places_from(places):
+    for since, partitions in (*before.kept.items(), (before.epoch, before.assigned)):
+        if staying := left & places_from(partitions):
             kept[since] = places_to(staying)
             left -= staying
     return kept
@@ -418,19 +422,21 @@ def _owned_in(request: ConsumerGroupHeartbeatRequest) -> Owned | None:
     return frozenset((row.topic_id, number) for row in rows for number in row.partitions)
 
 
-def _as_owned(places: Places) -> Owned:
-    rows = _assignment(places).topic_partitions
+def _as_owned(partitions: Places) -> Owned:
+    rows = _assignment(partitions).topic_partitions
     return frozenset((row.topic_id, number) for row in rows for number in row.partitions)
 
 
-def _may_own(places: Places, owned: Owned | None) -> bool:
+def _may_own(partitions: Places, owned: Owned | None) -> bool:
     """Whether a member may still read one of these partitions. owned: None: it has not said."""
-    return bool(places) and (owned is None or not owned.isdisjoint(_as_owned(places)))
+    return bool(partitions) and (owned is None or not owned.isdisjoint(_as_owned(partitions)))
 
 
-def _assignment(places: Places) -> HeartbeatAssignment:
-    return HeartbeatAssignment([HeartbeatPartitions(id_in(key), at) for key, at in places.items()])
+def _assignment(partitions: Places) -> HeartbeatAssignment:
+    return HeartbeatAssignment(
+        [HeartbeatPartitions(id_in(key), at) for key, at in partitions.items()]
+    )
 
 
-def _by_name(places: Places) -> Places:
-    return {name_in(key): numbers for key, numbers in places.items()}
+def _by_name(partitions: Places) -> Places:
+    return {name_in(key): numbers for key, numbers in partitions.items()}

@@ -34,7 +34,7 @@ def topics_in(subscription: bytes) -> tuple[str, ...]:
     return tuple(sorted(_names(_read(ConsumerProtocolSubscription, subscription).topics)))
 
 
-def places_in(assignment: bytes) -> Places:
+def partitions_in(assignment: bytes) -> Places:
     rows = _read(ConsumerProtocolAssignment, assignment).assigned_partitions
     names = _names(row.topic for row in rows)
     return places_to(
@@ -51,8 +51,8 @@ def subscription_of(topics: Sequence[str]) -> bytes:
     return _VERSION_0 + codec.encode(ConsumerProtocolSubscription(topics), 0)
 
 
-def assignment_of(places: Places) -> bytes:
-    rows = [ProtocolPartitions(topic, numbers) for topic, numbers in places.items()]
+def assignment_of(partitions: Places) -> bytes:
+    rows = [ProtocolPartitions(topic, numbers) for topic, numbers in partitions.items()]
     return _VERSION_0 + codec.encode(ConsumerProtocolAssignment(rows), 0)
 
 

@@ -50,7 +50,7 @@ G = TypeVar("G", bound=Group[Any])
 
 _log = logging.getLogger(__name__)
 
-ASK_S: Final = 4.0
+COORDINATOR_S: Final = 4.0
 """The longest wait for the coordinator. An election takes less, and clients wait longer."""
 RENEW_SHARE: Final = 3
 """The coordinator hears from a host at least so often within a session timeout."""
@@ -97,17 +97,17 @@ class Hosts:
             self._gateway.tasks.start(self._run(host))
         answer: asyncio.Future[T | Refusal] = asyncio.get_running_loop().create_future()
         host.take(_Request(step, answer, is_fenced_later))
-        found = await answer
-        if isinstance(found, Refusal):
-            raise found
-        return found
+        outcome = await answer
+        if isinstance(outcome, Refusal):
+            raise outcome
+        return outcome
 
     async def check_release(self, name: str) -> None:
         """Raise `Refusal` while a node may run a release that cannot read what a group stores."""
         cluster, is_long = self._gateway.cluster, len(name) > GROUP_NAME_CHARS_MAX
         needed = versions.LONG_NAMES if is_long else versions.KAFKA_GROUPS
         try:
-            if await can_store(cluster, needed, cluster.now() + ASK_S):
+            if await can_store(cluster, needed, cluster.now() + COORDINATOR_S):
                 return
         except AegisError as error:
             raise Refusal(ErrorCode.NOT_COORDINATOR, str(error)) from error
@@ -218,8 +218,8 @@ class Host:
 
     async def _load(self) -> None:
         cluster = self._gateway.cluster
-        roster = await ask_coordinator(cluster, AskRoster(self.name), cluster.now() + ASK_S)
-        await self._check_place(roster.coordinator)
+        roster = await ask_coordinator(cluster, AskRoster(self.name), cluster.now() + COORDINATOR_S)
+        await self._check_is_ours(roster.coordinator)
         kind = (
             ConsumerGroup if Summary.read(roster.heading.state).kind == CONSUMER else ClassicGroup
         )
@@ -258,12 +258,12 @@ class Host:
         size = dropped + sum(size for _, size in stored.values())
         can_pack = versions.may_write(versions.LARGE_GROUPS, cluster.metadata.release)
         if size > KAFKA_GROUP_PLAIN_BYTES_MAX and not can_pack:
-            if not await can_store(cluster, versions.LARGE_GROUPS, cluster.now() + ASK_S):
+            if not await can_store(cluster, versions.LARGE_GROUPS, cluster.now() + COORDINATOR_S):
                 raise _too_large(KAFKA_GROUP_PLAIN_BYTES_MAX, " before `aegis cluster finalize`")
             can_pack = True
         if change.put and size > KAFKA_GROUP_BYTES_MAX:
             raise _too_large(KAFKA_GROUP_BYTES_MAX)
-        if not can_pack or dropped + sum(stored[one.name][1] for one in change.put) < PACKS_FROM:
+        if not can_pack or dropped + sum(stored[row.name][1] for row in change.put) < PACKS_FROM:
             return []
         packed = change.packed()
         if len(packed) > KAFKA_GROUP_PACKED_BYTES_MAX:
@@ -283,12 +283,12 @@ class Host:
         request = KeepRoster(self.name, self.token, self._last_host, self._revision, change)
         if parts:
             request.change, request.is_packed = None, True
-        kept = await ask_coordinator(cluster, request, cluster.now() + ASK_S, parts=parts)
+        kept = await ask_coordinator(cluster, request, cluster.now() + COORDINATOR_S, parts=parts)
         if change is not None:
             self._last_host, self._revision = self.token, self._revision + 1
-        await self._check_place(kept.coordinator)
+        await self._check_is_ours(kept.coordinator)
 
-    async def _check_place(self, coordinator: int) -> None:
+    async def _check_is_ours(self, coordinator: int) -> None:
         """Raise `Refusal` unless clients are sent here for the groups of this node."""
         gateway = self._gateway
         if coordinator != gateway.node:

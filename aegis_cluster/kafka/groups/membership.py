@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import uuid
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.classic import ClassicGroup, ClassicMember
 from aegis_cluster.kafka.groups.consumer import JOINS, ConsumerGroup, check_heartbeat
-from aegis_cluster.kafka.groups.host import ASK_S, Host, Hosts
+from aegis_cluster.kafka.groups.host import COORDINATOR_S, Host, Hosts
 from aegis_cluster.kafka.groups.protocol import Client, check_name
 from aegis_cluster.kafka.groups.topics import Topics
 from aegis_cluster.kafka.messages.groups import (
@@ -35,10 +35,9 @@ from aegis_cluster.limits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable
 
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
 
 NAMES_KEPT: Final = 10_000
 CLIENT_CHARS_MAX: Final = 200
@@ -75,13 +74,13 @@ async def join_group(
         return JoinGroupResponse(error_code=code, protocol_name=protocol, member_id=name)
 
     def join(host: Host, ticket: object) -> JoinGroupResponse | None:
-        found = host.speaking(ClassicGroup, ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
+        classic = host.speaking(ClassicGroup, ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         member = _member_of(caller, request)
         if not request.member_id and member.instance is None and caller.version >= 4:
-            found.check_protocols(member, None)
+            classic.check_protocols(member, None)
             names.give(group, member.name)
             return refused(ErrorCode.MEMBER_ID_REQUIRED, member.name)
-        return found.join(
+        return classic.join(
             ticket,
             member,
             host.now_ms,
@@ -104,7 +103,7 @@ async def sync_group(gateway: Gateway, _: Caller, request: SyncGroupRequest) -> 
 
     try:
         check_name(request.group_id)
-        _check_size(one.assignment for one in request.assignments)
+        _check_size(row.assignment for row in request.assignments)
         return await gateway.state(Hosts).ask(request.group_id, sync)
     except Refusal as refusal:
         return SyncGroupResponse(error_code=refusal.code)
@@ -130,7 +129,7 @@ async def leave_group(
     leaving = request.members if has_list else [MemberIdentity(request.member_id)]
 
     def leave(host: Host, _: object) -> list[MemberResponse]:
-        group, names = _classic(host), [(one.member_id, one.group_instance_id) for one in leaving]
+        group, names = _classic(host), [(row.member_id, row.group_instance_id) for row in leaving]
         return [MemberResponse(*name, group.leave(*name, host.now_ms)) for name in names]
 
     try:
@@ -154,10 +153,10 @@ def _check_join(request: JoinGroupRequest) -> None:
     if not (request.protocol_type and request.protocols):
         raise Refusal(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
     names = [request.group_instance_id or "", request.protocol_type]
-    names += (one.name for one in request.protocols)
+    names += (protocol.name for protocol in request.protocols)
     if not all(map(fits, names)):
         raise Refusal(ErrorCode.INVALID_REQUEST)
-    _check_size(one.metadata for one in request.protocols)
+    _check_size(protocol.metadata for protocol in request.protocols)
 
 
 def _check_size(data: Iterable[bytes]) -> None:
@@ -175,7 +174,7 @@ def _member_of(caller: Caller, request: JoinGroupRequest) -> ClassicMember:
         request.session_timeout_ms,
         max(rebalance_ms, SESSION_TIMEOUT_MS_MIN),
         request.protocol_type,
-        {one.name: bytes(one.metadata) for one in request.protocols},
+        {protocol.name: bytes(protocol.metadata) for protocol in request.protocols},
     )
 
 
@@ -201,14 +200,14 @@ async def consumer_group_heartbeat(
     try:
         check_heartbeat(request)
         check_name(request.group_id)
-        await topics.renew(gateway.cluster.now() + ASK_S, now=joins)
+        await topics.renew(gateway.cluster.now() + COORDINATOR_S, now=joins)
         return await gateway.state(Hosts).ask(request.group_id, beat)
     except (Refusal, AegisError) as error:
         code = error.code if isinstance(error, Refusal) else ErrorCode.NOT_COORDINATOR
         return ConsumerGroupHeartbeatResponse(error_code=code, error_message=str(error) or None)
 
 
-HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {
+HANDLERS: Final[Handlers] = {
     JoinGroupRequest: join_group,
     SyncGroupRequest: sync_group,
     HeartbeatRequest: heartbeat,

@@ -8,7 +8,7 @@ on a decision that no longer holds.
 from __future__ import annotations
 
 from itertools import starmap
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -17,7 +17,7 @@ from aegis_cluster.errors import AegisError, GroupNotEmpty, MemberFenced, Outcom
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup, topic_key
-from aegis_cluster.kafka.groups.host import ASK_S, Host, Hosts
+from aegis_cluster.kafka.groups.host import COORDINATOR_S, Host, Hosts
 from aegis_cluster.kafka.groups.protocol import CONSUMER, Sender, Summary, check_name
 from aegis_cluster.kafka.groups.topics import Topics
 from aegis_cluster.kafka.messages.groups import (
@@ -53,8 +53,7 @@ from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.messages.groups import OffsetCommitRequestTopic
     from aegis_cluster.kafka.messages.transactions import TxnOffsetCommitRequestTopic
 
@@ -64,7 +63,7 @@ if TYPE_CHECKING:
 
 ROW_BYTES: Final = 64
 """The most bytes of a position in a request, besides its texts."""
-PLACES_AT_ONCE: Final = 500
+OFFSETS_AT_ONCE: Final = 500
 """The coordinator's reply has room for so many offsets with the longest notes."""
 TRIES_MAX: Final = 3
 _DELETED: Final = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
@@ -131,13 +130,13 @@ def _offsets_in(
     topics: Sequence[OffsetCommitRequestTopic | TxnOffsetCommitRequestTopic],
 ) -> dict[TopicPartition, Offset]:
     return {
-        TopicPartition(topic.name, one.partition_index): Offset(
-            max(one.committed_offset, NO_POSITION),
-            one.committed_leader_epoch,
-            one.committed_metadata or "",
+        TopicPartition(topic.name, row.partition_index): Offset(
+            max(row.committed_offset, NO_POSITION),
+            row.committed_leader_epoch,
+            row.committed_metadata or "",
         )
         for topic in topics
-        for one in topic.partitions
+        for row in topic.partitions
     }
 
 
@@ -163,7 +162,7 @@ async def _commit_as(
         for _ in range(TRIES_MAX):
             commit, outdated = await _admit(gateway, group, sender, offsets, within)
             codes |= {at: _DELETED for at in offsets if at.topic in outdated}
-            offsets = {at: one for at, one in offsets.items() if at.topic not in outdated}
+            offsets = {at: offset for at, offset in offsets.items() if at.topic not in outdated}
             codes |= await _commit(gateway, commit, offsets)
             offsets = {at: offsets[at] for at in offsets if codes[at] == _OVERTAKEN}
             if not offsets:
@@ -173,19 +172,19 @@ async def _commit_as(
         return codes | dict.fromkeys(offsets, refusal.code) | _unknown(gateway, offsets, refusal)
 
 
-def _unknown(gateway: Gateway, places: Iterable[TopicPartition], refusal: Refusal) -> Codes:
+def _unknown(gateway: Gateway, partitions: Iterable[TopicPartition], refusal: Refusal) -> Codes:
     """Kafka looks at the partitions before it looks at the member."""
     if refusal.code not in _OF_MEMBERS:
         return {}
     topics = gateway.state(Topics)
-    codes = {place: _check_offset(topics, place, Offset()) for place in places}
-    return {place: code for place, code in codes.items() if code}
+    codes = {partition: _check_offset(topics, partition, Offset()) for partition in partitions}
+    return {partition: code for partition, code in codes.items() if code}
 
 
 async def _renew_topics(gateway: Gateway) -> None:
     """An offset for the log of a topic that was just deleted and created again would be lost."""
     try:
-        await gateway.state(Topics).renew(gateway.cluster.now() + ASK_S, now=True)
+        await gateway.state(Topics).renew(gateway.cluster.now() + COORDINATOR_S, now=True)
     except AegisError as error:
         raise Refusal(coordinator_code_of(error)) from error
 
@@ -194,7 +193,7 @@ async def _admit(
     gateway: Gateway,
     group: str,
     sender: Sender,
-    places: Iterable[TopicPartition],
+    partitions: Iterable[TopicPartition],
     within: Within | None,
 ) -> tuple[CommitHosted, set[str]]:
     """Return a commit of this sender, without offsets. Raises `Refusal`.
@@ -205,7 +204,7 @@ async def _admit(
     known, hosts = gateway.state(Topics).known, gateway.state(Hosts)
     keys = (
         TopicPartition(topic_key(name, known[name][0]), number)
-        for name, number in places
+        for name, number in partitions
         if name in known and 0 <= number < known[name][1]
     )
     commit = CommitHosted(group, "", "", 0, 0, (), *within or ())
@@ -230,15 +229,15 @@ async def _commit(
 ) -> Codes:
     """Store offsets in the topics as they were last renewed, and return the code of each."""
     cluster, topics = gateway.cluster, gateway.state(Topics)
-    deadline = cluster.now() + ASK_S
-    codes = {place: _check_offset(topics, place, one) for place, one in offsets.items()}
+    deadline = cluster.now() + COORDINATOR_S
+    codes = {key: _check_offset(topics, key, offset) for key, offset in offsets.items()}
     rows = [
-        NotedPosition(*place, log, **one._asdict())
-        for place, one in offsets.items()
-        if not codes[place]
-        and (log := topics.log_of(place)) is not None
+        NotedPosition(*key, log, **offset._asdict())
+        for key, offset in offsets.items()
+        if not codes[key]
+        and (log := topics.log_of(key)) is not None
         # A reader of the empty topic commits its beginning, which need not be stored.
-        and place.topic != OFFSETS_TOPIC
+        and key.topic != OFFSETS_TOPIC
     ]
     stored: set[TopicPartition] = set()
     try:
@@ -247,12 +246,12 @@ async def _commit(
             stored.update(row.place for row in part)
     except AegisError as error:
         failed = _commit_code(error)
-        return {place: code if place in stored else code or failed for place, code in codes.items()}
+        return {key: code if key in stored else code or failed for key, code in codes.items()}
     return codes
 
 
-def _check_offset(topics: Topics, place: TopicPartition, offset: Offset) -> ErrorCode:
-    if topics.log_of(place) is None and not is_offsets_partition(*place):
+def _check_offset(topics: Topics, partition: TopicPartition, offset: Offset) -> ErrorCode:
+    if topics.log_of(partition) is None and not is_offsets_partition(*partition):
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     if len(offset.note.encode()) > KAFKA_OFFSET_NOTE_BYTES_MAX:
         return ErrorCode.OFFSET_METADATA_TOO_LARGE
@@ -289,13 +288,13 @@ def _commit_code(error: AegisError) -> ErrorCode:
 async def offset_delete(
     gateway: Gateway, _: Caller, request: OffsetDeleteRequest
 ) -> OffsetDeleteResponse:
-    places = [
-        TopicPartition(topic.name, one.partition_index)
+    partitions = [
+        TopicPartition(topic.name, row.partition_index)
         for topic in request.topics
-        for one in topic.partitions
+        for row in topic.partitions
     ]
     try:
-        codes = await _delete(gateway, request.group_id, places)
+        codes = await _delete(gateway, request.group_id, partitions)
     except Refusal as refusal:
         return OffsetDeleteResponse(refusal.code)
     except AegisError as error:
@@ -308,26 +307,26 @@ async def offset_delete(
     )
 
 
-async def _delete(gateway: Gateway, group: str, places: list[TopicPartition]) -> Codes:
+async def _delete(gateway: Gateway, group: str, partitions: list[TopicPartition]) -> Codes:
     """Delete offsets, except in topics that a member reads."""
     check_name(group)
     await gateway.state(Hosts).check_release(group)
     cluster = gateway.cluster
-    roster = await ask_coordinator(cluster, AskRoster(group), cluster.now() + ASK_S)
+    roster = await ask_coordinator(cluster, AskRoster(group), cluster.now() + COORDINATOR_S)
     if not roster.exists:
         raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND)
     are_consumers = Summary.read(roster.heading.state).protocol_type == CONSUMER
     if roster.natives or (roster.guests and not are_consumers):
         raise Refusal(ErrorCode.NON_EMPTY_GROUP)
-    read = {name for one in roster.guests for name in (*one.topics, *one.assigned, *one.target)}
+    read = {name for row in roster.guests for name in (*row.topics, *row.assigned, *row.target)}
     sender = CommitHosted(group, roster.host if roster.guests else "", "", 0, 0, ())
     await _renew_topics(gateway)
     log_of = gateway.state(Topics).log_of
-    unread = {at: Offset() for at in places if at.topic not in read or log_of(at) is None}
+    unread = {at: Offset() for at in partitions if at.topic not in read or log_of(at) is None}
     codes = await _commit(gateway, sender, unread)
     if ErrorCode.NOT_COORDINATOR in codes.values():
         raise Refusal(ErrorCode.NOT_COORDINATOR)
-    return dict.fromkeys(places, ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC) | codes
+    return dict.fromkeys(partitions, ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC) | codes
 
 
 # ---- reading
@@ -336,21 +335,21 @@ async def _delete(gateway: Gateway, group: str, places: list[TopicPartition]) ->
 async def offset_fetch(
     gateway: Gateway, caller: Caller, request: OffsetFetchRequest
 ) -> OffsetFetchResponse:
-    stable, deadline = request.require_stable, gateway.cluster.now() + ASK_S
+    stable, deadline = request.require_stable, gateway.cluster.now() + COORDINATOR_S
     if caller.version >= 8:
-        each = {one.group_id: one for one in request.groups}.values()
-        groups = [await _fetch(gateway, one, deadline, stable=stable) for one in each]
+        each = {group.group_id: group for group in request.groups}.values()
+        groups = [await _fetch(gateway, group, deadline, stable=stable) for group in each]
         return OffsetFetchResponse(groups=groups)
     asked = OffsetFetchRequestGroup(request.group_id, topics=request.topics)
-    found = await _fetch(gateway, asked, deadline, stable=stable)
-    if found.error_code:  # version 1 has no code for the whole request, and aiokafka reads none
-        found.topics = [
+    fetched = await _fetch(gateway, asked, deadline, stable=stable)
+    if fetched.error_code:  # version 1 has no code for the whole request, and aiokafka reads none
+        fetched.topics = [
             OffsetFetchResponseTopic(
-                topic.name, [_no_offset(at, found.error_code) for at in topic.partition_indexes]
+                topic.name, [_no_offset(at, fetched.error_code) for at in topic.partition_indexes]
             )
             for topic in request.topics or ()
         ]
-    return OffsetFetchResponse(topics=found.topics, error_code=found.error_code)
+    return OffsetFetchResponse(topics=fetched.topics, error_code=fetched.error_code)
 
 
 async def _fetch(
@@ -367,59 +366,61 @@ async def _fetch(
         check_name(group, may_be_empty=True)
         if member and epoch >= 0:
             await gateway.state(Hosts).ask(group, check)
-        places = await _asked_places(gateway, request, deadline)
-        found = await _positions(gateway, group, places, deadline)
+        partitions = await _asked_partitions(gateway, request, deadline)
+        positions = await _positions(gateway, group, partitions, deadline)
     except Refusal as refusal:
         return OffsetFetchResponseGroup(group, error_code=refusal.code)
     except AegisError as error:
         return OffsetFetchResponseGroup(group, error_code=coordinator_code_of(error))
     rows: dict[str, list[OffsetFetchResponsePartition]] = {}
-    for place in places:
-        row = _fetched(place.partition, found.get(place), stable=stable)
-        rows.setdefault(place.topic, []).append(row)
+    for key in partitions:
+        row = _fetched(key.partition, positions.get(key), stable=stable)
+        rows.setdefault(key.topic, []).append(row)
     return OffsetFetchResponseGroup(group, list(starmap(OffsetFetchResponseTopic, rows.items())))
 
 
-async def _asked_places(
+async def _asked_partitions(
     gateway: Gateway, request: OffsetFetchRequestGroup, deadline: float
 ) -> list[TopicPartition]:
     """Return the partitions of a request, each once; without topics, all that have an offset."""
     if request.topics is None:
-        found = await ask_coordinator(gateway.cluster, AskOffsets(request.group_id, None), deadline)
-        return [one.place for one in found.positions]
-    named = (TopicPartition(one.name, at) for one in request.topics for at in one.partition_indexes)
+        reply = await ask_coordinator(gateway.cluster, AskOffsets(request.group_id, None), deadline)
+        return [position.place for position in reply.positions]
+    named = (TopicPartition(row.name, at) for row in request.topics for at in row.partition_indexes)
     return list(dict.fromkeys(named))
 
 
 async def _positions(
-    gateway: Gateway, group: str, places: list[TopicPartition], deadline: float
+    gateway: Gateway, group: str, partitions: list[TopicPartition], deadline: float
 ) -> dict[TopicPartition, GroupPosition]:
     asked = [
-        Place(name, at) for name, at in places if at >= 0 and len(name) <= TOPIC_NAME_CHARS_MAX
+        Place(name, at) for name, at in partitions if at >= 0 and len(name) <= TOPIC_NAME_CHARS_MAX
     ]
-    found: dict[TopicPartition, GroupPosition] = {}
-    for start in range(0, len(asked), PLACES_AT_ONCE):
-        request = AskOffsets(group, tuple(asked[start : start + PLACES_AT_ONCE]), noted=True)
+    positions: dict[TopicPartition, GroupPosition] = {}
+    for start in range(0, len(asked), OFFSETS_AT_ONCE):
+        request = AskOffsets(group, tuple(asked[start : start + OFFSETS_AT_ONCE]), noted=True)
         reply = await ask_coordinator(gateway.cluster, request, deadline)
-        found |= {one.place: one for one in reply.positions}
-    return found
+        positions |= {position.place: position for position in reply.positions}
+    return positions
 
 
 def _fetched(
-    partition: int, found: GroupPosition | None, *, stable: bool
+    partition: int, position: GroupPosition | None, *, stable: bool
 ) -> OffsetFetchResponsePartition:
-    if found is not None and found.is_pending and stable:
+    if position is not None and position.is_pending and stable:
         return _no_offset(partition, ErrorCode.UNSTABLE_OFFSET_COMMIT)
-    if found is None or found.offset < 0:
+    if position is None or position.offset < 0:
         return _no_offset(partition, ErrorCode.NONE)
-    return OffsetFetchResponsePartition(partition, found.offset, found.leader_epoch, found.note)
+    return OffsetFetchResponsePartition(
+        partition, position.offset, position.leader_epoch, position.note
+    )
 
 
 def _no_offset(partition: int, code: int) -> OffsetFetchResponsePartition:
     return OffsetFetchResponsePartition(partition, NO_POSITION, error_code=code)
 
 
-HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {
+HANDLERS: Final[Handlers] = {
     OffsetCommitRequest: offset_commit,
     OffsetDeleteRequest: offset_delete,
     OffsetFetchRequest: offset_fetch,

@@ -83,14 +83,14 @@ class Pattern:
     def _following(self, taken: int, before: str, after: str) -> int:
         """Return the steps that follow without a character, between two such ones ("": none)."""
         bits = enumerate(reversed(f"{taken:b}"))
-        found = {self._steps[at].then[0] for at, bit in bits if bit == "1"}
-        todo = list(found)
+        following = {self._steps[at].then[0] for at, bit in bits if bit == "1"}
+        todo = list(following)
         while todo:
             step = self._steps[todo.pop()]
             if step.is_free and _holds(step.anchor, before, after):
-                todo += (at for at in step.then if at not in found)
-                found.update(step.then)
-        return sum(1 << at for at in found)
+                todo += (at for at in step.then if at not in following)
+                following.update(step.then)
+        return sum(1 << at for at in following)
 
     # ---- each of these adds steps that lead to `then`, and returns the first
 
@@ -108,7 +108,9 @@ class Pattern:
     def _item(self, kind: str, value: Any, then: int, flags: int) -> int:
         match kind:
             case "BRANCH":
-                return self._add(_Step([self._sequence(one, then, flags) for one in value[1]]))
+                return self._add(
+                    _Step([self._sequence(branch, then, flags) for branch in value[1]])
+                )
             case "SUBPATTERN":
                 return self._sequence(value[3], then, (flags | value[1]) & ~value[2])
             case "MAX_REPEAT" | "MIN_REPEAT":
@@ -151,16 +153,16 @@ def _chars(kind: str, value: Any, flags: int) -> frozenset[str]:
         case "NOT_LITERAL":
             return _ALL - _chars("LITERAL", value, flags)
         case "RANGE":
-            found = frozenset(char for char in _ALL if value[0] <= ord(char) <= value[1])
-            return found | {char.swapcase() for char in found} if flags & re.IGNORECASE else found
+            chars = frozenset(char for char in _ALL if value[0] <= ord(char) <= value[1])
+            return chars | {char.swapcase() for char in chars} if flags & re.IGNORECASE else chars
         case "CATEGORY":
-            found = _CLASSES[str(value).rpartition("_")[2]]
-            return _ALL - found if "_NOT_" in str(value) else found
+            chars = _CLASSES[str(value).rpartition("_")[2]]
+            return _ALL - chars if "_NOT_" in str(value) else chars
         case "IN":
             is_negated = str(value[0][0]) == "NEGATE"
-            parts = (_chars(str(one), what, flags) for one, what in value[is_negated:])
-            found = frozenset().union(*parts)
-            return _ALL - found if is_negated else found
+            parts = (_chars(str(item), what, flags) for item, what in value[is_negated:])
+            chars = frozenset().union(*parts)
+            return _ALL - chars if is_negated else chars
     return _ALL
 
 

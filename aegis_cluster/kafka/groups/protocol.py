@@ -116,11 +116,11 @@ class Group(Generic[M]):
         raise NotImplementedError
 
     def check_commit(
-        self, sender: Sender, places: Iterable[TopicPartition], now_ms: int, *, within: bool
+        self, sender: Sender, partitions: Iterable[TopicPartition], now_ms: int, *, within: bool
     ) -> int:
         """Return the member's present epoch, if it may commit. Raises `Refusal`.
 
-        places: by `consumer.topic_key`. within: the commit is a part of a transaction.
+        partitions: by `consumer.topic_key`. within: the commit is a part of a transaction.
         """
         raise NotImplementedError
 
@@ -139,7 +139,9 @@ class Group(Generic[M]):
     def _static(self, instance: str | None) -> M | None:
         if instance is None:
             return None
-        return next((one for one in self.members.values() if one.instance == instance), None)
+        return next(
+            (member for member in self.members.values() if member.instance == instance), None
+        )
 
     def _member(self, name: str, instance: str | None) -> M:
         """Return the member that a request comes from. Raises `Refusal`."""

@@ -6,7 +6,7 @@ A group whose members are our own clients looks like a classic group of consumer
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.errors import AegisError
@@ -15,7 +15,7 @@ from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, 
 from aegis_cluster.kafka.groups import consumer_format
 from aegis_cluster.kafka.groups.classic import PREPARING, ClassicMember
 from aegis_cluster.kafka.groups.consumer import UNIFORM, ConsumerMember, id_in, name_in
-from aegis_cluster.kafka.groups.host import ASK_S
+from aegis_cluster.kafka.groups.host import COORDINATOR_S
 from aegis_cluster.kafka.groups.protocol import (
     CLASSIC,
     CONSUMER,
@@ -47,10 +47,7 @@ from aegis_cluster.wire.messages import groups as native
 from aegis_cluster.wire.messages.rosters import AskRoster
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
-    from aegis_cluster.kafka.messages.base import Request
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.wire.messages.rosters import Guest, RosterState
 
 DEAD: Final = "Dead"
@@ -67,7 +64,8 @@ async def list_groups(
     cluster, brokers = gateway.cluster, gateway.brokers
     try:
         parts, _ready = await asyncio.gather(
-            coordinators.ask_all(cluster, native.ListGroups, cluster.now() + ASK_S), brokers.ready()
+            coordinators.ask_all(cluster, native.ListGroups, cluster.now() + COORDINATOR_S),
+            brokers.ready(),
         )
     except AegisError:
         return ListGroupsResponse(error_code=ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
@@ -76,10 +74,10 @@ async def list_groups(
     kinds = {kind.lower() for kind in request.types_filter}
     return ListGroupsResponse(
         groups=[
-            one
-            for one in (_listed(group) for part in own for group in part.groups)
-            if (not states or one.group_state.lower() in states)
-            and (not kinds or one.group_type in kinds)
+            listed
+            for listed in (_listed(group) for part in own for group in part.groups)
+            if (not states or listed.group_state.lower() in states)
+            and (not kinds or listed.group_type in kinds)
         ]
     )
 
@@ -98,7 +96,7 @@ def _listed(group: native.ListedGroup) -> ListedGroup:
 async def describe_groups(
     gateway: Gateway, _: Caller, request: DescribeGroupsRequest
 ) -> DescribeGroupsResponse:
-    deadline, groups = gateway.cluster.now() + ASK_S, []
+    deadline, groups = gateway.cluster.now() + COORDINATOR_S, []
     for name in dict.fromkeys(request.groups):
         try:
             group = await _describe(gateway, name, deadline)
@@ -156,7 +154,7 @@ def _as_consumer(topics: tuple[str, ...], assigned: native.Places) -> tuple[byte
 async def consumer_group_describe(
     gateway: Gateway, _: Caller, request: ConsumerGroupDescribeRequest
 ) -> ConsumerGroupDescribeResponse:
-    deadline, groups = gateway.cluster.now() + ASK_S, []
+    deadline, groups = gateway.cluster.now() + COORDINATOR_S, []
     for name in dict.fromkeys(request.group_ids):
         try:
             group = _consumer_group(name, await _roster(gateway, name, deadline))
@@ -197,8 +195,8 @@ def _consumer(member: ConsumerMember) -> ConsumerGroupMember:
     )
 
 
-def _assignment(places: native.Places) -> DescribedAssignment:
-    rows = [DescribedPartitions(id_in(key), name_in(key), at) for key, at in places.items()]
+def _assignment(partitions: native.Places) -> DescribedAssignment:
+    rows = [DescribedPartitions(id_in(key), name_in(key), at) for key, at in partitions.items()]
     return DescribedAssignment(rows)
 
 
@@ -220,7 +218,9 @@ async def delete_groups(
 async def _delete(gateway: Gateway, name: str) -> ErrorCode:
     try:
         check_name(name, may_be_empty=True)
-        await coordinators.delete_group(gateway.cluster, name, gateway.cluster.now() + ASK_S)
+        await coordinators.delete_group(
+            gateway.cluster, name, gateway.cluster.now() + COORDINATOR_S
+        )
     except (Refusal, AegisError) as error:
         return _code(error)
     return ErrorCode.NONE
@@ -235,7 +235,7 @@ def _code(error: Refusal | AegisError) -> ErrorCode:
     return error.code if isinstance(error, Refusal) else coordinator_code_of(error)
 
 
-HANDLERS: Final[Mapping[type[Request[Any]], Handler]] = {
+HANDLERS: Final[Handlers] = {
     ListGroupsRequest: list_groups,
     DescribeGroupsRequest: describe_groups,
     ConsumerGroupDescribeRequest: consumer_group_describe,

@@ -34,12 +34,12 @@ class Topics:
         self._fresh_until = 0.0
         self._loading = asyncio.Lock()
 
-    def log_of(self, place: TopicPartition) -> LogId | None:
+    def log_of(self, partition: TopicPartition) -> LogId | None:
         """Return the log of a partition; None if there is no such partition."""
-        info = self._infos.get(place.topic)
-        if info is None or not 0 <= place.partition < len(info.partitions):
+        info = self._infos.get(partition.topic)
+        if info is None or not 0 <= partition.partition < len(info.partitions):
             return None
-        return info.partitions[place.partition].log_id
+        return info.partitions[partition.partition].log_id
 
     async def renew(self, deadline: float, *, now: bool = False) -> None:
         """Bring them up to date. Raises `Unavailable`.

@@ -6,7 +6,7 @@ Any gateway answers them, by asking the leaders.
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, InvalidTopic, RequestTimeout, TopicNotFound
@@ -27,7 +27,7 @@ from aegis_cluster.kafka.messages.transactions import (
     TopicResponse,
 )
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, is_offsets_partition, read_only
-from aegis_cluster.kafka.transactions.steps import ANSWER_S
+from aegis_cluster.kafka.transactions.steps import TRANSACTION_STEP_S
 from aegis_cluster.wire.messages.records import DeleteRecords, DescribeProducers
 from aegis_cluster.wire.topic_rules import is_topic_name
 
@@ -36,13 +36,13 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.ids import LogId
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import Message, Request
 
 R = TypeVar("R", bound="Message")
 
-TRY_S: Final = 2.0
+LEADER_ANSWER_S: Final = 2.0
 DELETE_S_MAX: Final = 60.0
 ALL: Final = -1
 """Stands for the high watermark in a request to delete."""
@@ -53,37 +53,37 @@ async def describe_producers(
 ) -> DescribeProducersResponse:
     """List the producers that each partition remembers, with their open transactions."""
     cluster = gateway.cluster
-    deadline = cluster.now() + ANSWER_S
+    deadline = cluster.now() + TRANSACTION_STEP_S
     await _look_up(cluster, (topic.name for topic in request.topics), deadline)
 
-    async def describe(place: TopicPartition) -> PartitionResponse:
-        if is_offsets_partition(*place):
-            return PartitionResponse(partition_index=place.partition)
+    async def describe(partition: TopicPartition) -> PartitionResponse:
+        if is_offsets_partition(*partition):
+            return PartitionResponse(partition_index=partition.partition)
         try:
-            found = await _ask(cluster, place, DescribeProducers, deadline)
+            reply = await _ask(cluster, partition, DescribeProducers, deadline)
         except AegisError as error:
             return PartitionResponse(
-                partition_index=place.partition,
+                partition_index=partition.partition,
                 error_code=leader_code_of(error),
                 error_message=str(error),
             )
         producers = [
             ProducerState(
-                producer_id=one.producer,
-                producer_epoch=one.epoch,
-                last_sequence=_or_none(one.last_sequence),
-                last_timestamp=_or_none(one.time_ms),
+                producer_id=known.producer,
+                producer_epoch=known.epoch,
+                last_sequence=_or_none(known.last_sequence),
+                last_timestamp=_or_none(known.time_ms),
                 coordinator_epoch=-1,
-                current_txn_start_offset=_or_none(one.open_since),
+                current_txn_start_offset=_or_none(known.open_since),
             )
-            for one in found.producers
+            for known in reply.producers
         ]
-        return PartitionResponse(partition_index=place.partition, active_producers=producers)
+        return PartitionResponse(partition_index=partition.partition, active_producers=producers)
 
     topics = []
     for topic in request.topics:
-        found = [await describe(TopicPartition(topic.name, one)) for one in topic.partition_indexes]
-        topics.append(TopicResponse(name=topic.name, partitions=found))
+        reply = [await describe(TopicPartition(topic.name, at)) for at in topic.partition_indexes]
+        topics.append(TopicResponse(name=topic.name, partitions=reply))
     return DescribeProducersResponse(topics=topics)
 
 
@@ -92,28 +92,30 @@ async def delete_records(
 ) -> DeleteRecordsResponse:
     """Let each partition start at the offset that is asked for."""
     cluster = gateway.cluster
-    deadline = cluster.now() + min(max(request.timeout_ms / 1000, ANSWER_S), DELETE_S_MAX)
+    deadline = cluster.now() + min(max(request.timeout_ms / 1000, TRANSACTION_STEP_S), DELETE_S_MAX)
     await _look_up(cluster, (topic.name for topic in request.topics), deadline)
 
     async def delete(topic: str, asked: DeleteRecordsPartition) -> DeleteRecordsPartitionResult:
-        place = TopicPartition(topic, asked.partition_index)
+        partition = TopicPartition(topic, asked.partition_index)
         before = None if asked.offset == ALL else asked.offset
         start, code = -1, ErrorCode.OFFSET_OUT_OF_RANGE
         if asked.offset >= ALL:
             try:
-                done = await _ask(cluster, place, lambda log: DeleteRecords(log, before), deadline)
+                done = await _ask(
+                    cluster, partition, lambda log: DeleteRecords(log, before), deadline
+                )
                 start, code = done.offset, ErrorCode.NONE
             except InvalidTopic:
                 code = ErrorCode.POLICY_VIOLATION
             except AegisError as error:
                 code = code_of(error)
         return DeleteRecordsPartitionResult(
-            partition_index=place.partition, low_watermark=start, error_code=code
+            partition_index=partition.partition, low_watermark=start, error_code=code
         )
 
     topics = []
     for topic in request.topics:
-        results = [await delete(topic.name, one) for one in topic.partitions]
+        results = [await delete(topic.name, row) for row in topic.partitions]
         topics.append(DeleteRecordsTopicResult(name=topic.name, partitions=results))
     return DeleteRecordsResponse(topics=topics)
 
@@ -127,30 +129,30 @@ async def _look_up(cluster: ClusterClient, topics: Iterable[str], deadline: floa
 
 async def _ask(
     cluster: ClusterClient,
-    place: TopicPartition,
+    partition: TopicPartition,
     request: Callable[[LogId], Request[R]],
     deadline: float,
 ) -> R:
     """Send a request about its log to the leader of a partition."""
 
     async def find() -> TopicInfo:
-        is_valid = is_topic_name(place.topic)
-        info = await cluster.topic(place.topic, deadline) if is_valid else None
-        if info is None or not 0 <= place.partition < len(info.partitions):
-            raise TopicNotFound(f"There is no partition {place}.", topic=place.topic)
+        is_valid = is_topic_name(partition.topic)
+        info = await cluster.topic(partition.topic, deadline) if is_valid else None
+        if info is None or not 0 <= partition.partition < len(info.partitions):
+            raise TopicNotFound(f"There is no partition {partition}.", topic=partition.topic)
         return info
 
-    if place.topic == OFFSETS_TOPIC:
+    if partition.topic == OFFSETS_TOPIC:
         raise read_only()
     if cluster.now() >= deadline:
-        raise RequestTimeout(f"The time was up before the leader of {place} was asked.")
+        raise RequestTimeout(f"The time was up before the leader of {partition} was asked.")
     return await ask_leader(
         cluster,
         find,
-        place.partition,
+        partition.partition,
         lambda leader, log, until: cluster.ask(leader.control, request(log), until),
         deadline,
-        try_s=TRY_S,
+        try_s=LEADER_ANSWER_S,
     )
 
 
@@ -159,7 +161,7 @@ def _or_none(number: int | None) -> int:
     return -1 if number is None else number
 
 
-HANDLERS: Final[dict[Any, Handler]] = {
+HANDLERS: Final[Handlers] = {
     DescribeProducersRequest: describe_producers,
     DeleteRecordsRequest: delete_records,
 }

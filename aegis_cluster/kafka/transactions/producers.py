@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import uuid
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import ask_coordinator
@@ -18,7 +18,7 @@ from aegis_cluster.ids import ProducerId
 from aegis_cluster.kafka.errors import ErrorCode, coordinator_code_of
 from aegis_cluster.kafka.messages.transactions import InitProducerIdRequest, InitProducerIdResponse
 from aegis_cluster.kafka.release import can_store
-from aegis_cluster.kafka.transactions.steps import ANSWER_S, is_valid_id
+from aegis_cluster.kafka.transactions.steps import TRANSACTION_STEP_S, is_valid_id
 from aegis_cluster.limits import (
     GROUP_NAME_CHARS_MAX,
     TRANSACTION_TIMEOUT_MS_MAX,
@@ -28,7 +28,7 @@ from aegis_cluster.wire.messages.transactions import BeginProducer, Identity
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
 
 FENCED_SINCE: Final = 4
 """The first version whose clients know PRODUCER_FENCED."""
@@ -41,7 +41,7 @@ async def init_producer_id(
 ) -> InitProducerIdResponse:
     """Give a producer its id and epoch."""
     cluster, name = gateway.cluster, request.transactional_id
-    deadline = cluster.now() + ANSWER_S
+    deadline = cluster.now() + TRANSACTION_STEP_S
     if name is None:
         try:
             return InitProducerIdResponse(producer_id=await cluster.new_producer_id(deadline))
@@ -85,4 +85,4 @@ def _refused(code: ErrorCode) -> InitProducerIdResponse:
     return InitProducerIdResponse(error_code=code, producer_epoch=-1)
 
 
-HANDLERS: Final[dict[Any, Handler]] = {InitProducerIdRequest: init_producer_id}
+HANDLERS: Final[Handlers] = {InitProducerIdRequest: init_producer_id}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import AegisError, NoOpenTransaction
@@ -18,13 +18,13 @@ from aegis_cluster.kafka.messages.transactions import (
     TopicData,
     TransactionState,
 )
-from aegis_cluster.kafka.transactions.steps import ANSWER_S, is_valid_id
+from aegis_cluster.kafka.transactions.steps import TRANSACTION_STEP_S, is_valid_id
 from aegis_cluster.wire.messages.transactions import Phase
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
 
 _BUSY: Final = {
     Phase.OPEN: "Ongoing",
@@ -41,7 +41,7 @@ async def describe_transactions(
 ) -> DescribeTransactionsResponse:
     """Describe each of the transactional ids."""
     cluster = gateway.cluster
-    deadline = cluster.now() + ANSWER_S
+    deadline = cluster.now() + TRANSACTION_STEP_S
     return DescribeTransactionsResponse(
         transaction_states=[
             await _describe(cluster, name, deadline) for name in request.transactional_ids
@@ -58,24 +58,24 @@ async def _describe(cluster: ClusterClient, name: str, deadline: float) -> Trans
     if cluster.now() >= deadline:
         return refused(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
     try:
-        found = await transaction_calls.describe(cluster, name, deadline)
+        state = await transaction_calls.describe(cluster, name, deadline)
     except NoOpenTransaction:
         return refused(ErrorCode.TRANSACTIONAL_ID_NOT_FOUND)
     except AegisError as error:
         return refused(coordinator_code_of(error))
     topics: defaultdict[str, list[int]] = defaultdict(list)
-    for part in found.parts:
+    for part in state.parts:
         if not part.ended:
             topics[part.topic].append(part.partition)
-    committed = found.past[-1].committed if found.past and found.turn != 0 else None
-    began_ms = -1 if found.phase is Phase.IDLE else int(time.time() * 1000) - found.age_ms
+    committed = state.past[-1].committed if state.past and state.turn != 0 else None
+    began_ms = -1 if state.phase is Phase.IDLE else int(time.time() * 1000) - state.age_ms
     return TransactionState(
         transactional_id=name,
-        transaction_state=_state(found.phase, committed),
-        transaction_timeout_ms=found.timeout_ms,
+        transaction_state=_state(state.phase, committed),
+        transaction_timeout_ms=state.timeout_ms,
         transaction_start_time_ms=began_ms,
-        producer_id=found.producer,
-        producer_epoch=found.epoch,
+        producer_id=state.producer,
+        producer_epoch=state.epoch,
         topics=[TopicData(topic=topic, partitions=numbers) for topic, numbers in topics.items()],
     )
 
@@ -89,25 +89,25 @@ async def list_transactions(
     """
     cluster = gateway.cluster
     try:
-        found = await transaction_calls.list_all(cluster, cluster.now() + ANSWER_S)
+        transactions = await transaction_calls.list_all(cluster, cluster.now() + TRANSACTION_STEP_S)
     except AegisError:
         return ListTransactionsResponse(error_code=ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
     await gateway.brokers.ready()
     brokers = gateway.brokers.all()
     states, producers = set(request.state_filters), set(request.producer_id_filters)
     listed = []
-    for one in found:
-        state = _state(one.phase, one.committed)
+    for transaction in transactions:
+        state = _state(transaction.phase, transaction.committed)
         if (
-            brokers[partition_for(one.name.encode(), len(brokers))].node == gateway.node
+            brokers[partition_for(transaction.name.encode(), len(brokers))].node == gateway.node
             and (not states or state in states)
-            and (not producers or one.producer in producers)
-            and (request.duration_filter < 0 or one.age_ms > request.duration_filter)
+            and (not producers or transaction.producer in producers)
+            and (request.duration_filter < 0 or transaction.age_ms > request.duration_filter)
         ):
-            producer = -1 if one.producer is None else one.producer
+            producer = -1 if transaction.producer is None else transaction.producer
             listed.append(
                 ListedTransactionState(
-                    transactional_id=one.name, producer_id=producer, transaction_state=state
+                    transactional_id=transaction.name, producer_id=producer, transaction_state=state
                 )
             )
     return ListTransactionsResponse(
@@ -119,7 +119,7 @@ def _state(phase: Phase, committed: bool | None) -> str:
     return _BUSY.get(phase) or _IDLE[committed]
 
 
-HANDLERS: Final[dict[Any, Handler]] = {
+HANDLERS: Final[Handlers] = {
     DescribeTransactionsRequest: describe_transactions,
     ListTransactionsRequest: list_transactions,
 }

@@ -8,7 +8,7 @@ the next transaction.
 from __future__ import annotations
 
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import ask_coordinator, place_of_group
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handler
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.messages.transactions import TxnOffsetCommitRequest
     from aegis_cluster.wire.messages.transactions import TransactionState
 
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
         AddPartitionsToTxnRequest | AddOffsetsToTxnRequest | TxnOffsetCommitRequest | EndTxnRequest
     )
 
-ANSWER_S: Final = 5.0
+TRANSACTION_STEP_S: Final = 5.0
 """Seconds after which a client is told to find the coordinator again and repeat its request."""
 FENCED_SINCE: Final = 2
 """The first version of each of these requests whose clients know PRODUCER_FENCED."""
@@ -76,22 +76,22 @@ async def add_partitions(
 ) -> AddPartitionsToTxnResponse:
     """Add all of the partitions to the transaction, or none."""
     cluster = gateway.cluster
-    deadline = cluster.now() + ANSWER_S
-    places = {TopicPartition(t.name, number) for t in request.topics for number in t.partitions}
+    deadline = cluster.now() + TRANSACTION_STEP_S
+    partitions = {TopicPartition(t.name, number) for t in request.topics for number in t.partitions}
     code, unknown = ErrorCode.OPERATION_NOT_ATTEMPTED, set[TopicPartition]()
     try:
         with _refusals():
-            if len(places) > TRANSACTION_PARTICIPANTS_MAX:
+            if len(partitions) > TRANSACTION_PARTICIPANTS_MAX:
                 raise Refusal(ErrorCode.INVALID_REQUEST)
-            unknown = await _join_known(cluster, request, places, deadline)
+            unknown = await _join_known(cluster, request, partitions, deadline)
         code = code if unknown else ErrorCode.NONE
     except Refusal as refusal:
         code = _code_for(caller, refusal)
 
-    def result(place: TopicPartition) -> AddPartitionsToTxnPartitionResult:
-        own = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if place in unknown else code
+    def result(partition: TopicPartition) -> AddPartitionsToTxnPartitionResult:
+        own = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if partition in unknown else code
         return AddPartitionsToTxnPartitionResult(
-            partition_index=place.partition, partition_error_code=own
+            partition_index=partition.partition, partition_error_code=own
         )
 
     return AddPartitionsToTxnResponse(
@@ -112,11 +112,11 @@ async def add_offsets(
 ) -> AddOffsetsToTxnResponse:
     """Add the partition that holds the group's offsets to the transaction."""
     cluster = gateway.cluster
-    deadline = cluster.now() + ANSWER_S
+    deadline = cluster.now() + TRANSACTION_STEP_S
     try:
         with _refusals():
-            place = await place_of_group(cluster, request.group_id, deadline)
-            await _join(cluster, request, [place], deadline)
+            partition = await place_of_group(cluster, request.group_id, deadline)
+            await _join(cluster, request, [partition], deadline)
     except Refusal as refusal:
         return AddOffsetsToTxnResponse(error_code=_code_for(caller, refusal))
     return AddOffsetsToTxnResponse()
@@ -127,7 +127,7 @@ async def end_transaction(
 ) -> EndTxnResponse:
     """Commit or abort the latest transaction. A repeat with the same outcome succeeds."""
     cluster = gateway.cluster
-    deadline = cluster.now() + ANSWER_S
+    deadline = cluster.now() + TRANSACTION_STEP_S
     try:
         with _refusals():
             is_second = caller.version >= SECOND_PROTOCOL_SINCE
@@ -180,53 +180,55 @@ async def open_turn(gateway: Gateway, caller: Caller, request: TxnOffsetCommitRe
     Raises `Refusal`.
     """
     cluster = gateway.cluster
-    deadline = cluster.now() + ANSWER_S
+    deadline = cluster.now() + TRANSACTION_STEP_S
     with _refusals():
-        place = await place_of_group(cluster, request.group_id, deadline)
+        partition = await place_of_group(cluster, request.group_id, deadline)
         if caller.version >= SECOND_PROTOCOL_SINCE:
-            await _join(cluster, request, [place], deadline)
+            await _join(cluster, request, [partition], deadline)
         state = await _own_state(cluster, request.transactional_id, _identity_of(request), deadline)
-    if state.phase is not Phase.OPEN or all(part.place != place for part in state.parts):
+    if state.phase is not Phase.OPEN or all(part.place != partition for part in state.parts):
         is_new = caller.version >= ABORTABLE_SINCE
         raise Refusal(ErrorCode.TRANSACTION_ABORTABLE if is_new else ErrorCode.INVALID_TXN_STATE)
     return state.turn or 0
 
 
 async def _join_known(
-    cluster: ClusterClient, request: Step, places: Collection[TopicPartition], deadline: float
+    cluster: ClusterClient, request: Step, partitions: Collection[TopicPartition], deadline: float
 ) -> set[TopicPartition]:
     """Add the partitions, or return those that do not exist."""
 
     def unknown() -> set[TopicPartition]:
-        return {place for place in places if not _exists(cluster, place)}
+        return {partition for partition in partitions if not _exists(cluster, partition)}
 
     if not unknown():
         try:
-            await _join(cluster, request, places, deadline)
+            await _join(cluster, request, partitions, deadline)
         except TopicNotFound:
             pass  # it was deleted since this gateway has last asked
         else:
             return set()
-    names = {place.topic for place in places if is_topic_name(place.topic)}
+    names = {partition.topic for partition in partitions if is_topic_name(partition.topic)}
     await cluster.refresh(sorted(names), deadline)
     missing = unknown()
     if not missing:
-        await _join(cluster, request, places, deadline)
+        await _join(cluster, request, partitions, deadline)
     return missing
 
 
-def _exists(cluster: ClusterClient, place: TopicPartition) -> bool:
-    info = None if is_internal_topic(place.topic) else cluster.metadata.topics.get(place.topic)
-    return info is not None and 0 <= place.partition < len(info.partitions)
+def _exists(cluster: ClusterClient, partition: TopicPartition) -> bool:
+    info = (
+        None if is_internal_topic(partition.topic) else cluster.metadata.topics.get(partition.topic)
+    )
+    return info is not None and 0 <= partition.partition < len(info.partitions)
 
 
 async def _join(
-    cluster: ClusterClient, request: Step, places: Collection[TopicPartition], deadline: float
+    cluster: ClusterClient, request: Step, partitions: Collection[TopicPartition], deadline: float
 ) -> None:
     name, identity = request.transactional_id, _identity_of(request)
     _check(name, identity)
     try:
-        await transaction_calls.join(cluster, name, identity, places, deadline)
+        await transaction_calls.join(cluster, name, identity, partitions, deadline)
     except (ProducerFenced, TransactionAborted, NoOpenTransaction):
         await _own_state(cluster, name, identity, deadline)  # says so if the id has expired
         raise Refusal(ErrorCode.INVALID_PRODUCER_EPOCH) from None
@@ -280,7 +282,7 @@ def _refusals() -> Iterator[None]:
         raise Refusal(coordinator_code_of(error)) from error
 
 
-HANDLERS: Final[dict[Any, Handler]] = {
+HANDLERS: Final[Handlers] = {
     AddPartitionsToTxnRequest: add_partitions,
     AddOffsetsToTxnRequest: add_offsets,
     EndTxnRequest: end_transaction,

@@ -42,7 +42,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.node.view import frames, no_pickle
 from aegis_cluster.node.view.table import ViewTable
-from aegis_cluster.node.view.transport import Place, ZmqTransport
+from aegis_cluster.node.view.transport import Setup, ZmqTransport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -122,13 +122,13 @@ class ReplicatedTable(SyncObjConsumer):  # type: ignore[misc]  # the library shi
 class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
     """The replica of one node between two restarts. Only one thread may use it."""
 
-    def __init__(self, place: Place, context: zmq.Context[zmq.Socket[bytes]]) -> None:
+    def __init__(self, setup: Setup, context: zmq.Context[zmq.Socket[bytes]]) -> None:
         """Raises `ConfigError` if our address is taken."""
         if VERSION not in LIBRARY_VERSIONS:
             needed = " or ".join(LIBRARY_VERSIONS)
             raise Misuse(f"the cluster view needs pysyncobj {needed}, not {VERSION}")
         # Attributes that are set after `super().__init__` would be part of snapshots.
-        self._place = place
+        self._setup = setup
         self.replicated = ReplicatedTable()
         self.blank = True
         self.cut_back = False
@@ -141,12 +141,12 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
         self._leaderless_since: float | None = None
         self._stepped_at = _library_s()
         super().__init__(
-            Node(str(place.me)) if place.is_voter else None,
-            [Node(str(node)) for node in place.voters if node != place.me],
+            Node(str(setup.me)) if setup.is_voter else None,
+            [Node(str(node)) for node in setup.voters if node != setup.me],
             library_settings(),
             consumers=[self.replicated],
             nodeClass=Node,
-            transportClass=partial(ZmqTransport, place=place, context=context),
+            transportClass=partial(ZmqTransport, setup=setup, context=context),
         )
 
     # ---- state

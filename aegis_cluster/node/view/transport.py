@@ -47,7 +47,7 @@ _DRAIN_FRAMES: Final = 500
 _READER_ID_MAX: Final = 1_000_000
 
 
-class Place(NamedTuple):
+class Setup(NamedTuple):
     """A node's role in the view, and the addresses of the voters.
 
     voters: endpoint of every voter by its node id, equal on all nodes. listen: the endpoint to
@@ -131,13 +131,13 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         me: Node | None,
         others: Iterable[Node],
         *,
-        place: Place,
+        setup: Setup,
         context: zmq.Context[zmq.Socket[bytes]],
     ) -> None:
         """Raises `ConfigError` if our address is taken."""
         super().__init__(receiver, me, others)
         self._receiver = receiver
-        self._place = place
+        self._setup = setup
         self._context = context
         self._incarnation = time.time_ns() // 1_000
         self._links: dict[str, _Link] = {}
@@ -145,8 +145,8 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         self._keep_at = 0.0
         self._router: zmq.Socket[bytes] | None = None
         self._ahead: ReadAhead | None = None
-        if place.is_voter:
-            endpoint, keys = place.listen or place.voters[place.me], place.keys
+        if setup.is_voter:
+            endpoint, keys = setup.listen or setup.voters[setup.me], setup.keys
             size_max, beat_ms = _ViewSocket.part_bytes_max, _ViewSocket.heartbeat_ms
             self._router = listen(
                 context, endpoint, size_max, keys, PEERS_DOMAIN, heartbeat_ms=beat_ms
@@ -170,13 +170,13 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
 
     def addNode(self, node: Node) -> None:
         """Start to send to a voter."""
-        keys = None if self._place.keys is None else self._place.keys.links
-        dialer = Dialer(self._place.voters[int(node.id)], keys, self._open, who="this node")
+        keys = None if self._setup.keys is None else self._setup.keys.links
+        dialer = Dialer(self._setup.voters[int(node.id)], keys, self._open, who="this node")
         self._links[node.id] = _Link(node, dialer)
         dialer.dial(time.monotonic())
 
     def _open(self, address: str, handshakes: Handshakes) -> LinkSocket:
-        sender = _routing_id(str(self._place.me), self._incarnation)
+        sender = _routing_id(str(self._setup.me), self._incarnation)
         return _ViewSocket(self._context, address, handshakes, sender)
 
     def dropNode(self, node: Node) -> None:
@@ -209,18 +209,18 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
             for _ in range(_DRAIN_FRAMES):
                 if not has_input(socket):
                     break
-                found: list[zmq.Frame] = socket.recv_multipart(zmq.DONTWAIT, copy=False)
+                received: list[zmq.Frame] = socket.recv_multipart(zmq.DONTWAIT, copy=False)
                 if self._ahead is not None and socket is self._router:
-                    self._ahead.heard(found)
-                    if self._ahead.is_cut(found):
+                    self._ahead.heard(received)
+                    if self._ahead.is_cut(received):
                         continue
-                self._parse(socket, [frame.bytes for frame in found])
+                self._parse(socket, [frame.bytes for frame in received])
         if self._ahead is not None:
             self.dropped += len(self._ahead.look(time.monotonic()))
 
     def _parse(self, socket: zmq.Socket[bytes], parts: list[bytes]) -> None:
         try:
-            frame = frames.decode(parts[-1], self._place.cluster_id)
+            frame = frames.decode(parts[-1], self._setup.cluster_id)
             link = self._link_of(frame, socket, parts[:-1])
         except PeerViolation:
             self.dropped += 1
@@ -248,7 +248,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         if known is not None and known.routing_id == routing_id:
             return known
         is_node = sender.isdecimal() and 0 < int(sender[:9]) < _READER_ID_MAX
-        if not is_node or int(sender) in self._place.voters:
+        if not is_node or int(sender) in self._setup.voters:
             raise PeerViolation("a frame of the view from an unknown sender", sender=sender)
         if known is not None:
             self._down(known)
@@ -308,7 +308,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         link.sent_at = time.monotonic()
         term = self._receiver.raftCurrentTerm
         part = frames.encode(
-            self._place.cluster_id, Frame(str(self._place.me), self._incarnation, term, message)
+            self._setup.cluster_id, Frame(str(self._setup.me), self._incarnation, term, message)
         )
         socket, route = (link.socket, []) if link.is_voter else (self._router, [link.routing_id])
         with contextlib.suppress(zmq.ZMQError):

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import zmq
 
 from aegis_cluster import limits
+from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.wall_clock import clock_problem
 from aegis_cluster.errors import AegisError, ConfigError, NotReady, OutcomeUnknown, Throttled
 from aegis_cluster.node.view.leases import REFUSED, Outcome
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from aegis_cluster.node.view.replica import Answer
-    from aegis_cluster.node.view.transport import Place
+    from aegis_cluster.node.view.transport import Setup
 
 ANNOUNCE_S: Final = 2.0
 REPEAT_S: Final = 0.25
@@ -37,12 +38,11 @@ REPEAT_S: Final = 0.25
 TICK_S: Final = 1.0
 KEYS_READ_S: Final = 1.0
 """The interval between checks of the list of the nodes' keys."""
-ANSWER_S: Final = 2.0
+COMMAND_ANSWER_S: Final = 2.0
 """The longest wait for a command. Its answer may never come if the leader changes."""
 FAILURES_MAX: Final = 20
 """The number of turns in a row with an exception of the library before the replica is discarded."""
-REBUILD_S_MIN: Final = 0.2
-REBUILD_S_MAX: Final = 5.0
+REBUILDS: Final = Backoff(0.2, 5.0)
 CALM_S: Final = 30.0
 """Once a replica has run for this long, the pauses between rebuilds are short again."""
 
@@ -67,19 +67,19 @@ class _Waiting:
 class View:
     """One node's part of the view. Only one thread may create, use and close it."""
 
-    def __init__(self, place: Place, *, log: Callable[[str], None]) -> None:
+    def __init__(self, setup: Setup, *, log: Callable[[str], None]) -> None:
         """log: writes a sentence to the node's log."""
-        self._place = place
+        self._setup = setup
         self._log = log
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._zap = None if place.keys is None else ZapHandler(self._context, place.keys)
+        self._zap = None if setup.keys is None else ZapHandler(self._context, setup.keys)
         self._keys_due = 0.0
         self._replica: ViewReplica | None = None
         self._why = "it is starting"
         """The reason why there is no replica; empty while there is one."""
         self._build_at = 0.0
         self._built_at = 0.0
-        self._pause_s = REBUILD_S_MIN
+        self._pauses = Pauses(REBUILDS)
         self._waiting: list[_Waiting] = []
         self._announced_at = 0.0
         self._reigned_at = 0.0
@@ -125,7 +125,7 @@ class View:
 
     def _follow_keys(self, now: float) -> None:
         """Admit nodes by their keys, and close all links after a key was withdrawn."""
-        keys = self._place.keys
+        keys = self._setup.keys
         if self._zap is None or keys is None:
             return
         self._zap.answer_waiting()
@@ -156,7 +156,7 @@ class View:
 
     def _build(self, now: float) -> None:
         try:
-            self._replica = ViewReplica(self._place, self._context)
+            self._replica = ViewReplica(self._setup, self._context)
         except Exception as error:  # noqa: BLE001 - a taken port, or any exception of the library
             self._retry_later(f"it cannot start: {error}", now)
             return
@@ -169,7 +169,7 @@ class View:
         elif replica.failures >= FAILURES_MAX:
             self._discard(f"the library keeps failing ({replica.failure})", now)
         elif now - self._built_at > CALM_S:
-            self._pause_s = REBUILD_S_MIN
+            self._pauses.reset()
 
     def _discard(self, why: str, now: float) -> None:
         replica, self._replica = self._replica, None
@@ -189,13 +189,12 @@ class View:
         if why != self._why:
             self._log(f"the cluster view is down: {why}")
         self._why = why
-        self._build_at = now + self._pause_s
-        self._pause_s = min(self._pause_s * 2, REBUILD_S_MAX)
+        self._build_at = now + self._pauses.next_s()
 
     # ---- commands
 
     def _propose(self, replica: ViewReplica, command: Sequence[Any], answer: Answer) -> None:
-        waiting = _Waiting(time.monotonic() + ANSWER_S, answer)
+        waiting = _Waiting(time.monotonic() + COMMAND_ANSWER_S, answer)
         self._waiting.append(waiting)
         replica.propose(command, waiting.settle)
 
@@ -227,7 +226,7 @@ class View:
 
     def _look_at_clock(self, replica: ViewReplica) -> None:
         """Log once that our wall clock is wrong, and once that it is right again."""
-        problem = clock_problem(replica.table.clocks_ahead().get(self._place.me))
+        problem = clock_problem(replica.table.clocks_ahead().get(self._setup.me))
         if problem is not None and not self._clock_is_wrong:
             self._log(problem)
         elif problem is None and self._clock_is_wrong:
@@ -235,11 +234,11 @@ class View:
         self._clock_is_wrong = problem is not None
 
     def _announce(self, replica: ViewReplica, now: float) -> None:
-        pause_s = ANNOUNCE_S if self._place.me in replica.table.nodes else REPEAT_S
+        pause_s = ANNOUNCE_S if self._setup.me in replica.table.nodes else REPEAT_S
         if self.announcement and replica.leader and now - self._announced_at >= pause_s:
             self._announced_at = now
             self._look_at_clock(replica)
-            self._propose(replica, ("node", self._place.me, self.announcement), _ignore)
+            self._propose(replica, ("node", self._setup.me, self.announcement), _ignore)
 
     # ---- requests
 
@@ -315,7 +314,7 @@ class View:
     def _role(self) -> str:
         if self._replica is None:
             return "none"
-        if not self._place.is_voter:
+        if not self._setup.is_voter:
             return "reader"
         return "leader" if self._replica.leads else "follower"
 

@@ -27,11 +27,11 @@ from aegis_cluster.wire.messages import groups as messages
 from aegis_cluster.wire.messages.groups import Beat, places_from, places_to
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.groups.commands import Places
+    from aegis_cluster.broker.groups.commands import Partitions
     from aegis_cluster.broker.groups.decisions import Decision
 
 TOPICS = {"orders": 6}
-NOTHING: Places = frozenset()
+NOTHING: Partitions = frozenset()
 
 
 def beat_of(name: str, seen: Seen, *, session: str = "s", topics: tuple[str, ...] = ()) -> Beat:
@@ -39,7 +39,7 @@ def beat_of(name: str, seen: Seen, *, session: str = "s", topics: tuple[str, ...
     return Beat("g", name, session, *about, seen.version, places_to(seen.owned))
 
 
-def commit_of(name: str, session: str, epoch: int, places: Places) -> messages.CommitOffsets:
+def commit_of(name: str, session: str, epoch: int, places: Partitions) -> messages.CommitOffsets:
     positions = tuple(messages.Position(*place, LogId(1), 5) for place in places)
     return messages.CommitOffsets("g", name, session, epoch, 1, positions)
 
@@ -67,7 +67,7 @@ class Coordinator:
         }
         return Topics(known, LogId(self.next_log))
 
-    def hear(self, beat: Beat) -> tuple[int, Places]:
+    def hear(self, beat: Beat) -> tuple[int, Partitions]:
         """Answers a heartbeat with the member's version and its assigned partitions."""
         seen = {beat.member: Seen(beat.version, places_from(beat.owned))}
         decision = decisions.beat(
@@ -92,13 +92,13 @@ class Reader:
     name: str
     session: str
     version: int = 0
-    owned: Places = NOTHING
-    told: Places = NOTHING
+    owned: Partitions = NOTHING
+    told: Partitions = NOTHING
 
     def says(self) -> Beat:
         return beat_of(self.name, Seen(self.version, self.owned), session=self.session)
 
-    def hears(self, version: int, places: Places) -> None:
+    def hears(self, version: int, places: Partitions) -> None:
         """Gives up revoked partitions at once; `takes` adds the new ones later."""
         self.version, self.told = version, places
         self.owned &= places
@@ -205,7 +205,9 @@ def test_a_reset_position_outlives_an_open_transaction() -> None:
 
     table.apply(PendOffsets("g", "s", 1, ProducerId(7), 3, rows(10, here, there)), 0)
     table.apply(CommitOffsets("g", "", 0, rows(2, here)), 0)
-    assert table.pending_places("g") == {there}, "a new reader need not wait for the transaction"
+    assert table.pending_partitions("g") == {there}, (
+        "a new reader need not wait for the transaction"
+    )
     table.end_transaction(ProducerId(7), 3, 0, committed=True)
     assert {place: one.offset for place, one in table.positions("g").items()} == {
         here: 2,

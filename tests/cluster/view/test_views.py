@@ -233,7 +233,7 @@ def test_a_view_is_down_while_the_library_raises_errors(
     broken = {leader}
 
     def do_tick(self: Any, wait_s: float = 0.0) -> None:
-        if self._place.me in broken:
+        if self._setup.me in broken:
             raise RuntimeError("planted")
         tick(self, wait_s)
 

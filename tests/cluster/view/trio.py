@@ -15,7 +15,7 @@ from pysyncobj import syncobj
 from aegis_cluster.errors import AegisError
 from aegis_cluster.node.view import transport
 from aegis_cluster.node.view import view as view_module
-from aegis_cluster.node.view.transport import Place
+from aegis_cluster.node.view.transport import Setup
 from aegis_cluster.node.view.view import View
 from tests.ports import free_endpoints
 
@@ -90,8 +90,8 @@ class Views:
 
     def start(self, node: int) -> View:
         """Start a node without any earlier state."""
-        place = Place(CLUSTER_ID, node, self.voters)
-        view = self.views[node] = View(place, log=self.told.append)
+        setup = Setup(CLUSTER_ID, node, self.voters)
+        view = self.views[node] = View(setup, log=self.told.append)
         view.announcement = {"name": f"node-{node}"}
         return view
 

@@ -200,7 +200,7 @@ def test_our_own_members_keep_others_out_and_leave_their_offsets(broker, member,
     assert beat(member(), version=0).error_code == ErrorCode.GROUP_ID_NOT_FOUND
     assert other.commit("ours", 0) == ErrorCode.UNKNOWN_MEMBER_ID
     (seen,) = other.describe().members
-    assert consumer_format.places_in(seen.member_assignment) == {"ours": (0,)}
+    assert consumer_format.partitions_in(seen.member_assignment) == {"ours": (0,)}
     broker.call(ours.close)
     assert joined(other).fetch("ours").committed_offset == 1
 

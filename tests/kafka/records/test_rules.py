@@ -65,7 +65,7 @@ def test_nothing_waits_for_a_first_batch_that_was_refused_for_good(wire, first):
 
 def test_batches_that_are_checked_in_several_turns_keep_their_order(wire):
     wire.ask(create("t"))
-    large = bytes(writes.TURN_BYTES // 2 + 1)
+    large = bytes(writes.CHECKED_BYTES_MAX // 2 + 1)
     requests = [produce("t", batch(value, compression="zstd")) for value in (large, large, b"1")]
     requests.insert(1, produce("t", around(b"?")))
     for request in requests:

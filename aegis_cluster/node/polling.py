@@ -1,0 +1,26 @@
+"""Waits for what gives no signal, such as a port or another process, by trying again."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics.backoff import Backoff, Pauses
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+POLLS: Final = Backoff(0.01, 0.05)
+
+
+def tries_until(deadline: float) -> Iterator[None]:
+    """Yield at once, and then after each pause until this monotonic time has passed."""
+    pauses = Pauses(POLLS)
+    yield
+    while time.monotonic() < deadline:
+        time.sleep(pauses.next_s())
+        yield
+
+
+def tries_for(seconds: float) -> Iterator[None]:
+    return tries_until(time.monotonic() + seconds)
