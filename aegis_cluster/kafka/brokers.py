@@ -149,6 +149,7 @@ class Brokers:
         self.note_up(up)
         # If nobody else knows a controller, it may be this node that is cut off.
         if any(answer.controller for answer in answers if answer is not None):
+            # A new gateway has seen no node answer, and must not name one that is long dead.
             before = 0 if self._is_ready.is_set() else MISSES_MAX
             for node in sorted(others.keys() - up):
                 self._misses[node] = self._misses.get(node, before) + 1

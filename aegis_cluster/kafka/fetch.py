@@ -152,6 +152,7 @@ class Reads:
         subs = sub_requests_of(routes)
         may_wait = request.min_bytes > 0 and not refused
         while True:
+            # Several shards cannot wait in their fetches: the slowest would hold up all records.
             wait_s = deadline - now() if may_wait and len(subs) == 1 else 0
             by_index = await self._once(peer, request, partitions, subs, wait_s) | refused
             outcomes = [by_index[index] for index in range(len(asked))]
@@ -174,6 +175,7 @@ class Reads:
         asks = [
             self._records(peer, sub, _forwarded(request, partitions, sub, wait_s)) for sub in subs
         ]
+        # A single shard needs no task.
         answers = [await asks[0]] if len(asks) == 1 else await asyncio.gather(*asks)
         by_index: dict[int, Read | AegisError] = {}
         for sub, outcomes in zip(subs, answers, strict=True):

@@ -100,6 +100,7 @@ class Leaders:
             for answer in await asyncio.gather(*self._ask_replicas(topics, leads)):
                 leads |= {} if answer is None else self._learn(answer)
             logs = [partition.log_id for info in topics for partition in info.partitions]
+            # Another look may have learned of a later term while this one waited.
             leads = {log: self._known[log] for log in logs if log in leads and log in self._known}
             if len(leads) == len(logs) or self._cluster.now() >= deadline:
                 return topics, leads

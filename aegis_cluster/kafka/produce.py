@@ -117,17 +117,21 @@ class Writer:
             for item in write.items:
                 _refuse(item, *refusal)
             _finish(write)
-        elif (
-            not self._waiting
-            and self._rules.are_current(write.partitions)
-            and (routes := self._leaders.open_routes(write.partitions, self._peer))
-            and self._check(write, routes)
-        ):
-            self._send(write)
-        else:
+        elif self._waiting or not self._send_at_once(write):  # it must not overtake others
             self._waiting.append(write)
             if len(self._waiting) == 1:
                 self._gateway.tasks.start(self._send_waiting())
+
+    def _send_at_once(self, write: Write) -> bool:
+        """The shortcut for `_send_waiting`, if there is nothing to wait for. Returns whether it has
+        sent the write."""
+        if not self._rules.are_current(write.partitions):
+            return False
+        routes = self._leaders.open_routes(write.partitions, self._peer)
+        if not routes or not self._check(write, routes):
+            return False
+        self._send(write)
+        return True
 
     async def _send_waiting(self) -> None:
         while self._waiting:

@@ -44,12 +44,8 @@ class TopicRules:
 
     def are_current(self, partitions: Sequence[tuple[str, int]]) -> bool:
         """Whether `renew` has nothing to do for the topics of these partitions."""
-        if self._index != self._metadata.index:
-            return False
-        for topic, _ in partitions:  # noqa: SIM110 - a generator takes three times as long
-            if topic not in self._rules:
-                return False
-        return True
+        is_new = self._index == self._metadata.index
+        return is_new and all(topic in self._rules for topic, _ in partitions)
 
     async def renew(self, partitions: Sequence[tuple[str, int]]) -> None:
         """Ask for the settings of these topics. If no node answers, the last known ones count."""

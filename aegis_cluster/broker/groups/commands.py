@@ -183,8 +183,5 @@ def member_to_fields(member: GroupMember) -> list[Any]:
 
 @lru_cache(maxsize=PARTITIONS_SHARED)
 def shared_partition(topic: str, partition: int) -> TopicPartition:
-    """Return the one object that stands for this partition in all groups.
-
-    With a million offsets, this takes half the time and a third less memory.
-    """
+    """Return the one object that stands for this partition in all groups."""
     return TopicPartition(topic, partition)

@@ -103,6 +103,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
             unacknowledged=beat.unacknowledged,
         )
         if before is not None:
+            # Heartbeats must not extend the time for giving up partitions.
             session.revoking_since_ms = before.revoking_since_ms
             if before.exchange is not None:
                 before.exchange.refuse(NotReady("A newer heartbeat has taken this one's place."))

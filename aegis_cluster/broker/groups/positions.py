@@ -41,7 +41,7 @@ class Committed(NamedTuple):
 committed: Final[Callable[[tuple[RecordOffset, LogId, int, str, int, Note]], Committed]] = partial(
     tuple.__new__, Committed
 )
-"""This avoids calling Python code for each of up to a million objects."""
+"""The shortcut for `Committed._make`, which would run Python code for each of a million."""
 
 Rows = dict[TopicPartition, Committed]
 

@@ -169,6 +169,7 @@ class ConsumerGroup(Group[ConsumerMember]):
         if owned is not None:
             self._reported[name] = owned
         member = self._advance(self.members[name], epoch, owned, now_ms)
+        # The answer with its assignment may have been lost, so it is repeated until it is reported.
         is_known = self._reported.get(name) == _as_owned(member.assigned)
         is_news = _is_full(request) or member.assigned != before.assigned or not is_known
         waits = not member.revoking and member.assigned != member.target

@@ -172,13 +172,14 @@ class Host:
         """Serve the group until it is empty. Raises `AegisError`, `Refusal`."""
         await self._load()
         while True:
-            self._woken.clear()
+            self._woken.clear()  # first, so that a request which arrives during `_keep` wakes us
             arrived, self._arrived = self._arrived, []
             for request in arrived:
                 self._decide(request)
             self.group.tick(self.now_ms)
             answers, self.group.answers = self.group.answers, []
             change = self._change()
+            # Also without a change: another gateway may have become the host in the meantime.
             is_due = bool(answers) or self.now_ms >= self._renew_at_ms
             if change is not None or (self.group.members and is_due):
                 await self._keep(change, arrived)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aegis_cluster.broker.groups.commands import CommitOffsets, Position
-from aegis_cluster.broker.groups.positions import pack, unpack
+from aegis_cluster.broker.groups.commands import CommitOffsets, Note, Position, shared_partition
+from aegis_cluster.broker.groups.positions import Committed, committed, pack, unpack
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.ids import LogId, RecordOffset, TopicPartition
 
@@ -62,3 +62,9 @@ def test_a_snapshot_holds_the_positions_at_its_capture() -> None:
         copy.add(piece)
     assert [one.offset for one in copy.positions("g").values()] == [1]
     assert [one.offset for one in restarted(table).positions("g").values()] == [2]
+
+
+def test_the_shortcuts_make_what_the_classes_make() -> None:
+    fields = (5, 7, 1_000, "session", 2, Note(3, "text"))
+    assert repr(committed(fields)) == repr(Committed(*fields))
+    assert repr(shared_partition("orders", 2)) == repr(TopicPartition("orders", 2))
