@@ -267,11 +267,13 @@ def test_transactional_offsets_are_applied_by_their_own_marker(committed: bool) 
     before = CommitOffsets("g", "", 0, (Position(*PLACE, LogId(5), RecordOffset(2)),))
     table = table_with(before, pend(9, number=2), pend(4, number=1))
     assert table.positions("g")[PLACE].offset == 2
-    assert table.pending_places("g") == {PLACE}
+    assert table.pending_partitions("g") == {PLACE}
     table.end_transaction(ProducerId(8), 3, 2, committed=committed)
-    assert table.pending_places("g") == {PLACE}, "the marker of another producer changes nothing"
+    assert table.pending_partitions("g") == {PLACE}, (
+        "the marker of another producer changes nothing"
+    )
     table.end_transaction(ProducerId(7), 3, 2, committed=committed)
-    assert table.pending_places("g") == frozenset()
+    assert table.pending_partitions("g") == frozenset()
     assert table.positions("g")[PLACE].offset == (9 if committed else 2)
 
 
