@@ -239,6 +239,9 @@ SETTLED: Final = Addition(
     "how far all replicas are compacted, and since when; the log's clock in a snapshot's transfer",
     3,
 )
+SKIPPED_CHANGES: Final = Addition(
+    "the topic `aegis.cdc`", "records of skipped changes; the tables that are no copies", 3, True
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -55,6 +55,8 @@ class Tracker:
 
     def _kept(self, change: Change) -> Change | None:
         settings = self.settings.of(change.source) or CDCConfig()
+        if isinstance(change, RowChange) and change.failure is not None:
+            return replace(change, key=settings.masked(change.key or {}, change.source))
         envelope = json.loads(change.record_value(self._feed, 0))
         event = event_from(envelope, change.record_key)
         seen = settings.seen(event)

@@ -53,7 +53,7 @@ async def statuses(engine: StreamingEngine) -> dict[str, dict[str, Any]]:
     """Return the newest status of every feed, by the feed's name. `silent_s` is its age in
     seconds."""
     found: dict[str, dict[str, Any]] = {}
-    for feed, message in (await _newest(engine, "status")).items():
+    for feed, message in (await newest(engine, "status")).items():
         sent = message.timestamp
         silent_s = 0.0 if sent is None else time.time() - sent.timestamp()
         found[feed] = {**message.payload, "silent_s": round(max(0.0, silent_s), 1)}
@@ -63,13 +63,19 @@ async def statuses(engine: StreamingEngine) -> dict[str, dict[str, Any]]:
 async def tables_of(engine: StreamingEngine, feed: str) -> dict[ChangeSource, list[str]]:
     """Return the tables of a feed's database with their columns, as its connector last published
     them. The result is empty if no connector has published any."""
-    message = (await _newest(engine, "tables")).get(feed)
+    message = (await newest(engine, "tables")).get(feed)
     listed = [] if message is None else message.payload["tables"]
     return {ChangeSource(*source): columns for source, columns in listed}
 
 
-async def _newest(engine: StreamingEngine, kind: str) -> dict[str, Any]:
-    """Return the newest message of a kind for every feed, by the feed's name."""
+async def store(engine: StreamingEngine, kind: str, name: str, payload: dict[str, Any]) -> None:
+    """Store a message, which replaces the one of the same kind and name."""
+    await make_topic(engine)
+    await engine.publish(TOPIC, Message(key=f"{kind}/{name}", payload=payload))
+
+
+async def newest(engine: StreamingEngine, kind: str) -> dict[str, Any]:
+    """Return the newest messages of a kind, by their names, which begin with the feed's."""
     found: dict[str, Any] = {}
     try:
         end = (await engine.offsets(TOPIC))[0].high_watermark
@@ -80,9 +86,11 @@ async def _newest(engine: StreamingEngine, kind: str) -> dict[str, Any]:
         while end:
             messages = await subscriber.poll(timeout=POLL_S)
             for message in messages:
-                of, _, feed = str(message.key).partition("/")
+                of, _, name = str(message.key).partition("/")
                 if of == kind and isinstance(message.payload, dict):
-                    found[feed] = message
+                    found[name] = message
+                elif of == kind:
+                    found.pop(name, None)
             if not messages or messages[-1].offset >= end - 1:
                 break
     return found
@@ -195,6 +203,7 @@ class Control:
             "last_ms": state.last_ms,
             "error": state.error,
             "warning": state.warning,
+            "warnings": len(self._connector.warnings),
             "snapshot": None if progress is None else progress._asdict(),
             "commands": self._done,
             **await self._lag(),

@@ -20,9 +20,11 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.cdc.bad_changes import BadChange, Skips, how_to_skip
 from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.envelope import rows_of
 from aegis_cluster.cdc.feed_log import FeedLog
+from aegis_cluster.cdc.record_size import fitted
 from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.errors import (
@@ -30,7 +32,6 @@ from aegis_cluster.errors import (
     FeedFenced,
     LeaseHeld,
     LeaseLost,
-    MessageTooLarge,
     OutcomeUnknown,
 )
 from aegis_cluster.ids import origin_of
@@ -40,7 +41,7 @@ from aegis_cluster.wire.partitioner import partition_for
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from aegis_cluster.cdc.envelope import Change
+    from aegis_cluster.cdc.envelope import EncodedChange
     from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.client.leases import Lease
@@ -60,6 +61,7 @@ LEASE_WAIT_S: Final = 3.0
 """The timeout of one attempt to acquire the lease."""
 TEND_S: Final = 10.0
 """The interval between checks of the log that the database keeps for the connector."""
+WARNINGS_SHOWN: Final = 10
 PAUSE_S: Final = 0.2
 PAUSE_S_MAX: Final = 5.0
 
@@ -73,7 +75,8 @@ class ConnectorState:
     role: `"starting"`, `"running"`, `"waiting"` (another process holds the lease) or `"stopped"`.
     is_current: whether it has read all changes so far. changes: the number of changes sent since it
     started. last_ms: the source's time of the newest one. error: the last failure, after which it
-    retries. warning: a problem with the log that the database keeps for it.
+    retries. warning: all problems that last, such as a table that is not captured, or too much log
+    that the database keeps for it.
     """
 
     role: str = "starting"
@@ -95,8 +98,12 @@ class Connector:
         *,
         buffer_size: int,
         tracker: Tracker | None = None,
+        skip: Sequence[str] = (),
     ) -> None:
+        """skip: ids and patterns of bad changes to skip."""
         self.state = ConnectorState()
+        self._warnings: dict[str, str] = {}
+        self._skips = Skips(engine, info.name, skip)
         self.on_change: Callable[[], None] = lambda: None
         """Called when `state.role` or `state.error` has changed."""
         self._engine = engine
@@ -111,6 +118,28 @@ class Connector:
     def tables(self) -> Mapping[ChangeSource, Sequence[str]]:
         """The database's tables with their columns; empty until the source has reported them."""
         return self._tracker.settings.tables
+
+    @property
+    def warnings(self) -> list[str]:
+        """The problems that last."""
+        of_source = getattr(self._source, "warnings", {})
+        return [*self._warnings.values(), *of_source.copy().values()]
+
+    def warn(self, subject: str, warning: str | None) -> None:
+        """Set the warning about a subject; None: it has ended."""
+        if warning is None:
+            self._warnings.pop(subject, None)
+        else:
+            if subject not in self._warnings:
+                log.warning("Feed %s: %s", self._info.name, warning)
+            self._warnings[subject] = warning
+        self._show_warnings()
+
+    def _show_warnings(self) -> None:
+        warnings = self.warnings
+        if len(warnings) > WARNINGS_SHOWN:
+            warnings[WARNINGS_SHOWN:] = [f"The log has {len(warnings) - WARNINGS_SHOWN} more."]
+        self.state.warning = " ".join(warnings) or None
 
     async def run(self) -> None:
         """Copy changes until cancelled. Raises errors that a retry would not solve, such as
@@ -146,9 +175,7 @@ class Connector:
             if self.state.role == "waiting":
                 continue  # the holder of the lease does it
             with contextlib.suppress(AegisError):  # the next check retries
-                before, self.state.warning = self.state.warning, await tend()
-                if self.state.warning is not None and before is None:
-                    log.warning("Feed %s: %s", self._info.name, self.state.warning)
+                self.warn("log", await tend())
 
     def _set_role(self, role: str, error: str | None = None) -> None:
         if (role, error) != (self.state.role, self.state.error):
@@ -200,7 +227,7 @@ class Connector:
 
     async def _copy(self, feed: FeedLog, points: list[PartitionPoint], lease: Lease | None) -> None:
         """Send each batch while the next ones are read."""
-        sender = _Sender(self._engine, feed, points)
+        sender = _Sender(self._engine, feed, points, self._skips)
         ahead = _Ahead(self._source, self._rows_max)
         try:
             while True:
@@ -215,6 +242,9 @@ class Connector:
             await ahead.close()
 
     def _note(self, batch: SourceBatch) -> None:
+        if count := self._skips.count:
+            self.warn("skips", f"Bad changes were skipped: {count}; `aegis cdc status` lists them.")
+        self._show_warnings()
         if batch.changes:
             self.state.changes += len(batch.changes)
             self.state.last_ms = batch.changes[-1].ts_ms
@@ -285,56 +315,82 @@ class _Ahead:
         await asyncio.gather(self._reading, return_exceptions=True)
 
 
-_Keyed = tuple["Change", "bytes | None"]
-"""A change and its record's key."""
-
-
 class _Sender:
     """Sends batches to the partitions of a feed, split into frames."""
 
     def __init__(
-        self, engine: StreamingEngine, feed: FeedLog, points: list[PartitionPoint]
+        self,
+        engine: StreamingEngine,
+        feed: FeedLog,
+        points: list[PartitionPoint],
+        skips: Skips | None = None,
     ) -> None:
         self._engine = engine
         self._feed = feed
         self._positions = [point.position for point in points]
         self._compression = feed.info.settings.compression
+        self._skips = skips or Skips(engine, feed.info.name)
 
     async def send(self, batch: SourceBatch) -> None:
-        """Send a batch. Returns once all of it is committed."""
-        shares = self._shares(batch)
-        await asyncio.gather(
-            *(self._send(number, share, batch.mark) for number, share in enumerate(shares) if share)
-        )
+        """Send a batch. Returns once all of it is committed. Raises the error of a bad change that
+        is not to be skipped."""
+        info, now_ms = self._feed.info, time.time_ns() // 1_000_000
+        changes: list[EncodedChange] = []
+        results = fitted(batch.changes, info.name, info.settings.max_message_bytes, now_ms)
+        for change in results:
+            if not isinstance(change, BadChange):
+                changes.append(change)
+            elif not await self._passes(change):
+                if batch.is_plain:  # rows of a snapshot count only together with their mark
+                    await self._send_all(changes, batch)
+                raise change.error(f"{change} {how_to_skip(change)}")
+            elif changes and _ends_transaction(change, batch):
+                changes[-1].as_last()
+        await self._send_all(changes, batch)
         position = batch.position
         if position is not None:
             numbers = range(len(self._positions))
             await asyncio.gather(*(self._move(number, position, batch.mark) for number in numbers))
+
+    async def _passes(self, bad: BadChange) -> bool:
+        """Whether the feed goes on without a change."""
+        if bad.position <= min(self._positions):
+            return True
+        if not self._skips.has(bad):
+            return await self._skips.was_skipped(bad)
+        await self._skips.record(bad)
+        return True
+
+    async def _send_all(self, changes: list[EncodedChange], batch: SourceBatch) -> None:
+        shares = self._shares(changes, batch.only)
+        await asyncio.gather(
+            *(self._send(number, share, batch.mark) for number, share in enumerate(shares) if share)
+        )
 
     async def _move(self, number: int, position: tuple[int, int], mark: bytes | None) -> None:
         """Store position and mark in one partition, without a record."""
         await self._feed.append(number, position, None, self._engine.deadline(None), mark=mark)
         self._positions[number] = position
 
-    def _shares(self, batch: SourceBatch) -> list[list[_Keyed]]:
+    def _shares(
+        self, changes: list[EncodedChange], only: frozenset[int] | None
+    ) -> list[list[EncodedChange]]:
         """Return the changes for each partition: those with its keys and those that concern whole
-        tables, without the ones that it already has."""
+        tables, without the ones that it already has. only: see `SourceBatch`."""
         count = len(self._positions)
-        shares: list[list[_Keyed]] = [[] for _ in range(count)]
-        if count == 1 and batch.only is None:
+        if count == 1 and only is None:
             have = self._positions[0]
-            shares[0] = [(one, one.record_key) for one in batch.changes if one.position > have]
-            return shares
-        for change in batch.changes:
-            key = change.record_key
-            everywhere = change.is_everywhere
-            for number in range(count) if everywhere else (partition_for(key or b"", count),):
-                lacks = batch.only is None or number in batch.only
+            return [[change for change in changes if change.position > have]]
+        shares: list[list[EncodedChange]] = [[] for _ in range(count)]
+        for change in changes:
+            key = change.record_key or b""
+            for number in range(count) if change.is_everywhere else (partition_for(key, count),):
+                lacks = only is None or number in only
                 if lacks and change.position > self._positions[number]:
-                    shares[number].append((change, key))
+                    shares[number].append(change)
         return shares
 
-    async def _send(self, number: int, share: list[_Keyed], mark: bytes | None) -> None:
+    async def _send(self, number: int, share: list[EncodedChange], mark: bytes | None) -> None:
         for data, position, is_last in self._frames(share):
             deadline = self._engine.deadline(None)
             await self._feed.append(
@@ -342,19 +398,14 @@ class _Sender:
             )
             self._positions[number] = position
 
-    def _frames(self, share: list[_Keyed]) -> Iterator[tuple[bytes, tuple[int, int], bool]]:
+    def _frames(self, share: list[EncodedChange]) -> Iterator[tuple[bytes, tuple[int, int], bool]]:
         """Yield frames, each with the position of its last change and whether it is the last frame.
-        An oversized change has its own frame."""
-        now_ms = time.time_ns() // 1_000_000
-        feed, allowed = self._feed.info.name, self._feed.info.settings.max_message_bytes
+        A change of more than `FRAME_BYTES` has its own frame."""
         rows: list[Row] = []
         size, last = 0, (0, 0)
-        for change, known in share:
-            more = rows_of(change, feed, now_ms, known)
-            length = len(more[0][2] or b"")
-            if length > allowed:
-                raise self._too_large(change, length, allowed)
-            taken = len(more) * (ROW_BYTES + len(known or b"")) + length
+        for change in share:
+            more = rows_of(change)
+            taken = len(more) * (ROW_BYTES + len(change.record_key or b"")) + len(change.value)
             if rows and size + taken > FRAME_BYTES:
                 yield self._batch(rows), last, False
                 rows, size = [], 0
@@ -363,15 +414,11 @@ class _Sender:
             last = change.position
         yield self._batch(rows), last, True
 
-    def _too_large(self, change: Change, size: int, allowed: int) -> MessageTooLarge:
-        return MessageTooLarge(
-            f"A row of {change.source.full_name} has {size} bytes; {self._feed.info.name} allows"
-            f" {allowed}. Raise its max_message_size (up to 8MB), or leave the table out.",
-            have=size,
-            at_most=allowed,
-        )
-
     def _batch(self, rows: list[Row]) -> bytes:
         builder = BatchBuilder(compression=self._compression)
         builder.append_rows(rows)
         return builder.build()
+
+
+def _ends_transaction(bad: BadChange, batch: SourceBatch) -> bool:
+    return any(change.position == bad.position and change.is_last for change in batch.changes)

@@ -6,10 +6,11 @@ import asyncio
 import contextlib
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import given
+from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
 from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.commands import SNAPSHOT, Control, command, tables_of
 from aegis_cluster.cdc.connector import Connector
@@ -57,7 +58,9 @@ class CDCEngine:
     partition, kept without limit. Changes of one key are in one partition, in order; with one
     partition, all changes are in the order of the source. tables: filters for some tables, by name
     or pattern: `operations`, `include_old_values`, `columns`, `masks`, `where` and `snapshot` of a
-    `CDCConfig`. Values that are left out or masked here are not written to the feed.
+    `CDCConfig`. Values that are left out or masked here are not written to the feed. skip: the
+    ids of rows and events to go on without, which errors have named, or patterns such as
+    `"files:*"`. Each skipped change is recorded (`skipped`).
     """
 
     def __init__(
@@ -68,10 +71,15 @@ class CDCEngine:
         connector: bool = True,
         topic: TopicConfig | None = None,
         tables: Mapping[str, CDCConfig] | None = None,
+        skip: str | Sequence[str] = (),
     ) -> None:
         self._engine = arguments.engine(engine, "CDCEngine")
         if not hasattr(source, "confirm"):
-            raise Misuse(f"source is {source!r:.60}; give a SQLiteSource(…) or PostgresSource(…).")
+            raise Misuse(
+                f"source is {source!r:.60}; give a SQLiteSource(…), PostgresSource(…) or"
+                " MySQLSource(…)."
+            )
+        self._skip = skip_ids(skip)
         self._source = source
         self._captures = connector
         self._topic = topic or TopicConfig()
@@ -124,6 +132,7 @@ class CDCEngine:
             info,
             buffer_size=self._engine.settings.cdc.buffer_size,
             tracker=Tracker(self.feed, self._tables),
+            skip=self._skip,
         )
         self._connector.on_change = self._news.set
         self._running = asyncio.create_task(self._run(self._connector), name=f"cdc {self.feed}")
@@ -178,6 +187,11 @@ class CDCEngine:
     def progress(self) -> SnapshotProgress | None:
         """Return the progress of the snapshot that this process's connector makes, or None."""
         return self._source.progress()
+
+    async def skipped(self) -> list[dict[str, Any]]:
+        """Return the records of the changes that were skipped, the oldest first. Each has `id`,
+        `table`, `key`, `position`, `reason`, `time_ms`, and `by`, which says what has skipped it."""
+        return await skipped_changes(self._engine, self.feed)
 
     def subscribe(
         self,

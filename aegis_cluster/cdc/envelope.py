@@ -58,7 +58,7 @@ class RowChange:
     op: Debezium's letter for the operation. position: higher than that of every earlier change.
     key: None: the change concerns a whole table; empty: the table has no key. ts_ms: the time of
     the commit, or of the read. is_last: whether it is the last change of its transaction, or of a
-    snapshot's chunk.
+    snapshot's chunk. failure: see `unreadable`.
     """
 
     source: ChangeSource
@@ -70,6 +70,7 @@ class RowChange:
     after: Mapping[str, Any] | None = None
     transaction_id: str | None = None
     is_last: bool = False
+    failure: str | None = None
 
     @property
     def record_key(self) -> bytes | None:
@@ -88,6 +89,29 @@ class RowChange:
     def as_last(self) -> RowChange:
         """Return this change, marked as the last one of its transaction."""
         return replace(self, is_last=True)
+
+    def encoded(self, feed: str, now_ms: int) -> EncodedChange:
+        """Return this change with its envelope written. now_ms: as in `record_value`."""
+        value = self.record_value(feed, now_ms)
+        return EncodedChange(
+            self.source, self.op, self.position, self.ts_ms, self.record_key, value, self.key is None
+        )
+
+
+def unreadable(
+    source: ChangeSource,
+    position: tuple[int, int],
+    ts_ms: int,
+    reason: str,
+    key: Mapping[str, Any] | None = None,
+) -> RowChange:
+    """Return what a source reports in the place of a row or an event that it cannot read. The
+    connector stops there with the reason, unless it is told to skip it (`bad_changes`).
+
+    source: with an empty table if that is unknown. position: the same each time it is read, unless
+    there is a key. reason: a sentence without values, which may be masked. key: the row's, if known.
+    """
+    return RowChange(source, "x", position, ts_ms, key or {}, failure=reason)
 
 
 class Image(NamedTuple):
@@ -156,10 +180,10 @@ def encode_row_key(key: Mapping[str, Any]) -> bytes:
     return text.encode("utf-8", "backslashreplace")
 
 
-def rows_of(change: Change, feed: str, now_ms: int, key: bytes | None) -> tuple[Row, ...]:
-    """Return the records of one change. now_ms: the time at which the connector sends it. key: its
-    `record_key`."""
-    row: Row = (change.ts_ms, key, change.record_value(feed, now_ms), _IS_JSON)
+def rows_of(change: EncodedChange) -> tuple[Row, ...]:
+    """Return the records of one change."""
+    key = change.record_key
+    row: Row = (change.ts_ms, key, change.value, _IS_JSON)
     if change.op == "d" and key is not None:
         return row, (change.ts_ms, key, None, _NOTHING)
     return (row,)

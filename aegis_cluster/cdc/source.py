@@ -18,7 +18,8 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.errors import Misuse, SourceError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
+    from logging import Logger
 
     from aegis_cluster.cdc.envelope import Change
     from aegis_cluster.cdc.names import Tables
@@ -42,6 +43,16 @@ def table_names(tables: str | Sequence[str]) -> list[str]:
     if not names:
         raise Misuse("Name at least one table or pattern.")
     return names
+
+
+def replace_warnings(warnings: dict[str, str], now: Mapping[str, str], log: Logger) -> None:
+    """Make a source's lasting warnings equal to the current ones, and log those that are new."""
+    for subject, warning in now.items():
+        if warnings.get(subject) != warning:
+            log.warning("%s", warning)
+    for subject in warnings.keys() - now.keys():
+        del warnings[subject]
+    warnings.update(now)
 
 
 class PartitionPoint(NamedTuple):

@@ -67,6 +67,8 @@ class SourceThread(Generic[D]):
         self._name = name
         self.on_tables: Callable[[Tables], None] = lambda _: None
         """See `Source.on_tables`."""
+        self.warnings: dict[str, str] = {}
+        """Problems that last, by subject. The connector shows them in its state and metrics."""
         self._thread: ThreadPoolExecutor | None = None
         self._database: D | None = None
 

@@ -9,7 +9,7 @@ from aegis_cluster.client.portal import Job, Steps, blocking, closing, lasting
 from aegis_cluster.sync.engine import StreamingEngine, parts
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator, Mapping, Sequence
 
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.client.topics import TopicConfig
@@ -73,6 +73,7 @@ class CDCEngine(Job[cdc.CDCEngine]):
     """See `aegis_cluster.cdc.CDCEngine`; uses an engine of `aegis_cluster.sync`."""
 
     snapshot = blocking(cdc.CDCEngine.snapshot)
+    skipped = blocking(cdc.CDCEngine.skipped)
     stopped = blocking(cdc.CDCEngine.stopped)
     wait = blocking(cdc.CDCEngine.wait)
     close = closing(cdc.CDCEngine.close)
@@ -89,13 +90,14 @@ class CDCEngine(Job[cdc.CDCEngine]):
         connector: bool = True,
         topic: TopicConfig | None = None,
         tables: Mapping[str, cdc.CDCConfig] | None = None,
+        skip: str | Sequence[str] = (),
     ) -> None:
         """See `aegis_cluster.cdc.CDCEngine`."""
         portal, inner = parts(engine)
-        made = cdc.CDCEngine(inner, source, connector=connector, topic=topic, tables=tables)
+        made = cdc.CDCEngine(inner, source, connector=connector, topic=topic, tables=tables, skip=skip)
         super().__init__(portal, made)
         self._again = lambda: CDCEngine(
-            engine, source, connector=connector, topic=topic, tables=tables
+            engine, source, connector=connector, topic=topic, tables=tables, skip=skip
         )
 
     @property

@@ -48,6 +48,7 @@ from aegis_cluster.cdc.source import (
     not_captured,
 )
 from aegis_cluster.cdc.values import decode_value, encode_value
+from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
@@ -107,7 +108,7 @@ class Reader:
         address: Address,
         name: str,
         feed: str,
-        tables: Sequence[str] | None,
+        tables: TableChoice,
         on_tables: Callable[[Tables], None],
         *,
         again_if_lost: bool,
@@ -172,9 +173,10 @@ class Reader:
             self._begin_now()
             return
         if found.wanted is not None:
-            before = {*found.wanted}
-            self._added = [n for n in self._there if self._is_wanted(n) and n not in before]
-        found.wanted = self._wanted
+            before = TableChoice.from_stored(found.wanted)
+            wanted = filter(self._is_wanted, self._there)
+            self._added = [name for name in wanted if not before.has(self._source(name))]
+        found.wanted = self._wanted.stored()
         self._progress = found
         try:
             self._continue_at(found)
@@ -195,7 +197,7 @@ class Reader:
             ((gtids, mode),) = ask(
                 self._control, "SELECT @@GLOBAL.gtid_executed, @@GLOBAL.gtid_mode"
             )
-        progress = Progress("", at, number=number, gtids=gtids or "", wanted=self._wanted)
+        progress = Progress("", at, number=number, gtids=gtids or "", wanted=self._wanted.stored())
         if not self._is_mariadb and gtids and mode == "ON":
             # The end of the log may have transactions that are not in `gtid_executed` yet.
             self._continue_by_gtids(progress)
@@ -284,10 +286,10 @@ class Reader:
     # ---- tables
 
     def _is_wanted(self, name: str) -> bool:
-        return self._wanted is None or name in self._wanted
+        return self._wanted.has(self._source(name))
 
     def _check_tables(self) -> None:
-        missing = sorted(set(self._wanted or ()) - self._there.keys())
+        missing = sorted(set(self._wanted.named) - self._there.keys())
         if missing or not self._there:
             which = f"no table {missing[0]!r}" if missing else "no table that could be captured"
             end = f"; {hint(missing[0], self._there)}" if missing else "."

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.cdc.mysql.connection import Address, LostLog, explained, library
 from aegis_cluster.cdc.mysql.reader import Reader
 from aegis_cluster.cdc.mysql.retention import MySQLLag, concern
-from aegis_cluster.cdc.source import table_names
 from aegis_cluster.cdc.source_thread import LogSource
+from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import AegisError, SourceUnavailable
 
 if TYPE_CHECKING:
@@ -27,8 +27,9 @@ if TYPE_CHECKING:
 class MySQLSource(LogSource[Reader]):
     """A database of a MariaDB (10.5 or newer) or MySQL server (8.0.14 or newer) with a binary log.
 
-    url: `mysql://user:password@host:3306/database`. tables: names; None: all tables of the
-    database. name: the feed's name; None: the database's name. on_lost_slot: what to do if the
+    url: `mysql://user:password@host:3306/database`. tables: names or patterns; None: all tables of
+    the database. exclude: names or patterns of tables to leave out.
+    name: the feed's name; None: the database's name. on_lost_slot: what to do if the
     server has deleted log that was not read, or is another server: `"stop"`, or `"snapshot"` to
     read all rows again (after a `Truncate` of each table).
 
@@ -41,12 +42,13 @@ class MySQLSource(LogSource[Reader]):
         url: str,
         *,
         tables: str | Sequence[str] | None = None,
+        exclude: str | Sequence[str] = (),
         name: str | None = None,
         on_lost_slot: str = "stop",
     ) -> None:
         library()
         self._address = Address.parse(url)
-        self._tables = None if tables is None else table_names(tables)
+        self._tables = TableChoice.of(tables, exclude)
         super().__init__(name or self._address.database, on_lost_slot)
         self._lag: MySQLLag | None = None
         self._lag_at = 0.0

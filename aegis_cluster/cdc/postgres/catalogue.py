@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping, Sequence
 
     from aegis_cluster.cdc.postgres.connection import Ask
+    from aegis_cluster.cdc.table_choice import TableChoice
 
 log = logging.getLogger(__name__)
 
@@ -150,8 +151,8 @@ class Table(NamedTuple):
 class Catalogue:
     """Reads PostgreSQL's catalogue for the tables of one database."""
 
-    def __init__(self, ask: Ask, database: str, feed: str, wanted: Sequence[str] | None) -> None:
-        """wanted: the tables to capture; None: all."""
+    def __init__(self, ask: Ask, database: str, feed: str, wanted: TableChoice) -> None:
+        """wanted: the tables to capture."""
         self.there: dict[Name, Basis] = {}
         """All tables of the database, as last read."""
         self.present: set[Name] = set()
@@ -200,16 +201,13 @@ class Catalogue:
 
     def is_wanted(self, name: Name) -> bool:
         """Whether a table is to be captured."""
-        if self._wanted is None:
-            return True
-        schema, table = name
-        return f"{schema}.{table}" in self._wanted or (schema == "public" and table in self._wanted)
+        return self._wanted.has(self.source(name), "public")
 
     def missing(self) -> list[str]:
         """Return the wanted tables that the database does not have."""
-        present = {f"{schema}.{table}" for schema, table in self.present}
-        present |= {table for schema, table in self.present if schema == "public"}
-        return sorted(set(self._wanted or ()) - present)
+        present = {f"{schema}.{table}" for schema, table in self.there}
+        present |= {table for schema, table in self.there if schema == "public"}
+        return sorted(set(self._wanted.named) - present)
 
     def nothing(self, missing: Sequence[str]) -> SourceError:
         """Return the error for a database without a table to capture."""

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.envelope import EncodedChange
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.source import PartitionPoint
+    from aegis_cluster.cdc.table_choice import TableChoice
 
 WAIT_S: Final = 0.05
 """The longest wait for changes, in seconds."""
@@ -50,14 +51,14 @@ log = logging.getLogger(__name__)
 
 class Options(NamedTuple):
     """Settings of a source. database: the database's name, which changes contain. feed: the feed's
-    name. slot: the name of slot and publication. tables: the tables to capture; None: all.
+    name. slot: the name of slot and publication. tables: the tables to capture.
     again_if_lost: read all rows again if changes are missing."""
 
     dsn: str
     database: str
     feed: str
     slot: str
-    tables: Sequence[str] | None
+    tables: TableChoice
     again_if_lost: bool
 
 

@@ -16,8 +16,8 @@ from aegis_cluster.cdc.postgres.connection import TIMED_OUT, asking, connect, ex
 from aegis_cluster.cdc.postgres.output import Token
 from aegis_cluster.cdc.postgres.reader import Options, Reader
 from aegis_cluster.cdc.postgres.retention import PostgresLag, concern, given_up, kept
-from aegis_cluster.cdc.source import table_names
 from aegis_cluster.cdc.source_thread import LogSource
+from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable
 
 if TYPE_CHECKING:
@@ -36,8 +36,9 @@ class PostgresSource(LogSource[Reader]):
     """A database of a PostgreSQL server with `wal_level = logical`.
 
     dsn: `postgresql://user@host/database`. The user has the attribute REPLICATION and owns the
-    tables, or is a superuser. tables: names, with the schema where it is not `public`; None: all of
-    the user's tables. name: the feed's name; None: the database's name. slot: the name of the slot
+    tables, or is a superuser. tables: patterns, or names with the schema where it is not `public`;
+    None: all of the user's tables. exclude: names or patterns of tables to leave out.
+    name: the feed's name; None: the database's name. slot: the name of the slot
     and the publication; None: `aegis_` and the feed's name. on_lost_slot: what to do if the slot is
     lost: `"stop"`, or `"snapshot"` to create a new one and read all rows again (after a `Truncate`
     of each table). keeps_max: how much of its log the server may keep for the slot, as `"50GB"`. A
@@ -51,6 +52,7 @@ class PostgresSource(LogSource[Reader]):
         dsn: str,
         *,
         tables: str | Sequence[str] | None = None,
+        exclude: str | Sequence[str] = (),
         name: str | None = None,
         slot: str | None = None,
         on_lost_slot: str = "stop",
@@ -64,7 +66,7 @@ class PostgresSource(LogSource[Reader]):
             raise ConfigError(f"The address of PostgreSQL cannot be read: {text}.") from error
         database = str(parts.get("dbname") or parts.get("user") or "postgres")
         super().__init__(name or database, on_lost_slot)
-        wanted = None if tables is None else table_names(tables)
+        wanted = TableChoice.of(tables, exclude)
         self._slot = slot or "aegis_" + re.sub(r"[^a-z0-9_]", "_", self._name.lower())[:50]
         if not re.fullmatch("[a-z0-9_]+", self._slot):
             raise ConfigError(

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import sqlite3
 import time
@@ -35,7 +36,7 @@ from aegis_cluster.cdc.source import (
     CHUNK_ROWS_MAX,
     SourceBatch,
     not_captured,
-    table_names,
+    replace_warnings,
 )
 from aegis_cluster.cdc.source_thread import SourceThread
 from aegis_cluster.cdc.sqlite.schema import (
@@ -59,6 +60,7 @@ from aegis_cluster.cdc.sqlite.schema import (
     user_tables,
     widen_log,
 )
+from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 from aegis_cluster.limits import FEED_MARK_BYTES_MAX
 
@@ -122,7 +124,8 @@ class _Token:
 class SQLiteSource(SourceThread["_Database"]):
     """A SQLite database file. Changes of all processes that write to it are captured.
 
-    tables: their names; None: all. name: the feed's name; None: the file's name without its suffix.
+    tables: names or patterns; None: all. exclude: names or patterns of tables to leave out. name:
+    the feed's name; None: the file's name without its suffix.
 
     The file gets tables and triggers whose names begin with `_aegis_cdc`. Only one feed at a time
     can capture it. `PRAGMA journal_mode = WAL` is not needed, but lets writers and readers work at
@@ -134,11 +137,12 @@ class SQLiteSource(SourceThread["_Database"]):
         path: str | Path,
         *,
         tables: str | Sequence[str] | None = None,
+        exclude: str | Sequence[str] = (),
         name: str | None = None,
     ) -> None:
         self._path = Path(path)
         super().__init__(name or self._path.stem)
-        self._wanted = None if tables is None else frozenset(table_names(tables))
+        self._choice = TableChoice.of(tables, exclude)
         self._has_read = self._is_current = False
 
     async def open(self, feed: str, points: Sequence[PartitionPoint], rows_max: int) -> None:
@@ -147,7 +151,7 @@ class SQLiteSource(SourceThread["_Database"]):
 
         def start() -> None:
             self._database = _Database(
-                self._path, self._wanted, feed, points, rows_max, self.on_tables
+                self._path, self._choice, feed, points, rows_max, self.on_tables, self.warnings
             )
 
         await self._begin(start)
@@ -193,11 +197,12 @@ class _Database:
     def __init__(
         self,
         path: Path,
-        wanted: frozenset[str] | None,
+        choice: TableChoice,
         feed: str,
         points: Sequence[PartitionPoint],
         rows_max: int,
         on_tables: Callable[[Tables], None],
+        warnings: dict[str, str],
     ) -> None:
         if sqlite3.sqlite_version_info < _TOO_OLD:
             raise SourceError(
@@ -206,7 +211,9 @@ class _Database:
         if not path.is_file():
             raise SourceError(f"There is no database at {path}; make it first.")
         self._name = path.stem
-        self._wanted = None if wanted is None else {without_case(one): one for one in wanted}
+        self._named = {without_case(name): name for name in choice.named}
+        self._is_wanted = functools.cache(lambda name: choice.has(self._source(name)))
+        self._warnings = warnings
         self._on_tables = on_tables
         self._rows_max = rows_max
         self._connection = sqlite3.connect(
@@ -214,8 +221,6 @@ class _Database:
         )
         self._connection.text_factory = lambda raw: raw.decode("utf-8", "surrogateescape")
         self._schemas: dict[int, Table] = {}
-        self._left_out: dict[str, str] = {}
-        """Tables that cannot be captured, with the reasons."""
         self._seen = 0
         """The last id that was read from the log."""
         self._floor = max((point.position for point in points), default=(0, 0))
@@ -329,9 +334,9 @@ class _Database:
         present = chosen.keys() - left_out.keys()
         for name in sorted(known.keys() - present):
             self._release(name, known[name])
-        missing = sorted((self._wanted or {}).keys() - map(without_case, chosen))
-        if missing and self._wanted and not known:
-            wanted = self._wanted[missing[0]]
+        missing = sorted(self._named.keys() - (without_case(table.name) for table in there))
+        if missing and not known:
+            wanted = self._named[missing[0]]
             raise SourceError(
                 f"{self._name} has no table {wanted!r}; make it, or do not name it:"
                 f" {hint(wanted, (table.name for table in there))}"
@@ -372,9 +377,6 @@ class _Database:
         rows = self._run(f"SELECT name, max(schema) FROM {SNAPSHOTS} GROUP BY name")
         return dict(rows.fetchall())
 
-    def _is_wanted(self, name: str) -> bool:
-        return self._wanted is None or without_case(name) in self._wanted
-
     def _try_table(self, table: Table, known: int | None, *, again: bool) -> str | None:
         """Capture a table. If that is impossible, returns the reason and leaves the file
         unchanged."""
@@ -403,13 +405,15 @@ class _Database:
     def _report_left_out(self, left_out: dict[str, str]) -> None:
         """Warn of tables that cannot be captured. Raises `SourceError` if one was named."""
         for name, reason in left_out.items():
-            if self._wanted is not None:
+            if without_case(name) in self._named:
                 raise SourceError(
                     f"Table {name!r} of {self._name} cannot be captured: {reason}. Do not name it."
                 )
-            if self._left_out.get(name) != reason:
-                log.warning("Table %s of %s cannot be captured: %s.", name, self._name, reason)
-        self._left_out = left_out
+        warnings = {
+            name: f"Table {name} of {self._name} cannot be captured: {reason}."
+            for name, reason in left_out.items()
+        }
+        replace_warnings(self._warnings, warnings, log)
 
     def _reconcile_table(self, table: Table, known: int | None, *, again: bool) -> None:
         name = table.name
@@ -596,7 +600,7 @@ class _Database:
                     raise
                 raise SourceError(
                     f"SQLite cannot read table {table.name!r} of {self._name}: {error}. Mend it, or"
-                    " leave it out: name the others (tables=[…])."
+                    " leave it out (exclude=[…])."
                 ) from error
         rows = [_image(table, columns, number) for number, *columns in found]
         self._lacking = frozenset()

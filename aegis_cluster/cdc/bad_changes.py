@@ -1,0 +1,126 @@
+"""Stops at a change that cannot be read or written, or skips it and records that.
+
+A bad change has an id, which the error names. The id of a row depends on its table and its key, not
+on its position, since a snapshot has other positions after each restart. A change is skipped only
+if `skip` has its id, and only once the topic `aegis.cdc` has a record of it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import time
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from aegis_cluster.basics import arguments
+from aegis_cluster.cdc.commands import newest, store
+from aegis_cluster.errors import SourceError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aegis_cluster.cdc.events import ChangeSource
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.errors import AegisError
+
+SKIPPED: Final = "skipped"
+"""The kind of the records in the topic."""
+KEY_CHARS: Final = 200
+"""The most characters of a key that are shown."""
+log = logging.getLogger(__name__)
+
+
+class BadChange(NamedTuple):
+    """A change that cannot be read or written.
+
+    key: the key of its record; None: it has none, or it is unknown. reason: a sentence without
+    values of the row, which may be masked. content: identifies a row without a key; empty: its
+    position does. error: the class of the error that it causes.
+    """
+
+    source: ChangeSource
+    position: tuple[int, int]
+    key: bytes | None
+    reason: str
+    content: bytes = b""
+    error: type[AegisError] = SourceError
+
+    @property
+    def id(self) -> str:
+        """The name by which it is skipped: its table, a colon and a digest."""
+        identity = self.key or self.content or repr(tuple(self.position)).encode()
+        return f"{self.source.full_name}:{hashlib.blake2b(identity, digest_size=5).hexdigest()}"
+
+    @property
+    def key_text(self) -> str | None:
+        """The beginning of the key."""
+        return None if self.key is None else self.key.decode("utf-8", "replace")[:KEY_CHARS]
+
+    def __str__(self) -> str:
+        what = "A change" if self.key is None else f"The row {self.key_text}"
+        table = f" of {self.source.full_name}" if self.source.table else ""
+        return f"{what}{table}: {self.reason.rstrip('.')}."
+
+
+def skip_ids(skip: str | Sequence[str]) -> list[str]:
+    """Return the ids and patterns in an argument. Raises `Misuse`."""
+    hint = "give the ids that errors have named"
+    ids = [skip] if isinstance(skip, str) else arguments.many(skip, "skip", hint)
+    return [arguments.instance(name, str, "skip", hint) for name in ids]
+
+
+async def skipped_changes(engine: StreamingEngine, feed: str) -> list[dict[str, Any]]:
+    """Return the records of the changes that were skipped, the oldest first. A row that was skipped
+    several times has its last record."""
+    records = (message.payload for message in (await newest(engine, SKIPPED)).values())
+    mine = [record for record in records if record.get("feed") == feed]
+    return sorted(mine, key=lambda record: record["time_ms"])
+
+
+class Skips:
+    """Decides about the bad changes of one feed.
+
+    ids: ids and patterns of the changes to skip. by: `"connector"`, `"mirror"` or `"debezium"`.
+    """
+
+    def __init__(
+        self, engine: StreamingEngine, feed: str, ids: Sequence[str] = (), by: str = "connector"
+    ) -> None:
+        self._engine, self._feed, self._ids, self._by = engine, feed, ids, by
+        self.count = 0
+        """The number of changes that this object has skipped."""
+
+    def has(self, bad: BadChange) -> bool:
+        """Whether a change is among those to skip."""
+        return any(bad.id == name or fnmatchcase(bad.id, name) for name in self._ids)
+
+    async def was_skipped(self, bad: BadChange) -> bool:
+        """Whether this change was skipped before. A source repeats it until the feed has a later
+        one."""
+        return any(
+            (record["by"], record["id"]) == (self._by, bad.id)
+            and tuple(record["position"]) >= bad.position
+            for record in await skipped_changes(self._engine, self._feed)
+        )
+
+    async def record(self, bad: BadChange) -> None:
+        """Record that a change is skipped."""
+        record = {
+            "feed": self._feed,
+            "by": self._by,
+            "id": bad.id,
+            "table": bad.source.full_name,
+            "key": bad.key_text,
+            "position": [*bad.position],
+            "reason": bad.reason,
+            "time_ms": time.time_ns() // 1_000_000,
+        }
+        await store(self._engine, SKIPPED, f"{self._feed}/{self._by}/{bad.id}", record)
+        self.count += 1
+        log.warning("The %s of feed %s has skipped %s. %s", self._by, self._feed, bad.id, bad)
+
+
+def how_to_skip(bad: BadChange) -> str:
+    """Return the sentence that ends the error about a bad change."""
+    return f'To go on without this change, start again with skip = ["{bad.id}"].'

@@ -1,0 +1,71 @@
+"""Decides which tables of a database a source captures."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster.cdc.names import is_table, spelled
+from aegis_cluster.cdc.source import table_names
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aegis_cluster.cdc.events import ChangeSource
+
+_EXCLUDED: Final = "\0"
+"""Marks the patterns of `exclude` in the stored form. No name contains this character."""
+
+
+class TableChoice(NamedTuple):
+    """tables: names and patterns of the tables to capture; None: all. exclude: names and patterns
+    of those among them that are left out."""
+
+    tables: Sequence[str] | None = None
+    exclude: Sequence[str] = ()
+
+    @classmethod
+    def of(
+        cls, tables: str | Sequence[str] | None, exclude: str | Sequence[str] = ()
+    ) -> TableChoice:
+        """Return the choice for the arguments of a source. Raises `Misuse`."""
+        wanted = None if tables is None else table_names(tables)
+        return cls(wanted, table_names(exclude) if exclude else ())
+
+    @property
+    def named(self) -> list[str]:
+        """The tables that are wanted by name, and so have to exist."""
+        return [name for name in self.tables or () if not _is_pattern(name)]
+
+    def has(self, source: ChangeSource, usual_schema: str = "") -> bool:
+        """Whether a table is to be captured. usual_schema: that of names without a schema. Patterns
+        without one match in all schemas."""
+        if self.exclude and is_table(source, self.exclude):
+            return False
+        if self.tables is None:
+            return True
+        own = {source.full_name, source.table if source.schema == usual_schema else ""}
+        own = {spelled(source, name) for name in own}
+        return any(
+            is_table(source, [name]) if _is_pattern(name) else spelled(source, name) in own
+            for name in self.tables
+        )
+
+    def stored(self) -> list[str] | None:
+        """Return the choice as one list, for a mark; None: all tables."""
+        if self.tables is None and not self.exclude:
+            return None
+        return [*(self.tables or ["*"]), *(_EXCLUDED + name for name in self.exclude)]
+
+    @classmethod
+    def from_stored(cls, names: Sequence[str] | None) -> TableChoice:
+        """Return the choice for which `stored` has returned these names."""
+        if names is None:
+            return cls()
+        return cls(
+            [name for name in names if not name.startswith(_EXCLUDED)],
+            [name[1:] for name in names if name.startswith(_EXCLUDED)],
+        )
+
+
+def _is_pattern(name: str) -> bool:
+    return "*" in name or "?" in name
