@@ -242,6 +242,12 @@ SETTLED: Final = Addition(
 SKIPPED_CHANGES: Final = Addition(
     "the topic `aegis.cdc`", "records of skipped changes; the tables that are no copies", 3, True
 )
+CDC_TYPES: Final = Addition(
+    "records of a feed, and the comment of its publication in PostgreSQL",
+    "`declared`, the types of columns; the stamps of tables",
+    3,
+    True,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -11,7 +11,7 @@ import json
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.cdc.envelope import RowChange, event_from
+from aegis_cluster.cdc.envelope import RowChange, event_from, unreadable
 from aegis_cluster.cdc.events import halves
 from aegis_cluster.cdc.names import spelled
 from aegis_cluster.cdc.selection import CDCConfig
@@ -55,8 +55,10 @@ class Tracker:
 
     def _kept(self, change: Change) -> Change | None:
         settings = self.settings.of(change.source) or CDCConfig()
-        if isinstance(change, RowChange) and change.failure is not None:
-            return replace(change, key=settings.masked(change.key or {}, change.source))
+        if change.failure is not None:  # its error shows the key
+            known = change.key if isinstance(change, RowChange) else None
+            masked = settings.masked(known or json.loads(change.record_key or "{}"), change.source)
+            return unreadable(change.source, change.position, change.ts_ms, change.failure, masked)
         envelope = json.loads(change.record_value(self._feed, 0))
         event = event_from(envelope, change.record_key)
         seen = settings.seen(event)
@@ -69,11 +71,19 @@ class Tracker:
             return None  # a table whose key was renamed is emptied and read again
         before, after = (_without(row, outdated) for row in halves(seen))
         tags = (half.values() for half in (envelope.get("types") or {}).values())
-        if not any("json" in half for half in tags):
-            return _written(change, event, key, before, after)
-        as_text = event_from(envelope, change.record_key, json_as_text=True)
-        rows = zip((before, after), halves(event), halves(as_text), strict=True)
-        return _written(change, event, key, *(_with_documents(*row) for row in rows))
+        if any("json" in half for half in tags):
+            as_text = event_from(envelope, change.record_key, json_as_text=True)
+            rows = zip((before, after), halves(event), halves(as_text), strict=True)
+            before, after = (_with_documents(*row) for row in rows)
+        declared = envelope.get("declared")
+        if declared is not None:
+            left = {*(before or ()), *(after or ()), *(key or ())}
+            declared = {name: kind for name, kind in declared.items() if name in left}
+        return RowChange(
+            change.source, change.op, change.position, change.ts_ms,
+            key if key is not None or change.is_everywhere else {}, before, after,
+            event.transaction_id, event.is_last, declared=declared,
+        )  # fmt: skip
 
     @staticmethod
     def _key(event: ChangeEvent, settings: CDCConfig) -> _Row:
@@ -107,11 +117,3 @@ def _with_documents(seen: _Row, read: _Row, text: _Row) -> _Row:
         else:
             found[name] = value
     return found
-
-
-def _written(change: Change, event: ChangeEvent, key: _Row, before: _Row, after: _Row) -> RowChange:
-    key = key if key is not None or change.is_everywhere else {}
-    return RowChange(
-        change.source, change.op, change.position, change.ts_ms, key, before, after,
-        event.transaction_id, event.is_last,
-    )  # fmt: skip

@@ -4,9 +4,9 @@
     value  {"before": …, "after": …, "source": {…}, "op": "c|u|d|r|t", "ts_ms": …}
 
 Each delete is followed by a tombstone, a record with the same key and no value, so that a compacted
-copy of the table drops the row. The value has two more fields, which Debezium's consumers ignore:
-`types` has the types of some columns (see `values`), and `last` marks the last change of a
-transaction.
+copy of the table drops the row. The value has more fields, which Debezium's consumers ignore:
+`types` has the types of some columns (see `values`), `declared` their types in the database, and
+`last` marks the last change of a transaction.
 
 The key is the row's primary key, so all changes of one row are in one partition, in order.
 """
@@ -16,6 +16,7 @@ from __future__ import annotations
 import base64
 import json
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -58,7 +59,8 @@ class RowChange:
     op: Debezium's letter for the operation. position: higher than that of every earlier change.
     key: None: the change concerns a whole table; empty: the table has no key. ts_ms: the time of
     the commit, or of the read. is_last: whether it is the last change of its transaction, or of a
-    snapshot's chunk. failure: see `unreadable`.
+    snapshot's chunk. failure: see `unreadable`. declared: the types that the columns had at that
+    time, as the database writes them. It may lack those that a value shows by itself, such as texts.
     """
 
     source: ChangeSource
@@ -71,6 +73,7 @@ class RowChange:
     transaction_id: str | None = None
     is_last: bool = False
     failure: str | None = None
+    declared: Mapping[str, str] | None = None
 
     @property
     def record_key(self) -> bytes | None:
@@ -129,17 +132,19 @@ def changes_of_row(
     before: Image | None,
     after: Image | None,
     transaction_id: str | None = None,
+    declared: Mapping[str, str] | None = None,
 ) -> Iterator[RowChange]:
     """Yield one change, or a delete and an insert if the key has changed, since the key identifies
     a row. Keys are compared as JSON, which has two forms for 1 and 1.0."""
+    change = partial(RowChange, source, declared=declared)
     old, new = before and before.values, after and after.values
     if before and after and encode_row_key(before.key) != encode_row_key(after.key):
         next_one = position[0], position[1] + 1
-        yield RowChange(source, "d", position, ts_ms, before.key, old, None, transaction_id)
-        yield RowChange(source, "c", next_one, ts_ms, after.key, None, new, transaction_id)
+        yield change("d", position, ts_ms, before.key, old, None, transaction_id)
+        yield change("c", next_one, ts_ms, after.key, None, new, transaction_id)
     else:
         key = (after or before or Image({}, {})).key
-        yield RowChange(source, op, position, ts_ms, key, old, new, transaction_id)
+        yield change(op, position, ts_ms, key, old, new, transaction_id)
 
 
 class EncodedChange(msgspec.Struct, eq=False, gc=False):
@@ -152,6 +157,8 @@ class EncodedChange(msgspec.Struct, eq=False, gc=False):
     record_key: bytes | None
     value: bytes
     is_everywhere: bool = False
+    failure: str | None = None
+    """See `unreadable`."""
 
     def record_value(self, _feed: str, _now_ms: int) -> bytes:
         """Return the envelope as JSON."""
@@ -228,6 +235,8 @@ def _envelope(change: RowChange, feed: str, now_ms: int, *, encoded: bool) -> di
         envelope["key"] = _half("key", change.key, types)
     if types:
         envelope["types"] = types
+    if change.declared is not None:
+        envelope["declared"] = change.declared
     if change.is_last:
         envelope["last"] = True
     return envelope

@@ -33,11 +33,11 @@ def fitted(
     large."""
     results: list[EncodedChange | BadChange] = []
     for change in changes:
+        if change.failure is not None:
+            key = change.record_key
+            results.append(BadChange(change.source, change.position, key, change.failure))
+            continue
         if isinstance(change, RowChange):
-            if change.failure is not None:
-                key = change.record_key
-                results.append(BadChange(change.source, change.position, key, change.failure))
-                continue
             change = change.encoded(feed, now_ms)
         if len(change.value) + len(change.record_key or b"") <= bytes_max:
             results.append(change)

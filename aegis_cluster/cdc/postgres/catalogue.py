@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.names import Tables, table_hint
 from aegis_cluster.cdc.postgres.rows import TableRows
-from aegis_cluster.cdc.postgres.types import TypeTable
+from aegis_cluster.cdc.postgres.stamps import has_only_newer_rows, read_stamps
+from aegis_cluster.cdc.postgres.types import OWN_TYPES, TypeTable
+from aegis_cluster.cdc.source import replace_warnings
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from aegis_cluster.cdc.postgres.connection import Ask
+    from aegis_cluster.cdc.postgres.publication import Publication
+    from aegis_cluster.cdc.postgres.stamps import Gap, Stamp
     from aegis_cluster.cdc.table_choice import TableChoice
 
 log = logging.getLogger(__name__)
@@ -30,18 +35,28 @@ _KEY_OF: Final = (
 """Selects the key columns of table `c`. There are none if the stream would not have all of them, or
 if two rows may temporarily have the same key (DEFERRABLE)."""
 _COLUMNS_OF: Final = (
-    "ARRAY(SELECT CASE WHEN NOT a.attisdropped AND a.attgenerated = '' AND {} THEN a.attname::text"
+    "ARRAY(SELECT CASE WHEN NOT a.attisdropped AND {} THEN a.attname::text"
     " END FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 ORDER BY a.attnum)"
 )
 """Selects the columns of table `c` that meet a condition, by their numbers; NULL for the others."""
 _IS_FILLED: Final = "(a.atthasdef OR a.atthasmissing OR a.attidentity <> '')"
+_IS_GENERATED: Final = "a.attgenerated <> ''"
+_DECLARED: Final = (
+    "SELECT CASE typtype WHEN 'd' THEN format_type(typbasetype, typtypmod) WHEN 'e' THEN 'enum'"
+    " ELSE format_type(oid, %s) END FROM pg_type WHERE oid = %s"
+)
+_EVIDENT: Final = frozenset({16, 20, 25, 1042, 1043})
+"""Types that a value shows by itself: `boolean`, `bigint` and texts."""
+WITH_GENERATED: Final = 18
+"""From this version on, a publication may send generated columns."""
 _TABLES: Final = (
     "SELECT n.nspname, c.relname, c.relreplident, c.oid, quote_ident(n.nspname) || '.' ||"
     " quote_ident(c.relname), pg_has_role(c.relowner, 'USAGE'), row_security_active(c.oid),"
     f" ARRAY(SELECT a.attname::text {_KEY_OF}), {_COLUMNS_OF.format('true')},"
-    f" {_COLUMNS_OF.format(_IS_FILLED)}"
-    " FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind = 'r' AND"
-    " c.relpersistence = 'p' AND n.nspname NOT IN ('pg_catalog', 'information_schema') AND"
+    f" {_COLUMNS_OF.format(_IS_FILLED)}, {_COLUMNS_OF.format(_IS_GENERATED)},"
+    " c.relkind = 'r' AND c.relpersistence = 'p'"
+    " FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'f')"
+    " AND n.nspname NOT IN ('pg_catalog', 'information_schema') AND"
     " n.nspname NOT LIKE 'pg\\_%%' ORDER BY 1, 2"
 )
 _NO_TABLE: Final = (
@@ -52,13 +67,28 @@ HIDDEN: Final = (
     "has row security, which may hide rows from the connector's user. Let him see all (ALTER ROLE …"
     " BYPASSRLS)."
 )
+_KEYLESS: Final = (
+    "has no primary key; its changes have no key, so their order across partitions is not kept."
+)
 GONE: Final = "\0"
 """The prefix that marks the name of a dropped column. No name contains this character."""
-_OWN_TYPES: Final = 16_384
-"""The lowest id of a type that a database defines."""
 
 Name = tuple[str, str]
 """A table's schema and name."""
+
+
+class Sent(NamedTuple):
+    """What a publication sends of a table. columns: None: the server does not say. has_list: whether
+    an administrator has chosen them. rows: a condition in SQL; None: all rows."""
+
+    columns: Sequence[str] | None = None
+    has_list: bool = False
+    rows: str | None = None
+
+    @property
+    def is_narrowed(self) -> bool:
+        """Whether it sends only some columns or rows."""
+        return self.has_list or self.rows is not None
 
 
 class Basis(NamedTuple):
@@ -68,12 +98,13 @@ class Basis(NamedTuple):
     oid: the table's id, which it keeps when it is renamed. key: the columns of its key, in order.
     columns: all columns, by their numbers. A dropped column is None, or `GONE` and its name if the
     feed's rows may still have it. If the last one is `GONE` alone, rows may have values under names
-    that are not listed.
+    that are not listed. stamp: None: an earlier release has saved this basis.
     """
 
     oid: int
     key: tuple[str, ...]
     columns: tuple[str | None, ...] = ()
+    stamp: Stamp | None = None
 
     def _present(self) -> list[str | None]:
         """Return the current columns, by their numbers; None for dropped ones."""
@@ -97,6 +128,10 @@ class Basis(NamedTuple):
     def unsure(self) -> Basis:
         """Return the same basis, marked as unsure."""
         return self if self.is_unsure else self._replace(columns=(*self.columns, GONE))
+
+    def void(self) -> Basis:
+        """Return the same basis with a key that no table has, so that the feed's rows are void."""
+        return self._replace(key=(GONE,))
 
     def after(self, have: Basis) -> Basis:
         """Return this basis for rows that were read with an older one."""
@@ -148,56 +183,113 @@ class Table(NamedTuple):
         )
 
 
+class _Listed(NamedTuple):
+    """A row of `_TABLES`."""
+
+    schema: str
+    table: str
+    identity: str
+    oid: int
+    quoted: str
+    is_ours: bool
+    is_hidden: bool
+    key: list[str]
+    columns: list[str | None]
+    filled: list[str | None]
+    generated: list[str | None]
+    is_logged: bool
+
+
 class Catalogue:
     """Reads PostgreSQL's catalogue for the tables of one database."""
 
-    def __init__(self, ask: Ask, database: str, feed: str, wanted: TableChoice) -> None:
-        """wanted: the tables to capture."""
+    def __init__(
+        self,
+        ask: Ask,
+        database: str,
+        feed: str,
+        wanted: TableChoice,
+        publication: Publication,
+        warnings: dict[str, str],
+    ) -> None:
+        """wanted: the tables to capture. warnings: gets those about tables."""
         self.there: dict[Name, Basis] = {}
         """All tables of the database, as last read."""
         self.present: set[Name] = set()
         """The tables to capture that exist, even if they cannot be captured."""
         self._ask, self.database, self._feed, self._wanted = ask, database, feed, wanted
-        self._warned: set[str] = set()
+        self._publication, self._warnings = publication, warnings
+        self._keyless: set[str] = set()
+        self._version = int(ask("SHOW server_version_num")[0][0]) // 10_000
+        self._declared: dict[tuple[int, int], str] = {}
         self._types = TypeTable()
         self._known_types: set[int] = set()
 
-    def look(self, published: Container[Name]) -> dict[Name, Table]:
-        """Read the list of tables, and return the wanted ones that can be captured."""
+    def look(self) -> dict[Name, Table]:
+        """Read the publication and the list of tables, and return the wanted ones that can be
+        captured."""
+        self._publication.look()
         tables: dict[Name, Table] = {}
+        warnings: dict[str, str] = {}
         self.there, self.present = {}, set()
-        for row in self._ask(_TABLES):
-            schema, table, identity, oid, quoted, is_ours, is_hidden, key, columns, filled = row
-            name = schema, table
-            basis = self.there[name] = Basis(oid, tuple(key), tuple(columns))
+        for row in map(_Listed._make, self._ask(_TABLES)):
+            name = row.schema, row.table
+            sent = tuple(
+                column if self._is_sent(row.oid, column, is_generated=bool(generated)) else None
+                for column, generated in zip(row.columns, row.generated, strict=True)
+            )
+            # Settings may also name a column that the publication leaves out.
+            columns = zip(sent, row.columns, row.generated, strict=True)
+            named = tuple(own if generated else column for own, column, generated in columns)
+            self.there[name] = Basis(row.oid, tuple(row.key), named)
             if not self.is_wanted(name):
                 continue
             self.present.add(name)
-            reason = None
-            if not is_ours:
-                reason = (
-                    "is somebody else's, so it is not captured. To capture it, make its owner the"
-                    " connector's user, or a role that he is in."
-                )
-            elif is_hidden and name not in published:
-                reason = f"{HIDDEN} Until then it is not captured."
-            elif identity == "n" or (identity != "f" and not key):
-                reason = (
-                    "has no primary key, or a DEFERRABLE one, so it is not captured: PostgreSQL"
-                    f" would refuse updates of it. To capture it: ALTER TABLE {quoted} REPLICA"
-                    " IDENTITY FULL."
-                )
-            else:
-                tables[name] = Table(quoted, basis, frozenset(filled) - {None})
-                if not key:
-                    reason = (
-                        "has no primary key; its changes have no key, so their order across"
-                        " partitions is not kept."
-                    )
-            if reason is not None and quoted not in self._warned:
-                self._warned.add(quoted)
-                log.warning("Table %s of %s %s", quoted, self.database, reason)
-        return tables
+            if (reason := self._obstacle(row, sent)) is not None:
+                warnings[row.quoted] = f"Table {row.quoted} of {self.database} {reason}"
+                continue
+            basis = Basis(row.oid, tuple(row.key), sent)
+            tables[name] = Table(row.quoted, basis, frozenset(filter(None, row.filled)))
+            if not row.key and row.quoted not in self._keyless:
+                self._keyless.add(row.quoted)
+                log.warning("Table %s of %s %s", row.quoted, self.database, _KEYLESS)
+        replace_warnings(self._warnings, warnings, log)
+        return self._stamped(tables)
+
+    def _obstacle(self, row: _Listed, sent: Iterable[str | None]) -> str | None:
+        """Return why a table cannot be captured, or None."""
+        if not row.is_logged:
+            return (
+                "is UNLOGGED or foreign, so the server's log does not have its changes, and it is"
+                " not captured. Make it LOGGED, or exclude it."
+            )
+        if not row.is_ours:
+            return (
+                "is somebody else's, so it is not captured. To capture it, make its owner the"
+                " connector's user, or a role that he is in."
+            )
+        if row.is_hidden and (row.schema, row.table) not in self._publication.tables:
+            return f"{HIDDEN} Until then it is not captured."
+        if row.identity == "n" or (row.identity != "f" and not row.key):
+            return (
+                "has no primary key, or a DEFERRABLE one, so it is not captured: PostgreSQL would"
+                f" refuse updates of it. To capture it: ALTER TABLE {row.quoted} REPLICA IDENTITY"
+                " FULL."
+            )
+        if not {*row.key} <= {*sent}:
+            return "is published without its key, so it is not captured. List the key's columns too."
+        return None
+
+    def _stamped(self, tables: Mapping[Name, Table]) -> dict[Name, Table]:
+        publication = self._publication
+        oids = [table.basis.oid for table in tables.values()]
+        narrowed = {oid for oid, sent in publication.sent.items() if sent.is_narrowed}
+        stamps = read_stamps(self._ask, publication.slot, oids, narrowed, self._version)
+        return {
+            name: table._replace(basis=table.basis._replace(stamp=stamps[table.basis.oid]))
+            for name, table in tables.items()
+            if table.basis.oid in stamps  # otherwise it was dropped just now
+        }
 
     def is_wanted(self, name: Name) -> bool:
         """Whether a table is to be captured."""
@@ -241,15 +333,35 @@ class Catalogue:
 
     # ---- one table
 
-    def columns(self, oid: int) -> tuple[tuple[str, int], ...]:
-        """Return the columns that the stream has, with their types. This excludes generated
-        ones."""
+    def columns(self, oid: int) -> tuple[tuple[str, int, int], ...]:
+        """Return the columns that the stream has, with their types and the types' modifiers."""
         rows = self._ask(
-            "SELECT attname, atttypid FROM pg_attribute WHERE attrelid = %s AND attnum > 0 AND NOT"
-            " attisdropped AND attgenerated = '' ORDER BY attnum",
+            "SELECT attname, atttypid, atttypmod, attgenerated <> '' FROM pg_attribute WHERE"
+            " attrelid = %s AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
             oid,
         )
-        return tuple((name, int(type_oid)) for name, type_oid in rows)
+        return tuple(
+            (name, int(kind), modifier)
+            for name, kind, modifier, is_generated in rows
+            if self._is_sent(oid, name, is_generated=is_generated)
+        )
+
+    def _is_sent(self, oid: int, column: str | None, *, is_generated: bool) -> bool:
+        sent = self._publication.sent.get(oid, Sent())
+        is_listed = column in (sent.columns or ())
+        if is_generated:
+            return is_listed and self._version >= WITH_GENERATED
+        return is_listed or not sent.has_list
+
+    def row_filter(self, oid: int) -> str:
+        """Return the condition in SQL for the rows that the stream has."""
+        return self._publication.sent.get(oid, Sent()).rows or "true"
+
+    def gap(self, table: Table, have: Basis) -> Gap | None:
+        """Return the changes of a table that the stream may have missed since a basis, or None."""
+        _, key, columns, stamp = table.basis
+        is_rewritten = partial(has_only_newer_rows, self._ask, table.quoted)
+        return stamp and stamp.gap(have.stamp, columns, key, is_rewritten)
 
     def key(self, oid: int) -> tuple[tuple[str, str], ...]:
         """Return the columns that identify a row, each with its type's name."""
@@ -263,17 +375,29 @@ class Catalogue:
     def rows(
         self,
         name: Name,
-        columns: Sequence[tuple[str, int]] = (),
+        columns: Sequence[tuple[str, int, int]] = (),
         key: Sequence[str] = (),
         identity: Sequence[str] | None = None,
     ) -> TableRows:
         """Return the writer for a table's rows; see `TableRows`. identity: None: the key."""
         names = frozenset(key if identity is None else identity)
-        return TableRows(self._feed, self.source(name), columns, key, names, self._reader)
+        types = [(column, kind) for column, kind, _ in columns]
+        declared = {
+            column: self._type_name(kind, modifier)
+            for column, kind, modifier in columns
+            if kind not in _EVIDENT
+        }
+        return TableRows(self._feed, self.source(name), types, key, names, self._reader, declared)
+
+    def _type_name(self, oid: int, modifier: int) -> str:
+        if (oid, modifier) not in self._declared:
+            rows = self._ask(_DECLARED, modifier, oid)
+            self._declared[oid, modifier] = rows[0][0] if rows else "text"  # it was dropped
+        return self._declared[oid, modifier]
 
     def _reader(self, oid: int) -> Callable[[str], Any]:
         """Return the parser of a type. Types that the database defines are looked up once."""
-        if oid not in self._known_types and oid >= _OWN_TYPES:
+        if oid not in self._known_types and oid >= OWN_TYPES:
             self._known_types.add(oid)
             for base, element, category, kind, name in self._ask(
                 # An array whose elements are not separated by commas stays text.

@@ -31,7 +31,7 @@ from aegis_cluster.cdc.progress import SnapshotProgress
 from aegis_cluster.cdc.source import SourceBatch, not_captured
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from aegis_cluster.cdc.envelope import EncodedChange
     from aegis_cluster.cdc.postgres.catalogue import Catalogue, Name
@@ -55,6 +55,8 @@ class Snapshots:
     _publication: Publication
     _output: Output
     _stream: ChangeStream
+    _on_published: Callable[[Name], None]
+    """Is called with a table that was added to the publication."""
     is_first: bool = False
     """Whether the feed contains only what this connector has read."""
     lacking: frozenset[int] = frozenset()
@@ -158,18 +160,20 @@ class Snapshots:
             self._begin_asked(progress.asked[0])
 
     def _begin_asked(self, asked: Asked) -> None:
-        name, published = asked.name, self._publication.tables
+        name, publication = asked.name, self._publication
         if asked.step in (EMPTY, FORGET):
             self._announce(Chunk(None, None))
             return
-        if name not in published and name in (tables := self._catalogue.look(published)):
+        if name not in publication.tables:
             if time.monotonic() < self._alter_at:
                 return
-            if not self._publication.add(tables[name]):
-                self._alter_at = time.monotonic() + ALTER_S
-                return
-            self._publication.look()
-        oid = self._publication.tables.get(name)
+            table = self._catalogue.look().get(name)
+            if table is not None and name not in publication.tables:
+                if not publication.add(table):
+                    self._alter_at = time.monotonic() + ALTER_S
+                    return
+                self._on_published(name)
+        oid = publication.tables.get(name)
         if oid is None:
             self._finish(name)  # it was dropped while it waited
         elif self._target is not None or not self._is_written(oid):

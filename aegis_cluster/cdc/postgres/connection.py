@@ -29,6 +29,8 @@ the user may not see causes an error instead of being skipped. Commits do not wa
 since the server may count this connector as one."""
 TIMED_OUT: Final = "57014"
 """PostgreSQL's code for a cancelled statement."""
+UNDEFINED: Final = "42704"
+"""PostgreSQL's code for an object that does not exist."""
 
 
 def library() -> Any:
@@ -69,6 +71,13 @@ def connect_reader(dsn: str, **more: Any) -> Any:
     return connection
 
 
+def rows_encoding(connection: Any) -> str:
+    """Return the encoding in which to ask for rows. A database in `SQL_ASCII` may have any bytes.
+    The server would fail at each that is not UTF-8, without a way past its row."""
+    is_raw = connection.get_parameter_status("server_encoding") == "SQL_ASCII"
+    return "SQL_ASCII" if is_raw else "UTF8"
+
+
 def ask(connection: Any, sql: str, *values: Any) -> list[Any]:
     """Run a statement, and return the result's rows."""
     with connection.cursor() as cursor:
@@ -104,7 +113,7 @@ def explained(error: Any, slot: str) -> SourceError | SourceUnavailable:
     if code == "55P03":
         return SourceUnavailable("A table is locked while it is altered; trying again.")
     # The next start finds the reason.
-    if code == "42704" and ("publication" in text or slot in text):
+    if code == UNDEFINED and ("publication" in text or slot in text):
         return SourceUnavailable(f"PostgreSQL cannot go on: {text}.")
     if code in ("22021", "22P05"):
         return SourceError(

@@ -19,7 +19,7 @@ EPOCH_MS: Final = 946_684_800_000
 """PostgreSQL's epoch, 2000-01-01, in milliseconds since 1970."""
 _SHORT: Final = struct.Struct(">H").unpack_from
 _INT: Final = struct.Struct(">I").unpack_from
-_COLUMN: Final = struct.Struct(">I4x").unpack_from
+_COLUMN: Final = struct.Struct(">Ii").unpack_from
 _NUMBERS: Final = {
     # Messages that consist of numbers. The stream's methods name them.
     b"B": struct.Struct(">QqI").unpack_from,
@@ -40,6 +40,8 @@ class Column(NamedTuple):
     type_oid: int
     is_key: bool
     """Whether the column belongs to the replica identity, which with FULL has all columns."""
+    modifier: int = -1
+    """The type's length, precision or scale, in a form that depends on the type."""
 
 
 class Relation(NamedTuple):
@@ -146,7 +148,8 @@ def _relation(data: bytes) -> tuple[Relation]:
     columns, place = [], at + 3
     for _ in range(_SHORT(data, at + 1)[0]):
         name, end = _text(data, place + 1)
-        columns.append(Column(name, _COLUMN(data, end)[0], bool(data[place] & 1)))
+        type_oid, modifier = _COLUMN(data, end)
+        columns.append(Column(name, type_oid, bool(data[place] & 1), modifier))
         place = end + 8
     oid, identity = _INT(data, 1)[0], chr(data[at])
     return (Relation(oid, schema or "pg_catalog", table, identity, tuple(columns)),)

@@ -2,6 +2,9 @@
 
 The publication is named after the slot. Its comment has each table's `Basis`, so that the next
 connector finds what changed while none was running.
+
+An administrator may have created or altered it. Snapshots follow its lists of columns and its row
+filters. Any other setting that is not known to leave the stream whole is refused.
 """
 
 from __future__ import annotations
@@ -12,8 +15,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from aegis_cluster.cdc.names import quoted
-from aegis_cluster.cdc.postgres.catalogue import Basis
+from aegis_cluster.cdc.postgres.catalogue import Basis, Sent
 from aegis_cluster.cdc.postgres.connection import LOCK_MS, library
+from aegis_cluster.cdc.postgres.stamps import Stamp
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -27,6 +31,24 @@ writers. The server's own vacuum, which may take hours, releases a table after a
 _MARK: Final = "aegis: "
 """The start of the publication's comment."""
 _SAVED: Final = list[tuple[str, str, int, tuple[str, ...], tuple[str | None, ...]]]
+_STAMPED: Final = -1
+"""Replaces the id in a row of the comment that has a table's stamp in the place of its key. Earlier
+releases pass over it, because the table's own row follows."""
+_OPERATIONS: Final = ("insert", "update", "delete", "truncate")
+_KNOWN: Final = frozenset({
+    "oid", "pubname", "pubowner", "puballtables", "pubviaroot", "pubgencols",
+    *(f"pub{operation}" for operation in _OPERATIONS),
+})  # fmt: skip
+_TABLES: Final = """
+SELECT t.schemaname, t.tablename, c.oid, c.relkind, to_jsonb(t),
+    to_jsonb(r) ->> 'prattrs' IS NOT NULL
+FROM pg_publication_tables t JOIN pg_publication p USING (pubname)
+    JOIN pg_namespace n ON n.nspname = t.schemaname
+    JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename
+    LEFT JOIN pg_publication_rel r ON r.prpubid = p.oid AND r.prrelid = c.oid
+WHERE t.pubname = %s ORDER BY 1, 2
+"""
+"""Rows are selected as JSON, since each version of the server has other columns."""
 
 
 class Publication:
@@ -35,6 +57,10 @@ class Publication:
     def __init__(self, ask: Ask, slot: str) -> None:
         self.tables: dict[Name, int] = {}
         """The published tables, with their ids."""
+        self.sent: dict[int, Sent] = {}
+        """What it sends of each table, by id."""
+        self._roots: list[str] = []
+        """Partitioned tables under whose names it sends the changes of partitions."""
         self.left_out: set[int] = set()
         """The ids of tables that are published although they are not to be captured."""
         self.saved: dict[Name, Basis] = {}
@@ -55,14 +81,40 @@ class Publication:
         self._ask(f"SET lock_timeout = {LOCK_MS}")
 
     def look(self) -> None:
-        """Read which tables are published."""
-        rows = self._ask(
-            "SELECT t.schemaname, t.tablename, c.oid FROM pg_publication_tables t JOIN pg_namespace"
-            " n ON n.nspname = t.schemaname JOIN pg_class c ON c.relnamespace = n.oid AND"
-            " c.relname = t.tablename WHERE t.pubname = %s ORDER BY 1, 2",
-            self.slot,
-        )
-        self.tables = {(schema, table): oid for schema, table, oid in rows}
+        """Read which tables are published, and what of them."""
+        rows = self._ask(_TABLES, self.slot)
+        self._roots = [f"{schema}.{table}" for schema, table, _, kind, *_ in rows if kind == "p"]
+        self.tables = {(schema, table): oid for schema, table, oid, *_ in rows}
+        self.sent = {
+            oid: Sent(listed.get("attnames"), has_list, listed.get("rowfilter"))
+            for _, _, oid, _, listed, has_list in rows
+        }
+
+    def objection(self) -> str | None:
+        """Return why a feed of this publication would differ from its tables, or None."""
+        rows = self._ask("SELECT to_jsonb(p) FROM pg_publication p WHERE pubname = %s", self.slot)
+        if not rows:
+            return None
+        ((settings,),) = rows
+        alter = f"ALTER PUBLICATION {self.quoted} SET"
+        if unsent := [name for name in _OPERATIONS if not settings[f"pub{name}"]]:
+            return (
+                f"The publication {self.slot} does not publish {', '.join(unsent)}. Run {alter}"
+                f" (publish = '{', '.join(_OPERATIONS)}'). To leave operations out of the feed, use"
+                " `operations` in a table's settings."
+            )
+        if self._roots:
+            return (
+                f"The publication {self.slot} sends the partitions of {self._roots[0]} under that"
+                f" name, but they are captured under their own. Run {alter}"
+                " (publish_via_partition_root = false)."
+            )
+        if unknown := [name for name, value in settings.items() if value and name not in _KNOWN]:
+            return (
+                f"The publication {self.slot} has the setting {unknown[0]} (pg_publication), whose"
+                " effect is not known here. Switch it off."
+            )
+        return None
 
     def add(self, table: Table) -> bool:
         """Publish one more table. Returns False if that has to be tried again later."""
@@ -70,19 +122,20 @@ class Publication:
 
     def keep(self, tables: Collection[Name]) -> None:
         """Publish only these tables: PostgreSQL refuses updates of a published table that has lost
-        its key."""
-        self.look()
+        its key. Call `look` before."""
         left_out = set()
         for name in sorted(self.tables.keys() - tables):
             oid = self.tables.pop(name)
-            if not self._alter(f"DROP TABLE ONLY {'.'.join(map(quoted, name))}"):
+            # The connector would add it again without the administrator's limits.
+            is_kept = self.sent[oid].is_narrowed
+            if is_kept or not self._alter(f"DROP TABLE ONLY {'.'.join(map(quoted, name))}"):
                 # This lasts until a later attempt, or for good in a publication of all tables.
                 left_out.add(oid)
         self.left_out = left_out
 
     def _alter(self, what: str) -> bool:
-        """Change the publication. Returns False if the table is locked, was dropped, or has another
-        owner."""
+        """Change the publication. Returns False if the table is locked, was dropped, has another
+        owner, or if somebody else has made this change."""
         errors = library().errors
         try:
             self._ask(f"ALTER PUBLICATION {self.quoted} {what}")
@@ -91,6 +144,7 @@ class Publication:
             errors.InsufficientPrivilege,
             errors.UndefinedTable,
             errors.UndefinedObject,
+            errors.DuplicateObject,
             errors.InvalidSchemaName,
             errors.ObjectNotInPrerequisiteState,  # the publication is for all tables
         ):
@@ -107,14 +161,24 @@ class Publication:
         text = (found[0][0] if found else None) or ""
         is_ours = text.startswith(_MARK)
         rows = msgspec.json.decode(text.removeprefix(_MARK), type=_SAVED) if is_ours else []
+        stamps = {
+            (schema, table): msgspec.json.decode(key[0], type=Stamp)
+            for schema, table, oid, key, _ in rows
+            if oid == _STAMPED
+        }
         self.saved = {
-            (schema, table): Basis(oid, key, columns) for schema, table, oid, key, columns in rows
+            (schema, table): Basis(oid, key, columns, stamps.get((schema, table)))
+            for schema, table, oid, key, columns in rows
         }
         return is_ours
 
     def save(self, basis: Mapping[Name, Basis]) -> None:
         """Write the comment."""
         self.saved = dict(basis)
-        rows = [[*name, *one] for name, one in sorted(basis.items())]
+        rows: list[tuple[object, ...]] = []
+        for name, (oid, key, columns, stamp) in sorted(basis.items()):
+            if stamp is not None:
+                rows.append((*name, _STAMPED, [msgspec.json.encode(stamp).decode()], []))
+            rows.append((*name, oid, key, columns))
         text = _MARK + json.dumps(rows, ensure_ascii=False)
         self._ask(f"COMMENT ON PUBLICATION {self.quoted} IS %s", text)

@@ -17,7 +17,7 @@ from aegis_cluster.basics import system
 from aegis_cluster.cdc.pace import Pace
 from aegis_cluster.cdc.postgres.catalogue import Catalogue
 from aegis_cluster.cdc.postgres.chunks import Snapshots
-from aegis_cluster.cdc.postgres.connection import LOCK_MS, asking, connect_reader, library, lsn_of
+from aegis_cluster.cdc.postgres.connection import LOCK_MS, asking, connect_reader, library, lsn_of, rows_encoding
 from aegis_cluster.cdc.postgres.output import Output, Token
 from aegis_cluster.cdc.postgres.publication import Publication
 from aegis_cluster.cdc.postgres.retention import Kept, PostgresLag, concern, given_up, kept
@@ -67,9 +67,9 @@ class Reader:
     `progress` and `interrupt`."""
 
     def __init__(
-        self, options: Options, on_tables: Callable[[Tables], None], rows_max: int, slot_ms: int
+        self, options: Options, on_tables: Callable[[Tables], None], warnings: dict[str, str], rows_max: int, slot_ms: int
     ) -> None:
-        """on_tables: see `Source.on_tables`. slot_ms: the timeout for creating a slot."""
+        """on_tables, warnings: those of the source. slot_ms: the timeout for creating a slot."""
         self._options, self._slot = options, options.slot
         self._rows_max, self._slot_ms = rows_max, slot_ms
         self._control = connect_reader(options.dsn)
@@ -77,14 +77,16 @@ class Reader:
         self._reading: Any = None
         self._slot_stream: SlotStream | None = None
         self._stream = ChangeStream(lambda relation: self._watch.described(relation))
-        catalogue = Catalogue(self._ask, options.database, options.feed, options.tables)
         self._publication = Publication(self._ask, options.slot)
+        catalogue = Catalogue(
+            self._ask, options.database, options.feed, options.tables, self._publication, warnings
+        )
         self._output = Output(self._stream, catalogue)
         self._watch = TableWatch(
             catalogue, self._publication, self._output, self._stream, on_tables
         )
         self._snapshots = Snapshots(
-            self._ask, catalogue, self._publication, self._output, self._stream
+            self._ask, catalogue, self._publication, self._output, self._stream, self._watch.published
         )
         self.ask_for, self.has_asked = self._snapshots.ask_for, self._snapshots.has_asked
         self.progress = self._snapshots.progress
@@ -97,8 +99,9 @@ class Reader:
 
     # ---- starting
 
-    def start(self, points: Sequence[PartitionPoint]) -> None:
-        """Continue the stream and snapshots, or begin with a new slot."""
+    def start(self, points: Sequence[PartitionPoint], *, is_stuck: bool = False) -> None:
+        """Continue the stream and snapshots, or begin with a new slot. is_stuck: the server has
+        refused to send a part of its log."""
         self._check_server()
         output, slot = self._output, self._slot
         ((server,),) = self._ask("SELECT system_identifier::text FROM pg_control_system()")
@@ -124,12 +127,12 @@ class Reader:
             )
         if pid is not None:
             raise SourceUnavailable(f"The slot {slot} is in use by the server's process {pid}.")
-        is_lost = not self._publication.load() or status == "lost"
+        is_lost = not self._publication.load() or status == "lost" or is_stuck
         is_new = progress is None or progress.stage == ANNOUNCED
         if not is_new and is_lost and not self._options.again_if_lost:
             raise SourceError(
-                f"The slot or the publication {slot} is lost (dropped, or it kept more than"
-                f" keeps_max or the server allows), so changes are missing. {READ_AGAIN}"
+                f"The slot or the publication {slot} is lost (dropped or renamed, or it kept more"
+                f" than keeps_max or the server allows), so changes are missing. {READ_AGAIN}"
             )
         self._watch.start()
         if progress is not None and not is_new and not is_lost:
@@ -186,7 +189,8 @@ class Reader:
             "messages": "true",
         }
         replication = connect_reader(
-            self._options.dsn, connection_factory=library().extras.LogicalReplicationConnection
+            self._options.dsn, connection_factory=library().extras.LogicalReplicationConnection,
+            client_encoding=rows_encoding(self._control),
         )
         self._slot_stream = SlotStream(replication, self._slot, options)
         self._look_at_slot(self._slot_stream)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import base64
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -151,7 +151,7 @@ class TableRows:
     """Writes the rows of one version of a table.
 
     columns: names and type ids. key: the columns that identify a row. identity: the columns of the
-    replica identity, to which an old row may be limited.
+    replica identity, to which an old row may be limited. declared: see `RowChange`.
     """
 
     def __init__(
@@ -162,7 +162,9 @@ class TableRows:
         key: Sequence[str],
         identity: frozenset[str],
         reader: Callable[[int], Callable[[str], Any]],
+        declared: Mapping[str, str] | None = None,
     ) -> None:
+        self._declared = declared
         self.feed = feed
         self.source = source
         self.names = tuple(name for name, _ in columns)
@@ -194,6 +196,7 @@ class TableRows:
         """Templates for changes with the old row, the new row or both."""
         for halves in ("before", "after", "before after"):
             types = b',"types":' + _json(dict.fromkeys(halves.split(), tags)) if tags else b""
+            types += b"" if declared is None else b',"declared":' + _json(declared)
             self._envelopes[halves] = (
                 b'{"before":%b,"after":%b,"source":' + head + b'%b"sequence":%d},"op":"%b",'
                 b'"ts_ms":%d' + types.replace(b"%", b"%%") + b"}"
@@ -212,10 +215,17 @@ class TableRows:
         """Return the record's key, or None if the table has no key."""
         if not self.key:
             return None
-        found = None if self._key_form is None else self._key_form.filled(values)
-        if found is not None:
-            return found
-        row = self.values(values)
+        try:
+            key = None if self._key_form is None else self._key_form.filled(values)
+        except UnicodeDecodeError:
+            key = None  # `change` reports the row
+        if key is not None:
+            return key
+        row = {
+            name: read(raw.decode("utf-8", "backslashreplace")) if isinstance(raw, bytes) else raw
+            for name, read, raw in zip(self.names, self._readers, values, strict=True)
+            if name in self.key
+        }
         return encode_row_key({name: row[name] for name in self.key})
 
     # ---- one change
@@ -238,13 +248,17 @@ class TableRows:
         old: bytes | None = b"null"
         new: bytes | None = b"null"
         halves = "after"
-        if before is not None:
-            old = (self._identity_form if key_only else self._row_form).filled(before)
-            halves = "before" if after is None else "before after"
-        if after is not None:
-            new = self._row_form.filled(after)
-        if old is None or new is None:
-            return self._slowly(op, position, moment, before, after, key_only=key_only, key=key)
+        try:
+            if before is not None:
+                old = (self._identity_form if key_only else self._row_form).filled(before)
+                halves = "before" if after is None else "before after"
+            if after is not None:
+                new = self._row_form.filled(after)
+            if old is None or new is None:
+                return self._slowly(op, position, moment, before, after, key_only=key_only, key=key)
+        except UnicodeDecodeError:
+            reason = "It has text that is not UTF-8."
+            return EncodedChange(self.source, op, position, moment.ts_ms, key, b"{}", False, reason)
         value = self._envelopes[halves] % (
             old, new, moment.source, position[1], op.encode(), moment.now_ms,
         )  # fmt: skip
@@ -268,7 +282,7 @@ class TableRows:
         row = new if new is not None else old or {}
         change = RowChange(
             self.source, op, position, moment.ts_ms, {name: row[name] for name in self.key},
-            old, new, moment.transaction_id,
+            old, new, moment.transaction_id, declared=self._declared,
         )  # fmt: skip
         return self._encoded(change, moment, key)
 

@@ -195,7 +195,7 @@ class Target:
 
     rows: writes its changes. estimate: the number of its rows by the server's statistics; -1:
     unknown. after: the key of the last row that was read. key: the key's columns with the names of
-    their types, in the order of the key; empty if there is no key. columns: names and type ids.
+    their types, in the order of the key; empty if there is no key. columns: see `Catalogue.columns`.
     done: the number of rows that were read.
     """
 
@@ -206,7 +206,7 @@ class Target:
     estimate: int
     after: list[str] | None = None
     key: tuple[tuple[str, str], ...] = ()
-    columns: tuple[tuple[str, int], ...] = ()
+    columns: tuple[tuple[str, int, int], ...] = ()
     done: int = 0
 
     @property

@@ -12,13 +12,13 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.quantities import parse_size
-from aegis_cluster.cdc.postgres.connection import TIMED_OUT, asking, connect, explained, library
+from aegis_cluster.cdc.postgres.connection import TIMED_OUT, UNDEFINED, asking, connect, explained, library
 from aegis_cluster.cdc.postgres.output import Token
 from aegis_cluster.cdc.postgres.reader import Options, Reader
 from aegis_cluster.cdc.postgres.retention import PostgresLag, concern, given_up, kept
 from aegis_cluster.cdc.source_thread import LogSource
 from aegis_cluster.cdc.table_choice import TableChoice
-from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable
+from aegis_cluster.errors import AegisError, ConfigError, SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -80,14 +80,18 @@ class PostgresSource(LogSource[Reader]):
         self._options = Options(dsn, database, self._name, self._slot, wanted, self._again_if_lost)
         self._tries = 0
         """The number of attempts to create a slot that took too long."""
+        self._is_stuck = False
+        """Whether the log has changes from a time without the publication. The server fails there
+        even if the publication has its name again."""
 
     async def open(self, feed: str, points: Sequence[PartitionPoint], rows_max: int) -> None:
         """See `Source.open`."""
 
         def start() -> None:
             slot_ms = min(SLOT_MS * 2**self._tries, SLOT_MS_MAX)
-            self._database = Reader(self._options, self.on_tables, rows_max, slot_ms)
-            self._database.start(points)
+            self._database = Reader(self._options, self.on_tables, self.warnings, rows_max, slot_ms)
+            is_stuck, self._is_stuck = self._is_stuck, False
+            self._database.start(points, is_stuck=is_stuck)
 
         await self._begin(start)
 
@@ -133,7 +137,10 @@ class PostgresSource(LogSource[Reader]):
         if isinstance(error, library().Error):
             if error.pgcode == TIMED_OUT:
                 self._tries += 1
+            self._is_stuck |= error.pgcode == UNDEFINED and "publication" in str(error)
             return explained(error, self._slot)
+        if isinstance(error, UnicodeDecodeError):
+            return SourceError("A key has text that is not UTF-8. Correct it, or exclude its table.")
         if isinstance(error, OSError):
             return SourceUnavailable(
                 f"An open transaction cannot be stored in a temporary file (TMPDIR): {error}."

@@ -116,6 +116,11 @@ class ChangeStream:
         return self._begin is None
 
     @property
+    def commit_lsn(self) -> int | None:
+        """The LSN of the commit of the transaction that is being returned; None: there is none."""
+        return None if self._begin is None else self._begin.lsn
+
+    @property
     def commit_ms(self) -> int | None:
         """The commit time in ms of the transaction that is being returned; None: there is none."""
         return None if self._begin is None else self._begin.time_ms

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.catalogue import HIDDEN
-from aegis_cluster.cdc.postgres.connection import library
+from aegis_cluster.cdc.postgres.connection import library, rows_encoding
 from aegis_cluster.cdc.postgres.rows import copied
 from aegis_cluster.cdc.postgres.snapshot import Seen, Target
 from aegis_cluster.cdc.source import CHUNK_BYTES
@@ -117,7 +117,7 @@ class TableReader:
             for sign, values in ((">", target.after), ("<=", upto))
             if values is not None
         ]
-        condition = f" WHERE {' AND '.join(where)}" if where else ""
+        condition = "".join(f" AND {bound}" for bound in where)
         limit = "" if upto is not None else f" LIMIT {self.rows_next}"
         bytes_max = LINES_BYTES_MAX if upto is None else inf
         lines = self._lines(target, f"{condition} ORDER BY {key}{limit}", bytes_max)
@@ -145,7 +145,7 @@ class TableReader:
         ((size,),) = self._ask("SELECT pg_relation_size(%s::oid)", target.oid)
         at, step, skipped = 0, 16, 0
         while at * PAGE_BYTES < size:
-            rest = f" WHERE ctid >= '({at},0)'::tid AND ctid < '({at + step},0)'::tid"
+            rest = f" AND ctid >= '({at},0)'::tid AND ctid < '({at + step},0)'::tid"
             lines = self._lines(target, f"{rest} OFFSET {skipped}", LINES_BYTES_MAX)
             if lines.is_too_much and step > 1:
                 step = max(1, step // 4)
@@ -159,13 +159,14 @@ class TableReader:
                 yield lines.found[place : place + self.rows_next]
 
     def _lines(self, target: Target, rest: str, bytes_max: float) -> _Lines:
-        """Read rows. rest: the end of the query. bytes_max: see `_Lines`."""
-        columns = ", ".join(quoted(name) for name, _ in target.columns)
+        """Read rows. rest: the end of the query, after a first condition. bytes_max: see `_Lines`."""
+        columns = ", ".join(quoted(name) for name, *_ in target.columns)
+        published = self._catalogue.row_filter(target.oid)
+        query = f"SELECT {columns} FROM ONLY {target.quoted} WHERE ({published}){rest}"
         lines = _Lines(bytes_max)
         with self._connection.cursor() as cursor:
-            cursor.copy_expert(
-                f"COPY (SELECT {columns} FROM ONLY {target.quoted}{rest}) TO STDOUT", lines
-            )
+            encoding = rows_encoding(self._connection)
+            cursor.copy_expert(f"COPY ({query}) TO STDOUT (ENCODING '{encoding}')", lines)
         return lines
 
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import logging
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cdc.postgres.catalogue import OUTDATED
 from aegis_cluster.cdc.postgres.snapshot import ASKED_MAX, DONE, EMPTY, FORGET, READ, Asked
-from aegis_cluster.errors import SourceUnavailable
+from aegis_cluster.errors import SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -54,8 +54,8 @@ class TableWatch:
     def start(self) -> None:
         """Create the publication if it does not exist, and load the basis that it stores."""
         publication, catalogue = self._publication, self._catalogue
-        publication.look()
-        tables = catalogue.look(publication.tables)
+        tables = catalogue.look()
+        self._check_publication()
         self._on_tables(catalogue.since(publication.saved))
         self._number, missing = publication.number(), catalogue.missing()
         if self._number is not None:
@@ -65,16 +65,39 @@ class TableWatch:
             raise catalogue.nothing(missing)
         else:
             publication.create(tables.values())
+            publication.look()
             self._number = publication.number()
         self._publish_only(tables)
         self.basis = dict(publication.saved)
 
     def reset(self) -> None:
         """Reset the basis to the current tables, before all rows are read."""
-        published = self._publication.tables
-        tables = self._catalogue.look(published)
-        self.basis = {name: tables[name].basis for name in published if name in tables}
+        tables = self._catalogue.look()
+        self._publish_only(tables)
+        self.basis = {name: tables[name].basis for name in self._publication.tables}
         self._save(self.basis)
+
+    def published(self, name: Name) -> None:
+        """Note that the connector has published a table, which it reads next."""
+        tables = self._catalogue.look()
+        self._publish_only(tables)
+        have, saved = self.basis.get(name), self._publication.saved
+        now = tables[name].basis.stamp if name in tables else None
+        if now and have and have.stamp and not have.stamp.published:
+            stamp = replace(have.stamp, published=now.published, is_listed=now.is_listed)
+            self.basis[name] = have._replace(stamp=stamp)
+            if saved.get(name) == have:
+                self._save({**saved, name: self.basis[name]})
+
+    def _check_publication(self) -> None:
+        """Raise `SourceError` if the publication does not send all changes. The tables are read
+        again once it does."""
+        publication = self._publication
+        objection = publication.objection()
+        if objection is not None:
+            if publication.saved:
+                self._save({name: basis.void() for name, basis in publication.saved.items()})
+            raise SourceError(objection)
 
     def _publish_only(self, tables: Collection[Name]) -> None:
         before = self._publication.left_out
@@ -114,7 +137,8 @@ class TableWatch:
             return
         self.look_at = time.monotonic() + LOOK_S
         known = self._catalogue.there
-        tables = self._catalogue.look(publication.tables)
+        tables = self._catalogue.look()
+        self._check_publication()
         if self._catalogue.there != known:
             self._on_tables(self._catalogue.since(known))
         self._publish_only(tables)
@@ -146,7 +170,8 @@ class TableWatch:
         still_fits = (
             table and have and table.still_fits(have) and self._covers(name, have, table.basis)
         )
-        if table and have and still_fits and (waits or is_published):
+        gap = table and have and have.oid == table.basis.oid and catalogue.gap(table, have)
+        if table and have and still_fits and not gap and (waits or is_published):
             self.basis[name] = table.basis.after(have)
             return True
         if len(asked) >= ASKED_MAX:
@@ -156,9 +181,14 @@ class TableWatch:
             del self.basis[name]
             self._output.ask_for(Asked(*name, FORGET))
             return True
-        log.info("Table %s.%s of %s is new or was altered.", *name, catalogue.database)
         self.basis[name] = table.basis
         is_void = have is not None and (have.is_void(table.basis) or not is_published)
+        if gap:
+            is_void = is_void or gap.is_void
+            text = "Table %s.%s of %s %s, so its rows are read again."
+            log.warning(text, *name, catalogue.database, gap.reason)
+        else:
+            log.info("Table %s.%s of %s is new or was altered.", *name, catalogue.database)
         self._output.ask_for(Asked(*name, EMPTY if is_void else READ))
         return True
 
@@ -171,19 +201,36 @@ class TableWatch:
         identity = tuple(column.name for column in relation.columns if column.is_key)
         is_full = relation.identity == "f"
         is_wanted = self._catalogue.is_wanted(name)
-        if is_wanted and (is_full or identity) and relation.oid not in self._publication.left_out:
+        is_kept = (is_full or identity) and relation.oid not in self._publication.left_out
+        if is_wanted and is_kept:
             self._stream.unwanted.discard(relation.oid)
         else:  # the table was to be captured, or had a key, at the time of these changes
             self._stream.unwanted.add(relation.oid)
-        columns = [(column.name, column.type_oid) for column in relation.columns]
-        names = tuple(column for column, _ in columns)
+        columns = [(column.name, column.type_oid, column.modifier) for column in relation.columns]
+        names = tuple(column.name for column in relation.columns)
         self._note(relation.oid, name, names, is_wanted=is_wanted)
         # The columns are in the key's own order, as in a snapshot. The stream has them in the
         # table's order.
         key = tuple(column for column, _ in self._catalogue.key(relation.oid) if column in names)
         if not is_full and {*key} != {*identity}:
             key = identity  # the table had another key at that time
+        self._void_others(relation.oid, name, key if is_kept else None)
         return self._catalogue.rows(name, columns, key, identity)
+
+    def _void_others(self, oid: int, name: Name, key: tuple[str, ...] | None) -> None:
+        """Note that the stream has changes of a table under another name or key than its basis, or
+        that they are skipped (key: None). The table may be as before at the next comparison."""
+        if (self._stream.commit_lsn or 0) < self._output.position[0]:
+            return  # an earlier connector has seen these changes
+        asked = self._output.progress.asked
+        emptied = {request.name for request in asked if request.step != READ}
+        if name in emptied:
+            return  # the truncate comes after these changes
+        for known, have in self.basis.items():
+            is_other = have.oid == oid and (known, have.key) != (name, key)
+            if is_other and known not in emptied and have != have.void():
+                self.basis[known] = have.void()
+                self._save({**self._publication.saved, known: have.void()})
 
     def _note(self, oid: int, name: Name, columns: tuple[str, ...], *, is_wanted: bool) -> None:
         """Save a table's name and columns that no comparison has found yet. This comes before the
