@@ -53,6 +53,8 @@ TRANSACTIONAL_TOPICS: Final = (GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC)
 INTERNAL_TOPICS: Final = (GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC, TRANSACTIONS_TOPIC)
 """The internal topics that the controller creates on first use."""
 
+CDC_TOPIC: Final = "aegis.cdc"
+"""The statuses of connectors, their commands, and records of the changes that they have skipped."""
 SCHEMAS_TOPIC: Final = "_schemas"
 """The records of the schema registry. Clients may read and add to them, but none is ever removed,
 by compaction either: a later record with the same key could make an id stand for another schema."""

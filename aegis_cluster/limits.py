@@ -51,6 +51,8 @@ PRODUCER_ID_BLOCK: Final = 1_000
 # Change feeds
 FEED_MARK_BYTES_MAX: Final = 16 * KIB
 """The mark that a source stores with its position, in the annotation of a frame."""
+CONNECTOR_SILENT_S: Final = 15.0
+"""A connector that has not published its status for this long counts as dead."""
 
 # Transactions
 TRANSACTIONAL_ID_CHARS_MAX: Final = 255

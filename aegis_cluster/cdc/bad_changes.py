@@ -20,7 +20,8 @@ from aegis_cluster.errors import SourceError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from aegis_cluster.cdc.events import ChangeSource
+    from aegis_cluster.cdc.events import ChangeEvent, ChangeSource
+    from aegis_cluster.client.message import ReceivedMessage
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.errors import AegisError
 
@@ -70,18 +71,18 @@ def skip_ids(skip: str | Sequence[str]) -> list[str]:
     return [arguments.instance(name, str, "skip", hint) for name in ids]
 
 
-async def skipped_changes(engine: StreamingEngine, feed: str) -> list[dict[str, Any]]:
+async def skipped_changes(engine: StreamingEngine, feed: str = "") -> list[dict[str, Any]]:
     """Return the records of the changes that were skipped, the oldest first. A row that was skipped
-    several times has its last record."""
+    several times has its last record. feed: empty: all feeds."""
     records = (message.payload for message in (await newest(engine, SKIPPED)).values())
-    mine = [record for record in records if record.get("feed") == feed]
+    mine = [record for record in records if feed in ("", record["feed"])]
     return sorted(mine, key=lambda record: record["time_ms"])
 
 
 class Skips:
     """Decides about the bad changes of one feed.
 
-    ids: ids and patterns of the changes to skip. by: `"connector"`, `"mirror"` or `"debezium"`.
+    ids: ids and patterns of the changes to skip. by: `"connector"`, `"mirror"` or `"publisher"`.
     """
 
     def __init__(
@@ -124,3 +125,9 @@ class Skips:
 def how_to_skip(bad: BadChange) -> str:
     """Return the sentence that ends the error about a bad change."""
     return f'To go on without this change, start again with skip = ["{bad.id}"].'
+
+
+def bad_record(message: ReceivedMessage, change: ChangeEvent, reason: str) -> BadChange:
+    """Return the bad change for a record of a feed."""
+    key = message.key.encode() if isinstance(message.key, str) else message.key
+    return BadChange(change.source, change.position, key, reason)

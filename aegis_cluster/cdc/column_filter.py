@@ -54,6 +54,8 @@ class Tracker:
         return replace(batch, changes=found)
 
     def _kept(self, change: Change) -> Change | None:
+        if self.settings.is_copy(change.source):
+            return change if change.is_everywhere else None
         settings = self.settings.of(change.source) or CDCConfig()
         if change.failure is not None:  # its error shows the key
             known = change.key if isinstance(change, RowChange) else None
@@ -67,7 +69,7 @@ class Tracker:
         key = self._key(event, settings)
         names = {name for row in halves(event) for name in row or ()}
         outdated = self.settings.outdated(change.source, names, key or ())
-        if outdated & (key or {}).keys():
+        if outdated & (key or {}).keys() or (outdated and outdated == names):
             return None  # a table whose key was renamed is emptied and read again
         before, after = (_without(row, outdated) for row in halves(seen))
         tags = (half.values() for half in (envelope.get("types") or {}).values())

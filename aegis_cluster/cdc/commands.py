@@ -24,6 +24,8 @@ from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig
 from aegis_cluster.errors import AegisError, SourceError, TopicNotFound
+from aegis_cluster.ids import CDC_TOPIC
+from aegis_cluster.limits import CONNECTOR_SILENT_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -33,12 +35,12 @@ if TYPE_CHECKING:
     from aegis_cluster.client.message import ReceivedMessage
     from aegis_cluster.engine import StreamingEngine
 
-TOPIC: Final = "aegis.cdc"
+TOPIC: Final = CDC_TOPIC
 STATUS_S: Final = 2.0
 """The interval at which a running connector publishes its status, in seconds."""
 WAITING_S: Final = 30.0
 POLL_S: Final = 0.5
-SILENT_S: Final = 15.0
+SILENT_S: Final = CONNECTOR_SILENT_S
 SNAPSHOT: Final = "snapshot"
 STOP: Final = "stop"
 

@@ -4,6 +4,8 @@
     source = "sqlite:shop.db"       # or "postgresql://user@host/shop", "mysql://user@host/shop"
     name = "shop"                   # the feed's name; default: the database's name
     tables = ["users", "orders"]    # default: all
+    exclude = ["tmp_*"]             # tables to leave out
+    skip = ["files:3fa9c2d41b"]     # bad changes to go on without; see `CDCEngine(skip=…)`
     partitions = 1                  # used when the feed is created
     replication_factor = 3          # used when the feed is created
     on_lost_slot = "stop"           # or "snapshot": see `PostgresSource`, `MySQLSource`
@@ -19,6 +21,11 @@
     decimals = "precise"            # or "string", "double"
     tombstones = true
     truncates = false
+    [[cdc.mirror]]                  # also apply the feed to a database; there may be several
+    target = "sqlite:copy.db"       # or "postgresql://…", with `schema` and `triggers`
+    tables = ["users"]              # default: all
+    [[cdc.outbox]]                  # also publish a table's rows; see `OutboxConfig`
+    topic = "events.{aggregatetype}"
 
 Paths are relative to the file. An unknown key or a bad value is an error that names it.
 """
@@ -32,7 +39,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.cdc.debezium.publisher import DebeziumConfig
 from aegis_cluster.cdc.debezium.values import DECIMALS
 from aegis_cluster.cdc.events import Operation
+from aegis_cluster.cdc.mirror.mirror import PostgresTarget, SQLiteTarget, Target
 from aegis_cluster.cdc.mysql.source import MySQLSource
+from aegis_cluster.cdc.outbox import OutboxConfig
 from aegis_cluster.cdc.postgres.source import PostgresSource
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.sqlite.source import SQLiteSource
@@ -40,13 +49,14 @@ from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import ConfigError, Misuse
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from aegis_cluster.cdc.source import Source
 
 SQLITE: Final = "sqlite:"
 POSTGRES: Final = ("postgresql://", "postgres://")
 MYSQL: Final = ("mysql://", "mariadb://")
+_SOURCE_OPTIONS: Final = ("tables", "exclude", "name", "on_lost_slot")
 _OPERATIONS: Final = {one.name.lower() for one in Operation}
 
 
@@ -66,22 +76,57 @@ def _are_texts(value: Any) -> bool:
     return isinstance(value, list) and value != [] and all(isinstance(one, str) for one in value)
 
 
+def _are_texts_or_none(value: Any) -> bool:
+    return value == [] or _are_texts(value)
+
+
+def _are_sections(value: Any) -> bool:
+    sections = value if isinstance(value, list) else [value]
+    return all(isinstance(section, dict) for section in sections)
+
+
 _Keys = dict[str, tuple["Callable[[Any], bool]", str]]
 """For each key, a check of its value and a description of the allowed values."""
 _SWITCH: Final = (_is(bool), "true or false")
+_COLUMN: Final = (_is(str), "a column's name, in quotes")
+_TABLES: Final = (_are_texts, 'a list of tables or patterns: ["users", "orders_*"]')
+_SKIP: Final = (
+    _are_texts_or_none,
+    'a list of the ids that errors have named: ["files:3fa9c2d41b"]',
+)
 _KEYS: Final[_Keys] = {
     "source": (
         _is(str),
         'a database: "sqlite:shop.db", "postgresql://user@host/shop" or "mysql://user@host/shop"',
     ),
     "name": (_is(str), "the feed's name, in quotes"),
-    "tables": (_are_texts, 'a list of tables: ["users", "orders"]'),
+    "tables": _TABLES,
+    "exclude": (_are_texts_or_none, _TABLES[1]),
+    "skip": _SKIP,
     "partitions": (_is_count, "a number, 1 or more"),
     "replication_factor": (_is_count, "a number, 1 or more"),
     "on_lost_slot": (_one_of("stop", "snapshot"), '"stop" or "snapshot"'),
     "keeps_max": (_is(str), 'how much of its log PostgreSQL may keep for the feed, as "50GB"'),
     "table": (_is(dict), "tables of settings: [cdc.table.users]"),
     "debezium": (_is(dict), "a table of settings: [cdc.debezium]"),
+    "mirror": (_are_sections, "tables of settings: [[cdc.mirror]]"),
+    "outbox": (_are_sections, "tables of settings: [[cdc.outbox]]"),
+}
+_MIRROR_KEYS: Final[_Keys] = {
+    "target": (_is(str), 'a database: "sqlite:copy.db" or "postgresql://user@host/copy"'),
+    "tables": _TABLES,
+    "schema": (_is(str), "a schema of PostgreSQL, in quotes"),
+    "triggers": _SWITCH,
+    "skip": _SKIP,
+}
+_OUTBOX_KEYS: Final[_Keys] = {
+    "table": (_is(str), "a table's name, in quotes"),
+    "topic": (_is(str), 'a topic\'s name, with columns in braces: "events.{aggregatetype}"'),
+    "key": _COLUMN,
+    "payload": _COLUMN,
+    "headers": (_are_texts_or_none, 'a list of columns: ["id", "type"]'),
+    "snapshot": _SWITCH,
+    "dead_letter": (_is(str), "a topic's name, in quotes"),
 }
 _TABLE_KEYS: Final[_Keys] = {
     "columns": (_are_texts, 'a list of columns: ["id", "name"]'),
@@ -105,17 +150,30 @@ _DEBEZIUM_KEYS: Final[_Keys] = {
     "decimals": (_one_of(*DECIMALS), '"precise", "string" or "double"'),
     "tombstones": _SWITCH,
     "truncates": _SWITCH,
+    "skip": _SKIP,
 }
 
 
+class MirrorConfig(NamedTuple):
+    """The arguments of `CDCEngine.apply_to`. name: the target's, without a password."""
+
+    name: str
+    target: Target
+    tables: Sequence[str]
+    skip: Sequence[str]
+
+
 class ConnectorConfig(NamedTuple):
-    """The settings of a connector: its source, the feed's topic, the tables' filters, and
-    Debezium's form."""
+    """The settings of a connector: its source, the feed's topic, the tables' filters, the bad
+    changes to skip, and what reads the feed in the same process."""
 
     source: Source
     topic: TopicConfig
     tables: dict[str, CDCConfig]
     debezium: DebeziumConfig | None = None
+    skip: Sequence[str] = ()
+    mirrors: Sequence[MirrorConfig] = ()
+    outboxes: Sequence[OutboxConfig] = ()
 
 
 def load_connector(file: Path) -> ConnectorConfig:
@@ -130,7 +188,18 @@ def load_connector(file: Path) -> ConnectorConfig:
         debezium = values.get("debezium")
         if debezium is not None:
             debezium = DebeziumConfig(**_checked("cdc.debezium", debezium, _DEBEZIUM_KEYS))
-        return ConnectorConfig(_source(file.parent, values), topic, tables, debezium)
+        return ConnectorConfig(
+            _source(file.parent, values),
+            topic,
+            tables,
+            debezium,
+            skip=values.get("skip", ()),
+            mirrors=[
+                _mirror(file.parent, section, values["source"])
+                for section in _sections(values, "mirror", _MIRROR_KEYS)
+            ],
+            outboxes=_outboxes(_sections(values, "outbox", _OUTBOX_KEYS)),
+        )
     except (ConfigError, Misuse) as error:
         raise ConfigError(f"{file}: {error}") from error
 
@@ -145,6 +214,42 @@ def _checked(place: str, settings: Mapping[str, Any], keys: _Keys) -> dict[str, 
         if not is_allowed(value):
             raise ConfigError(f"`{place}.{key}` is {value!r}; allowed: {allowed}.")
     return dict(settings)
+
+
+def _sections(values: Mapping[str, Any], name: str, keys: _Keys) -> list[dict[str, Any]]:
+    """Return the settings in the sections of a name, which may be `[cdc.x]` or `[[cdc.x]]`."""
+    sections = values.get(name, [])
+    sections = sections if isinstance(sections, list) else [sections]
+    return [_checked(f"cdc.{name}", section, keys) for section in sections]
+
+
+def _mirror(directory: Path, settings: dict[str, Any], source: str) -> MirrorConfig:
+    address, allowed = settings.get("target", ""), _MIRROR_KEYS["target"][1]
+    options = {name: settings[name] for name in ("schema", "triggers") if name in settings}
+    target: Target
+    if address.startswith(POSTGRES):
+        target = PostgresTarget(address, **options)
+    elif not address.startswith(SQLITE):
+        raise ConfigError(f"`cdc.mirror.target` is missing or unknown; allowed: {allowed}.")
+    elif options:
+        raise ConfigError(f"`cdc.mirror.{min(options)}` is for PostgreSQL.")
+    else:
+        target = SQLiteTarget(_path(directory, address))
+    if address == source and "schema" not in options:
+        raise ConfigError("`cdc.mirror.target` is the source, so its changes would have no end.")
+    name = address if address.startswith(SQLITE) else address.rpartition("@")[2].partition("?")[0]
+    return MirrorConfig(name, target, settings.get("tables", ["*"]), settings.get("skip", ()))
+
+
+def _outboxes(sections: Sequence[dict[str, Any]]) -> list[OutboxConfig]:
+    outboxes = [OutboxConfig(**section) for section in sections]
+    if len({outbox.table for outbox in outboxes}) < len(outboxes):
+        raise ConfigError("Two of `cdc.outbox` have one table, and would share its rows; keep one.")
+    return outboxes
+
+
+def _path(directory: Path, address: str) -> Path:
+    return directory / Path(address.removeprefix(SQLITE)).expanduser()
 
 
 def _table(name: str, settings: Any) -> CDCConfig:
@@ -175,7 +280,7 @@ def _values(file: Path) -> dict[str, Any]:
 
 def _source(directory: Path, values: dict[str, Any]) -> Source:
     wanted = values["source"]
-    options = {name: values[name] for name in ("tables", "name", "on_lost_slot") if name in values}
+    options = {name: values[name] for name in _SOURCE_OPTIONS if name in values}
     if wanted.startswith(POSTGRES):
         return PostgresSource(wanted, keeps_max=values.get("keeps_max"), **options)
     if "keeps_max" in values:
@@ -184,5 +289,5 @@ def _source(directory: Path, values: dict[str, Any]) -> Source:
         return MySQLSource(wanted, **options)
     if wanted.startswith(SQLITE):
         options.pop("on_lost_slot", None)
-        return SQLiteSource(directory / Path(wanted.removeprefix(SQLITE)).expanduser(), **options)
+        return SQLiteSource(_path(directory, wanted), **options)
     raise ConfigError(f"`cdc.source` is {wanted!r}; allowed: {_KEYS['source'][1]}.")

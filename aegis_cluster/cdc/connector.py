@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cdc.bad_changes import BadChange, Skips, how_to_skip
 from aegis_cluster.cdc.column_filter import Tracker
+from aegis_cluster.cdc.commands import newest, store
 from aegis_cluster.cdc.envelope import rows_of
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.cdc.record_size import fitted
@@ -61,6 +62,8 @@ LEASE_WAIT_S: Final = 3.0
 """The timeout of one attempt to acquire the lease."""
 TEND_S: Final = 10.0
 """The interval between checks of the log that the database keeps for the connector."""
+COPIES: Final = "copies"
+"""The kind of the message in `aegis.cdc` that has `Copies.stored`."""
 WARNINGS_SHOWN: Final = 10
 PAUSE_S: Final = 0.2
 PAUSE_S_MAX: Final = 5.0
@@ -104,6 +107,10 @@ class Connector:
         self.state = ConnectorState()
         self._warnings: dict[str, str] = {}
         self._skips = Skips(engine, info.name, skip)
+        self._feed_key = f"{info.name}/{info.partitions[0].group}"
+        """Differs for a feed that was deleted and created again."""
+        self._originals: Mapping[ChangeSource, ChangeSource] = {}
+        self._stored_copies: object = None
         self.on_change: Callable[[], None] = lambda: None
         """Called when `state.role` or `state.error` has changed."""
         self._engine = engine
@@ -217,6 +224,7 @@ class Connector:
         found = await feed.fence(epoch, uuid.uuid4().hex, self._engine.deadline(None))
         points = [PartitionPoint(point.position, point.mark) for point in found]
         identity = f"{origin_of(self._engine.cluster.metadata.cluster_id)}/{self._info.name}"
+        await self._load_copies()
         try:
             await self._source.open(identity, points, self._rows_max)
             self._set_role("running")
@@ -232,6 +240,7 @@ class Connector:
         try:
             while True:
                 batch = self._tracker.tracked(await ahead.take())
+                await self._save_copies()
                 if lease is not None:
                     lease.check()
                 await sender.send(batch)
@@ -240,6 +249,32 @@ class Connector:
                 self._note(batch)
         finally:
             await ahead.close()
+
+    async def _load_copies(self) -> None:
+        settings = self._tracker.settings
+        if settings.hides and (message := (await newest(self._engine, COPIES)).get(self._feed_key)):
+            settings.copies.restore(message.payload)
+            self._stored_copies = message.payload
+
+    async def _save_copies(self) -> None:
+        """Store which tables are copies, and warn of them, if the tables have changed."""
+        settings = self._tracker.settings
+        originals = settings.copies.originals
+        if originals is self._originals or not settings.hides:
+            return
+        stored = settings.copies.stored()
+        if stored is not None and stored != self._stored_copies:
+            await store(self._engine, COPIES, self._feed_key, stored)
+        for copy in self._originals.keys() - originals.keys():
+            self.warn(f"copy {copy}", None)
+        for copy, original in originals.items():
+            self.warn(
+                f"copy {copy}",
+                f"Table {copy.full_name} is left out, since it looks like a copy of"
+                f" {original.full_name}, which hides columns. To capture it, give it settings of its"
+                " own, and request a snapshot.",
+            )
+        self._originals, self._stored_copies = originals, stored
 
     def _note(self, batch: SourceBatch) -> None:
         if count := self._skips.count:

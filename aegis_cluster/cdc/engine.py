@@ -217,16 +217,19 @@ class CDCEngine:
             return here
         return await tables_of(self._engine, self.feed)
 
-    def apply_to(self, target: Target, tables: str | Sequence[str] = "*") -> Mirror:
+    def apply_to(
+        self, target: Target, tables: str | Sequence[str] = "*", *, skip: str | Sequence[str] = ()
+    ) -> Mirror:
         """Apply the feed's changes of some tables to another database, exactly once: the target
         stores the progress in the same transaction as the rows.
 
             async with cdc.apply_to(SQLiteTarget("copy.db")) as mirror:
                 await mirror.caught_up()
 
-        target: a `SQLiteTarget` or a `PostgresTarget`. tables: as in `subscribe`.
+        target: a `SQLiteTarget` or a `PostgresTarget`. tables: as in `subscribe`. skip: the ids of
+        changes to go on without if the target refuses them, as in `CDCEngine`.
         """
-        return Mirror(self._engine, self.feed, target, table_names(tables))
+        return Mirror(self._engine, self.feed, target, table_names(tables), skip_ids(skip))
 
     def outbox(self, config: OutboxConfig | None = None) -> OutboxRouter:
         """Publish the rows of an outbox table as messages, exactly once.
@@ -255,6 +258,11 @@ class CDCEngine:
             raise self._failure
 
     wait = stopped
+
+    def _warn(self, subject: str, warning: str | None) -> None:
+        """Show a warning in the connector's state; None: it has ended."""
+        if self._connector is not None:
+            self._connector.warn(subject, warning)
 
     async def _make_feed(self) -> None:
         config = replace(

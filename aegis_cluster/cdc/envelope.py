@@ -97,7 +97,13 @@ class RowChange:
         """Return this change with its envelope written. now_ms: as in `record_value`."""
         value = self.record_value(feed, now_ms)
         return EncodedChange(
-            self.source, self.op, self.position, self.ts_ms, self.record_key, value, self.key is None
+            self.source,
+            self.op,
+            self.position,
+            self.ts_ms,
+            self.record_key,
+            value,
+            self.key is None,
         )
 
 

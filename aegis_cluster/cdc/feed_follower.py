@@ -10,6 +10,7 @@ from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.errors import AegisError, Misuse
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from typing import Self
 
     from aegis_cluster.engine import StreamingEngine
@@ -28,6 +29,10 @@ class FeedFollower:
     """Temporary errors, in addition to those of an outage."""
 
     def __init__(self, engine: StreamingEngine, feed: str) -> None:
+        self.on_progress: Callable[[], None] = lambda: None
+        """Called when a poll's changes are done."""
+        self.on_trouble: Callable[[AegisError], None] = lambda _: None
+        """Called with a temporary error, before the next try."""
         self._engine, self._feed = engine, feed
         self._running: asyncio.Task[None] | None = None
 
@@ -70,6 +75,7 @@ class FeedFollower:
                 if not is_passing(error) and not isinstance(error, self._passing):
                     raise
                 log.info("%s of feed %s begins again: %s", type(self).__name__, self._feed, error)
+                self.on_trouble(error)
             await asyncio.sleep(PAUSE_S)
 
     async def _open(self) -> None:

@@ -100,5 +100,6 @@ class FeedPublisher(FeedFollower):
                         sent = [await self._send(tx, one) for one in prepared]
                         await tx.send_offsets(subscriber)
                     self.published += sum(sent)
+                    self.on_progress()
         finally:
             await self._release()

@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from aegis_cluster.cdc.copies import Copies, is_named_as_copy
 from aegis_cluster.cdc.names import hint, is_table, like, spelled, table_hint
 from aegis_cluster.errors import ConfigError
 
@@ -37,6 +38,7 @@ class TableSettings:
     def __init__(self, tables: Mapping[str, CDCConfig]) -> None:
         self.tables: Mapping[ChangeSource, Sequence[str]] = {}
         """The database's tables with their columns, as the source last reported them."""
+        self.copies = Copies()
         self._tables = tables
         self._names: dict[ChangeSource, str | None] = {}
         self._there: dict[ChangeSource, frozenset[str]] | None = None
@@ -51,6 +53,15 @@ class TableSettings:
         """Return the settings of a table, or None."""
         name = self._name_for(source)
         return None if name is None else self._tables[name]
+
+    @property
+    def hides(self) -> bool:
+        """Whether any settings mask columns or leave them out."""
+        return any(settings.masks or settings.columns for settings in self._tables.values())
+
+    def is_copy(self, source: ChangeSource) -> bool:
+        """Whether a table is left out as a copy of one that hides columns (`copies`)."""
+        return self.of(source) is None and source in self.copies
 
     def _name_for(self, source: ChangeSource) -> str | None:
         if source not in self._names:
@@ -70,16 +81,22 @@ class TableSettings:
             self._check_names(tables)
         for source, columns in tables.now.items():
             former = tables.renamed.get(source, source)
-            self._check_table(source, former)
+            if former not in tables.now or not is_named_as_copy(source, former):  # else a swap
+                self._check_table(source, former)
             for before in tables.before.get(former, ()):
                 self._check_columns(source, columns, before)
         now = {source: frozenset(_all(source, columns)) for source, columns in tables.now.items()}
         masked, left_out = set[str](), set[str]()
+        hidden: dict[ChangeSource, frozenset[str]] = {}
         for source, names in now.items():
             if (settings := self.of(source)) is not None:
-                masked |= names & _all(source, settings.masks).keys()
-                if settings.columns is not None:
-                    left_out |= names - _all(source, settings.columns).keys()
+                covered = names.intersection(_all(source, settings.masks))
+                unlisted = names.difference(_all(source, settings.columns or names))
+                masked |= covered
+                left_out |= unlisted
+                if covered or unlisted:
+                    hidden[source] = covered | unlisted
+        self.copies.look(now, hidden, (source for source in now if self.of(source) is None))
         self._masked, self._left_out, self._there = frozenset(masked), frozenset(left_out), now
 
     def _check_names(self, tables: Tables) -> None:
@@ -148,7 +165,8 @@ class TableSettings:
     def concern(self, source: ChangeSource) -> bool:
         """Whether a table's changes may have to be filtered."""
         is_gone = self._there is not None and source not in self._there
-        return self.of(source) is not None or (is_gone and bool(self._masked or self._left_out))
+        is_suspect = source in self.copies or (is_gone and bool(self._masked or self._left_out))
+        return self.of(source) is not None or is_suspect
 
     def outdated(self, source: ChangeSource, row: Iterable[str], key: Collection[str]) -> set[str]:
         """Return columns of an old row whose values may be hidden today under another name.
@@ -163,6 +181,8 @@ class TableSettings:
         if there is None:
             if settings is not None:
                 return set()
+            if any(is_named_as_copy(source, table) and self.of(table) for table in self._there):
+                return {*columns.values()}  # the copy may have had other names for them
             hidden = self._masked | (self._left_out - _all(source, key).keys())
             return {column for name, column in columns.items() if name in hidden}
         masked = () if settings is None else _all(source, settings.masks).keys() & there

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.bars import Bars
 from aegis_cluster.cli.connection import Found, on_cluster, until_stopped
@@ -20,11 +23,17 @@ from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.errors import RequestTimeout, SourceError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator, Sequence
+
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.cdc import CDCEngine, DebeziumConfig
+    from aegis_cluster.cdc import CDCEngine
     from aegis_cluster.cdc.configuration import ConnectorConfig
+    from aegis_cluster.cdc.feed_follower import FeedFollower
 
 LOOK_S: Final = 0.2
+AGAIN: Final = Backoff(1.0, 60.0)
+"""The pauses before a mirror or a publisher that has failed is started again."""
+SKIPPED_SHOWN: Final = 10
 FEED_KIND: Final = "cdc"
 
 
@@ -44,8 +53,14 @@ def _connector(
 
 @cdc.command()
 @click.argument("config", type=UserPath(dir_okay=False, path_type=Path), callback=_connector)
+@click.option(
+    "--skip",
+    multiple=True,
+    metavar="ID",
+    help="Go on without the bad row or event whose id an error has named, and record that.",
+)
 @on_cluster(with_json=False)
-async def run(engine: StreamingEngine, config: ConnectorConfig) -> None:
+async def run(engine: StreamingEngine, config: ConnectorConfig, skip: tuple[str, ...]) -> None:
     """Capture the database that CONFIG names into its feed, until the command is stopped.
 
     You can start it on several machines: one of them works, and another takes over if it dies.
@@ -53,9 +68,14 @@ async def run(engine: StreamingEngine, config: ConnectorConfig) -> None:
     \b
     CONFIG is a TOML file:
       [cdc]
-      source = "sqlite:shop.db"       # or "postgresql://user@host/shop"
+      source = "sqlite:shop.db"       # or "postgresql://user@host/shop",
+                                      # for MySQL and MariaDB "mysql://user@host/shop"
       name = "shop"                   # of the feed; default: the database's name
       tables = ["users", "orders"]    # default: all
+      exclude = ["tmp_*"]             # tables to leave out
+      [[cdc.mirror]]                  # also keep a copy
+      target = "sqlite:copy.db"
+      [[cdc.outbox]]                  # also publish the rows of the table `outbox`
       [cdc.debezium]                  # also publish in Debezium's format
 
     \b
@@ -65,22 +85,43 @@ async def run(engine: StreamingEngine, config: ConnectorConfig) -> None:
     from aegis_cluster.cdc import CDCEngine
 
     async with CDCEngine(
-        engine, config.source, topic=config.topic, tables=config.tables
+        engine, config.source, topic=config.topic, tables=config.tables, skip=[*config.skip, *skip]
     ) as capture:
-        async with meanwhile(_report(capture), _publish(capture, config.debezium)):
+        async with meanwhile(_report(capture), *_followers(capture, config, skip)):
             await until_stopped(capture.stopped(), by=(signal.SIGTERM,))
         say(f"feed {capture.feed}: stopped")
 
 
-async def _publish(capture: CDCEngine, config: DebeziumConfig | None) -> None:
-    """Publish each table in Debezium's format. If that fails, say why; the capture goes on."""
-    if config is None:
-        return
-    try:
-        async with capture.debezium(config) as publisher:
-            await publisher.stopped()
-    except Exception as error:  # noqa: BLE001 - it is reported
-        note(f"feed {capture.feed}: publishing for Debezium has stopped: {error}")
+def _followers(
+    capture: CDCEngine, config: ConnectorConfig, skip: Sequence[str]
+) -> Iterator[Coroutine[Any, Any, None]]:
+    """The mirrors and publishers that the file asks for."""
+    for name, target, tables, own in config.mirrors:
+        mirror = partial(capture.apply_to, target, tables, skip=[*own, *skip])
+        yield _follow(capture, f"the mirror in {name}", mirror)
+    for outbox in config.outboxes:
+        yield _follow(capture, f"the router of {outbox.table}", partial(capture.outbox, outbox))
+    if config.debezium is not None:
+        form = replace(config.debezium, skip=[*config.debezium.skip, *skip])
+        yield _follow(capture, "publishing for Debezium", partial(capture.debezium, form))
+
+
+async def _follow(capture: CDCEngine, what: str, make: Callable[[], FeedFollower]) -> None:
+    """Run a mirror or a publisher. If it fails, say why and start it again later, since its target
+    may be mended; the capture goes on."""
+    pauses, said = Pauses(AGAIN), None
+    while True:
+        try:
+            async with make() as follower:
+                follower.on_progress = partial(capture._warn, what, None)
+                follower.on_trouble = lambda error: capture._warn(what, f"{what} waits: {error}")
+                await follower.stopped()
+        except Exception as error:  # noqa: BLE001 - it is reported
+            warning = f"{what} has stopped: {error}"
+            capture._warn(what, warning)
+            if warning != said:
+                note(f"feed {capture.feed}: {(said := warning)}")
+        await pauses.wait()
 
 
 async def _report(capture: CDCEngine) -> None:
@@ -116,22 +157,28 @@ async def status(engine: StreamingEngine, feed: str | None) -> Found:
       aegis cdc status
       aegis cdc status shop --json
     """
+    from aegis_cluster.cdc.bad_changes import skipped_changes
     from aegis_cluster.cdc.commands import statuses
 
     feeds = await _feeds(engine)
     if feed is not None and feed not in feeds:
         raise _no_feed(feed, feeds)
     known = await statuses(engine)
+    skipped = await skipped_changes(engine)
     found = []
     for name in feeds if feed is None else [feed]:
         offsets = await engine.offsets(name)
         records = sum(one.high_watermark - one.log_start for one in offsets.values())
         state = known.get(name) or {"role": "unknown"}
         found.append({**state, "feed": name, "partitions": len(offsets), "records": records})
+        found[-1]["skipped"] = [record for record in skipped if record["feed"] == name]
 
     def show() -> None:
         for one in found:
             say(_described(one))
+            for record in one["skipped"][-SKIPPED_SHOWN:]:
+                row = "" if record["key"] is None else f", row {record['key']}"
+                say(f"  the {record['by']} has skipped {record['id']}{row}: {record['reason']}")
         if not found:
             note("There is no change feed; `aegis cdc run CONFIG` creates one.")
 

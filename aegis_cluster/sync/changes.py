@@ -94,7 +94,9 @@ class CDCEngine(Job[cdc.CDCEngine]):
     ) -> None:
         """See `aegis_cluster.cdc.CDCEngine`."""
         portal, inner = parts(engine)
-        made = cdc.CDCEngine(inner, source, connector=connector, topic=topic, tables=tables, skip=skip)
+        made = cdc.CDCEngine(
+            inner, source, connector=connector, topic=topic, tables=tables, skip=skip
+        )
         super().__init__(portal, made)
         self._again = lambda: CDCEngine(
             engine, source, connector=connector, topic=topic, tables=tables, skip=skip

@@ -1,6 +1,7 @@
 """Reads the declared column types of a captured database.
 
-A feed has values but not their declared types, so they are read from the database.
+A change has the types of its time, but not NOT NULL, the members of enums, or the columns that it
+lacks. Changes of SQLite and of earlier releases have no types at all.
 """
 
 from __future__ import annotations

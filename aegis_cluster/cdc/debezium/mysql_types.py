@@ -8,9 +8,11 @@ from typing import Any, Final
 
 from aegis_cluster.cdc.debezium import values
 from aegis_cluster.cdc.debezium.values import Field, named, schema_of, struct
+from aegis_cluster.cdc.mysql.values import single
 
 _DECLARED: Final = re.compile(r"(\w+)(?:\((.*)\))?(.*)")
 _MEMBER: Final = re.compile(r"'((?:[^']|'')*)'")
+_DAY: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _INTEGERS: Final = {
     # Kafka Connect's types for the signed and the unsigned column.
     "tinyint": ("int16", "int16"),
@@ -38,6 +40,8 @@ def mysql_field(declared: str, decimals: str, *, is_required: bool) -> Field:
     name, arguments, rest = found.groups() if found else (declared, None, "")
     numbers = [int(one) for one in (arguments or "").split(",") if one.isdigit()]
     precision = numbers[0] if numbers else 0
+    if name == "bigint" and "unsigned" in rest:
+        return Field(schema_of("int64"), _wrapped)
     if name in _INTEGERS:
         return values.integer_field(_INTEGERS[name]["unsigned" in rest])
     if name in _BYTES:
@@ -52,7 +56,8 @@ def mysql_field(declared: str, decimals: str, *, is_required: bool) -> Field:
         case "bit":
             return _bits(precision)
         case "enum" | "set":
-            members = [one.replace("''", "'") for one in _MEMBER.findall(arguments or "")]
+            members = _MEMBER.findall(arguments or "")
+            members = [member.replace("''", "'").replace(",", "\\,") for member in members]
             return values.enum_field(members, "Enum" if name == "enum" else "EnumSet")
         case "datetime":
             return _or_zero(values.timestamp_field(precision), 0 if is_required else None)
@@ -61,6 +66,8 @@ def mysql_field(declared: str, decimals: str, *, is_required: bool) -> Field:
         case "timestamp":
             zero = "1970-01-01T00:00:00Z" if is_required else None
             return _or_zero(values.zoned_field(precision), zero)
+        case "float" if len(numbers) == 2:
+            return values.DOUBLE
         case "point":
             return Field(values.POINT, _point)
     return _FIELDS.get(name, values.TEXT)
@@ -72,14 +79,28 @@ _FIELDS: Final = {
     "year": Field(schema_of("int32", "io.debezium.time.Year"), values.exactly(int)),
     "time": values.TIME,
     "json": values.JSON,
+    "vector": Field(
+        schema_of("array", "io.debezium.data.FloatVector")
+        | {"items": {"type": "float", "optional": False}},
+        lambda data: [single(number) for (number,) in binary.iter_unpack("<f", data)],
+    ),
 }
 
 
 def _or_zero(field: Field, zero: Any) -> Field:
-    """Return a field that writes `0000-00-00`, which is not a valid date, as `zero`."""
-    return field._replace(
-        write=lambda value: zero if str(value).startswith("0000-00-00") else field.write(value)
-    )
+    """Return a field that writes dates that do not exist, such as `1980-00-00`, as `zero`. The feed
+    has only those as text."""
+
+    def write(value: Any) -> Any:
+        return zero if isinstance(value, str) and _DAY.match(value) else field.write(value)
+
+    return field._replace(write=write)
+
+
+def _wrapped(value: Any) -> int:
+    """Return the signed number with the same 64 bits."""
+    whole: int = values.exactly(int)(value)
+    return whole - 2**64 if whole >= 2**63 else whole
 
 
 def _bits(length: int) -> Field:

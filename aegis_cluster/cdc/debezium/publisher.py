@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip, skip_ids
 from aegis_cluster.cdc.debezium.declared_columns import DeclaredColumns
 from aegis_cluster.cdc.debezium.records import Form, TableRecords, topic_of
 from aegis_cluster.cdc.debezium.values import DECIMALS
@@ -18,7 +19,7 @@ from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Truncate
 from aegis_cluster.cdc.publisher import UNFIT, FeedPublisher
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig
-from aegis_cluster.errors import ConfigError, UnsupportedPayload
+from aegis_cluster.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.debezium.records import Columns
     from aegis_cluster.cdc.events import ChangeEvent, ChangeSource
     from aegis_cluster.cdc.source import Source
-    from aegis_cluster.client.message import Message, ReceivedMessage
+    from aegis_cluster.client.message import ReceivedMessage
     from aegis_cluster.client.publish.transaction import Transaction
     from aegis_cluster.engine import StreamingEngine
 
@@ -45,6 +46,7 @@ class DebeziumConfig:
     whether a record without a value follows each delete (`tombstones.on.delete`). truncates:
     whether to publish that a table was emptied (`skipped.operations`), for feeds of one partition.
     topic: settings for creating topics; None: as many partitions as the feed, kept without limit.
+    skip: the ids of changes to go on without if this form cannot hold them, as in `CDCEngine`.
     Raises `ConfigError`.
     """
 
@@ -54,8 +56,10 @@ class DebeziumConfig:
     tombstones: bool = True
     truncates: bool = False
     topic: TopicConfig | None = None
+    skip: str | Sequence[str] = ()
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "skip", tuple(skip_ids(self.skip)))
         if self.decimals not in DECIMALS:
             allowed = ", ".join(map(repr, DECIMALS))
             raise ConfigError(f"decimals = {self.decimals!r}; allowed: {allowed}.", key="decimals")
@@ -63,8 +67,8 @@ class DebeziumConfig:
             arguments.name(self.prefix, "prefix")
 
 
-_Record = tuple["ChangeEvent", str, "Sequence[Message]"]
-"""A change, with its topic and messages."""
+_Record = tuple["ChangeEvent", "ReceivedMessage", TableRecords]
+"""A change, with its record in the feed and the writer of its table."""
 
 
 class DebeziumPublisher(FeedPublisher):
@@ -80,6 +84,7 @@ class DebeziumPublisher(FeedPublisher):
         prefix = feed if config.prefix is None else config.prefix
         super().__init__(engine, feed, f"cdc-debezium/{feed}/{prefix}")
         self._config = config
+        self._skips = Skips(engine, feed, config.skip, "publisher")
         self._declared = DeclaredColumns(source)
         self._form = Form(
             prefix, config.decimals, config.schemas, config.tombstones, self._declared.database
@@ -94,9 +99,9 @@ class DebeziumPublisher(FeedPublisher):
         for message in messages:
             change = change_from(message, json_as_text=True)
             if change is not None and (self._config.truncates or not isinstance(change, Truncate)):
-                found.append((change, message.payload))
+                found.append((change, message))
         tables = await self._records_of({change.source for change, _ in found})
-        return [self._record(tables[change.source], change, value) for change, value in found]
+        return [(change, message, tables[change.source]) for change, message in found]
 
     async def _records_of(self, sources: set[ChangeSource]) -> Mapping[ChangeSource, TableRecords]:
         """Return the writers of these tables, for their current columns."""
@@ -107,14 +112,6 @@ class DebeziumPublisher(FeedPublisher):
                 self._tables[source] = columns, TableRecords(self._form, source, columns)
             await self._make(source)
         return {source: self._tables[source][1] for source in sources}
-
-    def _record(
-        self, table: TableRecords, change: ChangeEvent, envelope: Mapping[str, object]
-    ) -> _Record:
-        try:
-            return change, table.topic, table.messages(change, envelope)
-        except UnsupportedPayload as error:
-            raise self._refused(change, _WHAT, error) from error
 
     async def _make(self, source: ChangeSource) -> None:
         """Create the topic of a table if it does not exist."""
@@ -141,8 +138,9 @@ class DebeziumPublisher(FeedPublisher):
             )
 
     async def _send(self, tx: Transaction, prepared: _Record) -> bool:
-        change, topic, messages = prepared
+        change, record, table = prepared
         try:
+            topic, messages = table.topic, table.messages(change, record.payload)
             if messages[0].key is not None:
                 for message in messages:
                     await tx.send(topic, message)
@@ -152,7 +150,11 @@ class DebeziumPublisher(FeedPublisher):
             else:  # rows without a key stay in order
                 await tx.send_many(topic, messages, partition=0)
         except UNFIT as error:
-            raise self._refused(change, _WHAT, error) from error
+            bad = bad_record(record, change, str(error)[:500])
+            if not self._skips.has(bad):
+                raise self._refused(change, _WHAT, error, f" {how_to_skip(bad)}") from error
+            await self._skips.record(bad)
+            return False
         return True
 
     async def _release(self) -> None:

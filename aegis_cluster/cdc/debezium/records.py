@@ -12,13 +12,17 @@ from __future__ import annotations
 import json
 import logging
 import re
+from datetime import datetime, time
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.names import made
-from aegis_cluster.cdc.debezium.types import field_of, natural_field, written
+from aegis_cluster.cdc.debezium.types import field_of, former_field, natural_field, written
 from aegis_cluster.cdc.debezium.values import Field, empty, named, schema_of, struct
 from aegis_cluster.cdc.events import Delete, halves
 from aegis_cluster.cdc.mysql.progress import STEP
+from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES
+from aegis_cluster.cdc.values import UNCHANGED
 from aegis_cluster.client.message import Message
 from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
@@ -31,6 +35,8 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeEvent, ChangeSource, Position
 
     Columns = Mapping[str, Column]
+    Declared = Mapping[str, str] | None
+    """See `RowChange.declared`; None: the change is SQLite's, or that of an earlier release."""
 
 log = logging.getLogger(__name__)
 _INT64: Final[Schema] = {"type": "int64"}
@@ -66,7 +72,10 @@ class TableRecords:
     def __init__(self, form: Form, source: ChangeSource, columns: Columns) -> None:
         self.topic = topic_of(form, source)
         self._form, self._columns = form, columns
+        self._connector = source.connector
         self._warned: set[str] = set()
+        self._former: dict[tuple[str, str], Field] = {}
+        """The fields of columns, by their name and the type that a change declares."""
         self._fields = {
             name: field_of(source.connector, column, form.decimals)
             for name, column in columns.items()
@@ -80,21 +89,23 @@ class TableRecords:
         """Return the messages for a change: one, or two for a deleted row. envelope: the change in
         the feed. Raises `UnsupportedPayload` for a key that Debezium's form cannot hold. Other such
         values become null, as they do in Debezium."""
-        key = self._key(change)
+        key = self._key(change, envelope.get("declared"))
         found = [Message(key=key, payload=self._value(change, envelope))]
         if isinstance(change, Delete) and key is not None and self._form.has_tombstones:
             found.append(Message(key=key))
         return found
 
-    def _key(self, change: ChangeEvent) -> str | None:
+    def _key(self, change: ChangeEvent, declared: Declared) -> str | None:
         """Return the key as JSON, or None if the table has no key. The feed has SQLite's row
         numbers as keys of such tables."""
         before, after = halves(change)
-        known = self._columns or after or before or {}
-        row = {name: value for name, value in (change.key or {}).items() if name in known}
+        row = dict(change.key or {})
+        if self._connector == "sqlite":
+            for name in {*ROWID_NAMES} - {*self._columns, *(after or before or ())}:
+                row.pop(name, None)
         if not row:
             return None
-        values, fields = self._row(row, is_key=True)
+        values, fields = self._row(row, declared, is_key=True)
         key: Any = values
         if self._form.has_schemas:
             schema = struct(
@@ -105,8 +116,10 @@ class TableRecords:
         return json.dumps(key, ensure_ascii=False, separators=(",", ":"))
 
     def _value(self, change: ChangeEvent, envelope: Mapping[str, Any]) -> dict[str, Any]:
-        rows = [None if half is None else self._row(half) for half in halves(change)]
-        if rows[0] is not None:
+        declared = envelope.get("declared")
+        rows = [None if half is None else self._row(half, declared) for half in halves(change)]
+        # An old row of an update is whole, and one with a former column is not of today's table.
+        if rows[0] is not None and rows[1] is None and rows[0][0].keys() <= self._empty.keys():
             rows[0] = self._empty | rows[0][0], rows[0][1]
         before, after = (None if row is None else row[0] for row in rows)
         names = _SOURCES.get(change.source.connector, ())
@@ -138,26 +151,42 @@ class TableRecords:
         return {"schema": schema, "payload": payload}
 
     def _row(
-        self, row: Mapping[str, Any], *, is_key: bool = False
+        self, row: Mapping[str, Any], declared: Declared, *, is_key: bool = False
     ) -> tuple[dict[str, Any], dict[str, Schema]]:
         """Return the values and their schemas, by column."""
         values, schemas = {}, {}
         for name, value in row.items():
-            field: Field = self._fields.get(name) or natural_field(value, self._form.decimals)
+            field = self._field(name, value, declared)
             try:
                 values[name], schemas[name] = written(value, field, self._form.decimals)
             except UnsupportedPayload as error:
                 if is_key:
                     raise
                 values[name], schemas[name] = None, field.schema
-                self._warn(name, error)
+                self._warn(name, f"null for a value of {name}: {error}")
         return values, schemas
 
-    def _warn(self, column: str, error: UnsupportedPayload) -> None:
+    def _field(self, name: str, value: Any, declared: Declared) -> Field:
+        """Return the field that a column had when a change was made."""
+        decimals, today = self._form.decimals, self._fields.get(name)
+        if declared is not None and name in declared:
+            former = name, declared[name]
+            if former not in self._former:
+                now = self._columns.get(name)
+                self._former[former] = former_field(self._connector, former[1], now, decimals)
+            return self._former[former]
+        if today is not None and (declared is None or value is None or value is UNCHANGED):
+            return today
+        natural = natural_field(value, decimals)
+        if declared is None and isinstance(value, (Decimal, datetime, time)):
+            self._warn(name, f"{name} in a guessed unit: the change does not declare its type.")
+        return today if today and today.schema["type"] == natural.schema["type"] else natural
+
+    def _warn(self, column: str, what: str) -> None:
         """Warn once for each column."""
         if column not in self._warned:
             self._warned.add(column)
-            log.warning("Topic %s has null for a value of %s: %s", self.topic, column, error)
+            log.warning("Topic %s has %s", self.topic, what)
 
     def _all(
         self, half: tuple[dict[str, Any], dict[str, Schema]] | None, key: Collection[str]

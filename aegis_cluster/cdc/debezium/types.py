@@ -45,6 +45,23 @@ def field_of(connector: str, column: Column, decimals: str) -> Field:
     return _postgres_field(column, decimals)
 
 
+def former_field(connector: str, declared: str, now: Column | None, decimals: str) -> Field:
+    """Return the field of a column that had a type when a change was made. now: the column today;
+    None: it was dropped or renamed."""
+    if now is not None and (declared == now.type or _is_more_exact(now, declared)):
+        return field_of(connector, now, decimals)
+    if declared == "enum":
+        return values.enum_field(())
+    return field_of(connector, Column(declared, (), now is not None and now.is_required), decimals)
+
+
+def _is_more_exact(now: Column, declared: str) -> bool:
+    """Whether a column is of a kind for which the log, or the feed, has no details."""
+    name = "enum" if now.allowed else now.type.partition("(")[0]
+    is_vague = declared in ("enum", "set", "float", "geometry")
+    return is_vague and declared == ("geometry" if name == "point" else name)
+
+
 def natural_field(value: Any, decimals: str) -> Field:
     """Return the field of a value whose column was dropped or has another type."""
     depth, inner = "", value
@@ -175,8 +192,8 @@ _OTHER_TYPE: Final = (TypeError, ValueError, ArithmeticError, AttributeError, Ke
 
 
 def written(value: Any, field: Field, decimals: str) -> tuple[Any, Schema]:
-    """Return a value in JSON, and its schema. Raises `UnsupportedPayload` for an exact number that
-    is not finite."""
+    """Return a value in JSON, and its schema. Raises `UnsupportedPayload` for a number, a date or an
+    interval that is not finite."""
     if value is None:
         return None, field.schema
     if value is UNCHANGED:

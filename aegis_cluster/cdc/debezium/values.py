@@ -133,7 +133,13 @@ def days(value: date | str) -> int:
         raise TypeError(value)
     if isinstance(value, date):
         return value.toordinal() - _EPOCH
+    if value in _INFINITE:
+        raise _endless(value)
     return _microseconds(value) // _DAY
+
+
+def _endless(value: str) -> UnsupportedPayload:
+    return UnsupportedPayload(f"{value} has no place in a column of numbers.")
 
 
 def _microseconds(value: datetime | str) -> int:
@@ -211,7 +217,7 @@ def interval(text: str) -> int:
     """Return an interval in microseconds. Months have their average length."""
     total, parts = 0, _INTERVAL.findall(text)
     if not parts:
-        raise ValueError(text)  # infinity
+        raise (_endless(text) if text in _INFINITE else ValueError(text))
     for count, unit, sign, hour, minute, second in parts:
         if unit:
             total += int(count) * {"year": 12 * _MONTH, "mon": _MONTH, "day": _DAY}[unit]

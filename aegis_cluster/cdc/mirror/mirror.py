@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Position, Truncate, Update
 from aegis_cluster.cdc.feed_follower import LOOK_S, FeedFollower
@@ -61,11 +62,18 @@ class Mirror(FeedFollower):
     """
 
     def __init__(
-        self, engine: StreamingEngine, feed: str, target: Target, tables: Sequence[str]
+        self,
+        engine: StreamingEngine,
+        feed: str,
+        target: Target,
+        tables: Sequence[str],
+        skip: Sequence[str] = (),
     ) -> None:
-        """tables: names or patterns. The target stores the progress for each of them."""
+        """tables: names or patterns. The target stores the progress for each of them. skip:
+        ids and patterns of refused changes to go on without."""
         super().__init__(engine, feed)
         self.applied = 0
+        self._skips = Skips(engine, feed, skip, "mirror")
         self._target, self._tables = target, tables
         self._written: set[ChangeSource] = set()
         """Tables whose names are stored in the target."""
@@ -157,16 +165,42 @@ class Mirror(FeedFollower):
                 count = _complete(messages) if polled else len(messages)
                 held = messages[count:]
                 if count:
-                    await self._do(partial(self._apply, messages[:count]))
+                    await self._apply_or_skip(messages[:count])
                     self._moved.set()
+                self.on_progress()
 
-    def _apply(self, messages: Sequence[ReceivedMessage]) -> None:
-        """Apply messages in one transaction."""
+    async def _apply_or_skip(self, messages: Sequence[ReceivedMessage]) -> None:
+        """Apply messages. If the target refuses them, halve them until the bad change is alone."""
+        try:
+            await self._do(partial(self._apply, messages))
+            return
+        except SourceError as error:
+            refusal = error
+        self._written.clear()  # the target has rolled back
+        # The two halves of a changed key stay together.
+        cuts = [at for at in range(1, len(messages)) if _may_part(messages, at)]
+        if cuts:
+            middle = cuts[len(cuts) // 2]
+            await self._apply_or_skip(messages[:middle])
+            await self._apply_or_skip(messages[middle:])
+            return
+        record = next((last for last in reversed(messages) if last.payload is not None), None)
+        change = None if record is None else change_from(record)
+        if record is None or change is None:
+            raise refusal
+        bad = bad_record(record, change, str(refusal))
+        if not self._skips.has(bad):
+            raise SourceError(f"{bad} {how_to_skip(bad)}") from refusal
+        await self._skips.record(bad)
+        await self._do(partial(self._apply, messages, is_skipped=True))
+
+    def _apply(self, messages: Sequence[ReceivedMessage], *, is_skipped: bool = False) -> None:
+        """Apply messages in one transaction. is_skipped: only move the offsets past them."""
         last = {message.partition: message.offset + 1 for message in messages}
         with self._target.transaction(self._feed):
             have = self._have()
             changes = []
-            for message in messages:
+            for message in () if is_skipped else messages:
                 change = change_from(message, json_as_text=True)
                 if change is not None and self._is_due(change, have):
                     changes.append(change)
@@ -376,6 +410,14 @@ class Mirror(FeedFollower):
 
 def _schema_number(source: ChangeSource) -> int:
     return zlib.crc32(source.schema.encode())
+
+
+def _may_part(messages: Sequence[ReceivedMessage], at: int) -> bool:
+    """Whether the messages from an index on can be applied without those before it."""
+    record = messages[at].payload
+    return record is not None and not (
+        record.get("op") == "c" and "unchanged" in record.get("types", {}).get("after", {}).values()
+    )
 
 
 def _complete(messages: Sequence[ReceivedMessage]) -> int:

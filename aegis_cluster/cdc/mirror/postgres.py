@@ -9,6 +9,8 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from uuid import UUID
 
+import msgspec
+
 from aegis_cluster.cdc.mirror.target import HOLE, OFFSETS, Target
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.connection import connect, library
@@ -228,5 +230,16 @@ def _for_postgres(value: Any, kind: str) -> Any:
     if isinstance(value, (JsonText, UUID, Decimal)):  # psycopg2 turns an infinity into NaN
         return str(value)
     if value is not None and kind in ("json", "jsonb"):
-        return json.dumps(value, ensure_ascii=False)
+        return value if _is_document(value) else json.dumps(value, ensure_ascii=False)
+    if type(value) is int and kind == "boolean":  # MySQL's TINYINT(1) may be any small number
+        return bool(value) if value in (0, 1) else str(value)
     return value
+
+
+def _is_document(value: Any) -> bool:
+    """Whether a value is the text of a JSON document, which is how MariaDB and SQLite store one."""
+    try:
+        msgspec.json.decode(value, type=msgspec.Raw)
+    except (TypeError, ValueError, RecursionError, msgspec.DecodeError):
+        return False
+    return isinstance(value, str)

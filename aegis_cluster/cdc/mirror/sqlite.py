@@ -8,7 +8,7 @@ import math
 import sqlite3
 from datetime import date, datetime, time
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
 from aegis_cluster.cdc.mirror.target import HOLE, OFFSETS, Target
@@ -20,6 +20,8 @@ from aegis_cluster.errors import SourceError, SourceUnavailable
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
+
+_INTEGERS: Final = range(-(2**63), 2**63)
 
 
 class _Known(NamedTuple):
@@ -42,7 +44,8 @@ class SQLiteTarget(Target):
     """A SQLite database file, which is created if it does not exist.
 
     Tables and later columns are created on demand, without types, so they store each value
-    unchanged. Exact numbers, times and lists, for which SQLite has no type, are stored as text.
+    unchanged. Exact numbers, times, lists and integers above 2**63 - 1, for which SQLite has no type,
+    are stored as text.
     """
 
     def __init__(self, path: str | Path) -> None:
@@ -180,7 +183,7 @@ class SQLiteTarget(Target):
 
 
 def _for_sqlite(value: Any) -> Any:
-    if isinstance(value, (Decimal, UUID)):
+    if isinstance(value, (Decimal, UUID)) or (type(value) is int and value not in _INTEGERS):
         return str(value)
     if isinstance(value, (datetime, date, time)):
         return value.isoformat()

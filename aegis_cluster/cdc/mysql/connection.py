@@ -21,6 +21,7 @@ from aegis_cluster.cdc.mysql.binlog import (
     unpacked,
 )
 from aegis_cluster.cdc.mysql.gtids import Ranges
+from aegis_cluster.cdc.mysql.texts import LENIENT, UNICODE
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
@@ -132,6 +133,7 @@ def connect(address: Address) -> Any:
         )  # fmt: skip
     except RuntimeError as error:  # MySQL 8's authentication needs one more library
         raise SourceError(f"{error}: pip install 'aegis-cluster[mysql]'.") from error
+    connection.encoding = LENIENT
     ask(connection, SESSION)
     ask(connection, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
     return connection
@@ -232,11 +234,6 @@ class CharacterSets:
     converted.
     """
 
-    _SAME: Final = {
-        "utf8": "utf-8", "utf8mb3": "utf-8", "utf8mb4": "utf-8", "ascii": "ascii",
-        "ucs2": "utf-16-be", "utf16": "utf-16-be", "utf16le": "utf-16-le", "utf32": "utf-32-be",
-    }  # fmt: skip
-
     def __init__(self, connection: Any) -> None:
         self._connection = connection
         self._decoders: dict[str, Callable[[bytes], Any]] = {"binary": bytes}
@@ -262,9 +259,8 @@ class CharacterSets:
         return self._decoders[name]
 
     def _made(self, name: str) -> Callable[[bytes], Any]:
-        if name in self._SAME:
-            codec = self._SAME[name]
-            return lambda data: data.decode(codec, "surrogateescape")
+        if name in UNICODE:
+            return UNICODE[name]
         ((width,),) = ask(
             self._connection,
             f"SELECT MAXLEN FROM information_schema.CHARACTER_SETS WHERE CHARACTER_SET_NAME ="

@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import re
 import struct
-from base64 import b64encode
+from base64 import encodebytes
 from typing import Any, Final
 
 from aegis_cluster.cdc.mysql.numbers import decimal_reader, text_at
@@ -94,7 +94,8 @@ def _opaque(kind: int, data: bytes) -> str:
     if kind == _DECIMAL:
         return str(decimal_reader(*data[:2])(data, 2)[0])
     if kind not in (_TIME, _DATE, *_MOMENTS):
-        return _quoted(f"base64:type{kind}:{b64encode(data).decode()}")
+        lines = encodebytes(data).decode().removesuffix("\n")  # of 76 characters, as the server's
+        return _quoted(f"base64:type{kind}:{lines}")
     (packed,) = struct.unpack("<q", data)
     sign, packed = ("-", -packed) if packed < 0 else ("", packed)
     bits, fraction = packed >> 24, packed & 0xFFFFFF
@@ -120,14 +121,19 @@ class _Number(str):
 
 
 _REPLACE, _INSERT, _REMOVE = range(3)
-_STEP: Final = re.compile(r"\[(\d+)\]|\.(\"(?:[^\"\\]|\\.)*\"|[^.\[]+)")
+_STEP: Final = re.compile(
+    r"\s*(?:\[\s*(?:(?P<index>\d+)|last(?:\s*-\s*(?P<back>\d+))?)\s*\]"
+    r'|\.\s*(?:(?P<quoted>"(?:[^"\\]|\\.)*")|(?P<name>[^.\[\s*"\\]+)))\s*'
+)
+"""A step of a path that names one value. The log has no wildcards and no ranges."""
 
 
 def changed(before: str, steps: bytes) -> JsonText:
     """Return a document after some of its values were replaced, inserted or removed.
 
     steps: for each change the operation, the path after its length and, unless the value is
-    removed, the value after its length.
+    removed, the value after its length. Raises `ValueError` if a path is not understood, or does not
+    fit the document.
     """
     tree: Any = [_tree(before)]
     at = 0
@@ -143,23 +149,45 @@ def changed(before: str, steps: bytes) -> JsonText:
 
 
 def _steps(path: str) -> list[int | str]:
-    """Split a path such as `$.a[2]."b c"` into its keys."""
-    return [
-        int(place) if place else json.loads(name) if name[0] == '"' else name
-        for place, name in _STEP.findall(path[1:])
-    ]
+    """Split a path such as `$.a[2]."b c"[last]` into its keys. Negative ones count from the end."""
+    steps: list[int | str] = []
+    at = 1
+    while path[:1] == "$" and (step := _STEP.match(path, at)):
+        at = step.end()
+        if step["quoted"] or step["name"]:
+            steps.append(step["name"] or json.loads(step["quoted"]))
+        else:
+            steps.append(int(step["index"]) if step["index"] else -1 - int(step["back"] or 0))
+    if path[:1] != "$" or at < len(path):
+        raise ValueError("the path of a change in a JSON document is not understood")
+    return steps
 
 
 def _change(tree: Any, steps: list[int | str], what: int, value: Any) -> None:
-    for step in steps[:-1]:
-        tree = tree[step]
-    last = steps[-1]
+    *parents, last = steps
+    for step in parents:
+        tree = tree[_checked(tree, step)]
     if what == _REMOVE:
-        del tree[last]
-    elif what == _INSERT and isinstance(last, int):
+        del tree[_checked(tree, last)]
+    elif what == _REPLACE:
+        tree[_checked(tree, last)] = value
+    elif what == _INSERT and isinstance(tree, list) and isinstance(last, int):
         tree.insert(last, value)
-    else:
+    elif what == _INSERT and isinstance(tree, dict) and isinstance(last, str):
         tree[last] = value
+    else:
+        raise ValueError("a change in a JSON document is not understood")
+
+
+def _checked(tree: Any, step: int | str) -> int | str:
+    """Return a step if the object or array has such a value. Raises `ValueError`."""
+    if isinstance(step, str):
+        is_there = isinstance(tree, dict) and step in tree
+    else:
+        is_there = isinstance(tree, list) and -len(tree) <= step < len(tree)
+    if not is_there:
+        raise ValueError("a JSON document has no value at the path of a change")
+    return step
 
 
 def _tree(text: str) -> Any:

@@ -47,8 +47,8 @@ from aegis_cluster.cdc.source import (
     SourceBatch,
     not_captured,
 )
-from aegis_cluster.cdc.values import decode_value, encode_value
 from aegis_cluster.cdc.table_choice import TableChoice
+from aegis_cluster.cdc.values import decode_value, encode_value
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
 if TYPE_CHECKING:

@@ -28,13 +28,14 @@ if TYPE_CHECKING:
 
 NUMERIC: Final = frozenset({1, 2, 3, 4, 5, 8, 9, 13, 246})
 """Types for which the log records whether they are unsigned."""
-TEXTUAL: Final = frozenset({15, 140, 141, 249, 250, 251, 252, 253, 254, 255})
+TEXTUAL: Final = frozenset({15, 140, 141, 242, 249, 250, 251, 252, 253, 254, 255})
 """Types with a character set in the log. MySQL has none for the last one."""
 GEOMETRY: Final = 255
 _INTEGERS: Final = {1: 1, 2: 2, 9: 3, 3: 4, 8: 8}
 """The size of integers in bytes, by type."""
 _OLD_MOMENTS: Final = (7, 11, 12)
-_BLOBS: Final = (249, 250, 251, 252)
+_BLOBS: Final = (242, 249, 250, 251, 252)
+"""The first one is MySQL's VECTOR, whose values stay bytes: four for each number."""
 
 
 class Kind(NamedTuple):
@@ -49,24 +50,28 @@ class Kind(NamedTuple):
 
 
 def reader(kind: Kind, column: str) -> Read:
-    """Return the reader for a column's values in the log. column: the column's name, for errors."""
-    found = _MAKERS.get(kind.type)
-    return _unknown(kind.type, column) if found is None else found(kind)
-
-
-def _unknown(number: int, column: str) -> Read:
-    """Return a reader that raises `SourceError`. So a column of an unknown type can be captured
-    while all its values are NULL."""
-    what = f"is of a type ({number}) that is not read here: leave its table out"
-    if number in _OLD_MOMENTS:
-        what = (
-            "is stored in the form of MariaDB 5.3, which the log does not tell whole: SET GLOBAL"
-            " mysql56_temporal_format = ON, ALTER TABLE … FORCE, and have all rows read again by"
-            " on_lost_slot='snapshot'"
+    """Return the reader for a column's values in the log. column: the column's name, for errors.
+    Raises `SourceError` for an unknown type, since it shifts the descriptions of later columns."""
+    if kind.type in _OLD_MOMENTS:
+        return _old_moment(column)
+    if kind.type not in _MAKERS:
+        raise SourceError(
+            f"The column {column} is of a type ({kind.type}) that is not read here: exclude its"
+            " table."
         )
+    return _MAKERS[kind.type](kind)
+
+
+def _old_moment(column: str) -> Read:
+    """Return a reader that raises `SourceError`. So such a column can be captured while all its
+    values are NULL."""
 
     def read(_data: bytes, _at: int) -> tuple[Any, int]:
-        raise SourceError(f"The column {column} {what}.")
+        raise SourceError(
+            f"The column {column} is stored in the form of MariaDB 5.3, which the log does not tell"
+            " whole: SET GLOBAL mysql56_temporal_format = ON, ALTER TABLE … FORCE, and have all rows"
+            " read again by on_lost_slot='snapshot'."
+        )
 
     return read
 
@@ -170,16 +175,19 @@ def _json(kind: Kind) -> Read:
 
 
 def _enum(kind: Kind) -> Read:
-    names = ["", *map(kind.decode or bytes, kind.members)]
+    names = [*map(kind.decode or bytes, (b"", *kind.members))]
     return _fixed(kind.meta[1], lambda data: names[int.from_bytes(data, "little")])
 
 
 def _set(kind: Kind) -> Read:
-    names = [str(one) for one in map(kind.decode or bytes, kind.members)]
+    decode = kind.decode or bytes
+    names: list[Any] = [*map(decode, kind.members)]
+    comma: Any = b"," if isinstance(decode(b""), bytes) else ","
 
-    def convert(data: bytes) -> str:
+    def convert(data: bytes) -> Any:
         bits = int.from_bytes(data, "little")
-        return ",".join(name for n, name in enumerate(names) if bits >> n & 1)
+        members = comma.join(name for n, name in enumerate(names) if bits >> n & 1)
+        return members.lstrip(comma)  # the server writes no comma after an empty first member
 
     return _fixed(kind.meta[1], convert)
 
@@ -249,6 +257,33 @@ _MAKERS: Final[dict[int, Callable[[Kind], Read]]] = {
 }  # fmt: skip
 
 
+_DECLARED: Final = {
+    1: "tinyint", 2: "smallint", 9: "mediumint", 3: "int", 8: "bigint", 4: "float", 5: "double",
+    10: "date", 13: "year", 17: "timestamp({0})", 18: "datetime({0})", 19: "time({0})",
+    242: "vector", 245: "json", 246: "decimal({0},{1})", 247: "enum", 248: "set",
+    GEOMETRY: "geometry",
+}  # fmt: skip
+
+
+def declared(kind: Kind) -> str | None:
+    """Return a column's type as the server writes it, as far as the log has it; None: texts and
+    bytes, whose values show their type."""
+    if kind.type == 16:
+        return f"bit({kind.meta[0] + 8 * kind.meta[1]})"
+    if kind.type not in _DECLARED:
+        return None
+    sign = " unsigned" if kind.is_unsigned and kind.type in _INTEGERS else ""
+    return _DECLARED[kind.type].format(*kind.meta) + sign
+
+
+def declared_as(column_type: str) -> str | None:
+    """Like `declared`, for a `COLUMN_TYPE` of `information_schema`."""
+    name = column_type.partition("(")[0]
+    if name in ("enum", "set"):
+        return name  # the members would fill each record
+    return None if name.endswith(("char", "text", "binary", "blob")) else column_type
+
+
 # ---- texts in a query's result
 
 
@@ -300,4 +335,6 @@ def selected(quoted: str, data_type: str) -> str:
     """Return the expression that selects a column without loss."""
     if data_type == "float":  # the server writes it with six digits
         return f"CAST({quoted} AS DOUBLE)"
+    if data_type == "vector":  # the driver would take it for text
+        return f"CAST({quoted} AS BINARY)"
     return f"{quoted} + 0" if data_type == "bit" else quoted

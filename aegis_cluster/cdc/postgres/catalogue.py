@@ -277,7 +277,9 @@ class Catalogue:
                 " FULL."
             )
         if not {*row.key} <= {*sent}:
-            return "is published without its key, so it is not captured. List the key's columns too."
+            return (
+                "is published without its key, so it is not captured. List the key's columns too."
+            )
         return None
 
     def _stamped(self, tables: Mapping[Name, Table]) -> dict[Name, Table]:

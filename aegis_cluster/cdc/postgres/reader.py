@@ -17,7 +17,14 @@ from aegis_cluster.basics import system
 from aegis_cluster.cdc.pace import Pace
 from aegis_cluster.cdc.postgres.catalogue import Catalogue
 from aegis_cluster.cdc.postgres.chunks import Snapshots
-from aegis_cluster.cdc.postgres.connection import LOCK_MS, asking, connect_reader, library, lsn_of, rows_encoding
+from aegis_cluster.cdc.postgres.connection import (
+    LOCK_MS,
+    asking,
+    connect_reader,
+    library,
+    lsn_of,
+    rows_encoding,
+)
 from aegis_cluster.cdc.postgres.output import Output, Token
 from aegis_cluster.cdc.postgres.publication import Publication
 from aegis_cluster.cdc.postgres.retention import Kept, PostgresLag, concern, given_up, kept
@@ -67,7 +74,12 @@ class Reader:
     `progress` and `interrupt`."""
 
     def __init__(
-        self, options: Options, on_tables: Callable[[Tables], None], warnings: dict[str, str], rows_max: int, slot_ms: int
+        self,
+        options: Options,
+        on_tables: Callable[[Tables], None],
+        warnings: dict[str, str],
+        rows_max: int,
+        slot_ms: int,
     ) -> None:
         """on_tables, warnings: those of the source. slot_ms: the timeout for creating a slot."""
         self._options, self._slot = options, options.slot
@@ -86,7 +98,12 @@ class Reader:
             catalogue, self._publication, self._output, self._stream, on_tables
         )
         self._snapshots = Snapshots(
-            self._ask, catalogue, self._publication, self._output, self._stream, self._watch.published
+            self._ask,
+            catalogue,
+            self._publication,
+            self._output,
+            self._stream,
+            self._watch.published,
         )
         self.ask_for, self.has_asked = self._snapshots.ask_for, self._snapshots.has_asked
         self.progress = self._snapshots.progress
@@ -189,7 +206,8 @@ class Reader:
             "messages": "true",
         }
         replication = connect_reader(
-            self._options.dsn, connection_factory=library().extras.LogicalReplicationConnection,
+            self._options.dsn,
+            connection_factory=library().extras.LogicalReplicationConnection,
             client_encoding=rows_encoding(self._control),
         )
         self._slot_stream = SlotStream(replication, self._slot, options)

@@ -12,7 +12,14 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.quantities import parse_size
-from aegis_cluster.cdc.postgres.connection import TIMED_OUT, UNDEFINED, asking, connect, explained, library
+from aegis_cluster.cdc.postgres.connection import (
+    TIMED_OUT,
+    UNDEFINED,
+    asking,
+    connect,
+    explained,
+    library,
+)
 from aegis_cluster.cdc.postgres.output import Token
 from aegis_cluster.cdc.postgres.reader import Options, Reader
 from aegis_cluster.cdc.postgres.retention import PostgresLag, concern, given_up, kept
@@ -140,7 +147,9 @@ class PostgresSource(LogSource[Reader]):
             self._is_stuck |= error.pgcode == UNDEFINED and "publication" in str(error)
             return explained(error, self._slot)
         if isinstance(error, UnicodeDecodeError):
-            return SourceError("A key has text that is not UTF-8. Correct it, or exclude its table.")
+            return SourceError(
+                "A key has text that is not UTF-8. Correct it, or exclude its table."
+            )
         if isinstance(error, OSError):
             return SourceUnavailable(
                 f"An open transaction cannot be stored in a temporary file (TMPDIR): {error}."

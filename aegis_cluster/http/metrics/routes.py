@@ -14,6 +14,7 @@ from starlette.routing import Route
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.metrics.cluster import cluster_metrics
 from aegis_cluster.http.metrics.collector import Collector
+from aegis_cluster.http.metrics.connectors import Connectors
 from aegis_cluster.http.metrics.node import node_metrics
 from aegis_cluster.http.metrics.text import MEDIA_TYPE, render
 from aegis_cluster.http.recent import Recent
@@ -40,6 +41,7 @@ class MetricRoutes:
         self._cluster_text = Recent(self._ask_cluster, fresh_s=FRESH_S, share=SHARE)
         self._node_text = Recent(self._ask_node, fresh_s=FRESH_S, share=SHARE)
         self._collector = Collector(session)
+        self._connectors = Connectors()
 
     def routes(self) -> list[Route]:
         return [
@@ -54,7 +56,9 @@ class MetricRoutes:
         return Response(await self._node_text.get(), media_type=MEDIA_TYPE)
 
     async def _ask_cluster(self) -> str:
-        return render(cluster_metrics(await self._collector.collect()))
+        figures = await self._collector.collect()
+        feeds = await self._connectors.metrics(self._session.cluster)
+        return render([*cluster_metrics(figures), *feeds])
 
     async def _ask_node(self) -> str:
         cluster = self._session.cluster
