@@ -19,6 +19,8 @@ import uuid
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
@@ -129,14 +131,12 @@ class Control:
 
     async def run(self) -> None:
         """Run until cancelled, and retry after failures."""
-        asking = asyncio.create_task(self._ask_source())
-        try:
+        pauses = Pauses(Backoff(STATUS_S, STATUS_S))
+        async with meanwhile(self._ask_source()):
             while True:
                 with contextlib.suppress(AegisError):
                     await self._run()
-                await asyncio.sleep(STATUS_S)
-        finally:
-            asking.cancel()
+                await pauses.wait()
 
     async def _run(self) -> None:
         await make_topic(self._engine)

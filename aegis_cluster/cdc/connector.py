@@ -20,6 +20,8 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.cdc.bad_changes import BadChange, Skips, how_to_skip
 from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.commands import newest, store
@@ -65,8 +67,7 @@ TEND_S: Final = 10.0
 COPIES: Final = "copies"
 """The kind of the message in `aegis.cdc` that has `Copies.stored`."""
 WARNINGS_SHOWN: Final = 10
-PAUSE_S: Final = 0.2
-PAUSE_S_MAX: Final = 5.0
+RESTARTS: Final = Backoff(0.2, 5.0)
 
 log = logging.getLogger(__name__)
 
@@ -151,14 +152,11 @@ class Connector:
     async def run(self) -> None:
         """Copy changes until cancelled. Raises errors that a retry would not solve, such as
         `SourceError` and `TopicNotFound`."""
-        tending = asyncio.create_task(self._tend())
-        try:
+        async with meanwhile(self._tend()):
             await self._run()
-        finally:
-            tending.cancel()
 
     async def _run(self) -> None:
-        pause_s = PAUSE_S
+        pauses = Pauses(RESTARTS)
         while True:
             sent = self.state.changes
             try:
@@ -166,13 +164,14 @@ class Connector:
             except LeaseHeld as error:
                 holder = error.details.get("holder", "another process")
                 self._set_role("waiting", f"{holder} has the lease; taking over when it ends.")
-                pause_s = PAUSE_S  # to take over soon
+                pauses.reset()  # to take over soon
             except AegisError as error:
                 if not error.retriable and not isinstance(error, _TRY_AGAIN):
                     raise
                 self._set_role("starting", str(error))
-            pause_s = PAUSE_S if self.state.changes > sent else min(2 * pause_s, PAUSE_S_MAX)
-            await asyncio.sleep(pause_s)
+            if self.state.changes > sent:
+                pauses.reset()
+            await pauses.wait()
 
     async def _tend(self) -> None:
         """Limit the log that the database keeps, even while the feed is unavailable."""
@@ -200,18 +199,11 @@ class Connector:
         lease = await leases.acquire(
             name, ttl=LEASE_TTL_S, holder=f"feed {self._info.name}", timeout=LEASE_WAIT_S
         )
-        async with lease:
-            working = asyncio.ensure_future(self._hold(lease))
-            losing = asyncio.ensure_future(lease.lost())
-            try:
-                await asyncio.wait({working, losing}, return_when=asyncio.FIRST_COMPLETED)
-                if not working.done():
-                    raise LeaseLost(f"The lease of {name!r} has ended.")
-                await working
-            finally:
-                for task in (working, losing):
-                    task.cancel()
-                await asyncio.gather(working, losing, return_exceptions=True)
+        async with lease, meanwhile(self._hold(lease), lease.lost()) as (working, losing):
+            await asyncio.wait({working, losing}, return_when=asyncio.FIRST_COMPLETED)
+            if not working.done():
+                raise LeaseLost(f"The lease of {name!r} has ended.")
+            await working
 
     async def _hold(self, lease: Lease | None) -> None:
         """Copy changes until an error occurs."""
@@ -271,8 +263,8 @@ class Connector:
             self.warn(
                 f"copy {copy}",
                 f"Table {copy.full_name} is left out, since it looks like a copy of"
-                f" {original.full_name}, which hides columns. To capture it, give it settings of its"
-                " own, and request a snapshot.",
+                f" {original.full_name}, which hides columns. To capture it, give it settings of"
+                " its own, and request a snapshot.",
             )
         self._originals, self._stored_copies = originals, stored
 
@@ -302,7 +294,8 @@ class _Ahead:
         self._rows = 0
         self._news = asyncio.Event()
         self._room = asyncio.Event()
-        self._reading = asyncio.ensure_future(self._read())
+        self._tasks = Tasks()
+        self._reading = self._tasks.start_awaited(self._read())
 
     async def _read(self) -> None:
         try:
@@ -346,8 +339,9 @@ class _Ahead:
 
     async def close(self) -> None:
         """Stop reading."""
-        self._reading.cancel()
-        await asyncio.gather(self._reading, return_exceptions=True)
+        await self._tasks.close()
+        if not self._reading.cancelled():
+            self._reading.exception()  # sending has failed before this error was due
 
 
 class _Sender:

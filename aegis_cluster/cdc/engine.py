@@ -9,7 +9,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.options import given
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
 from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.commands import SNAPSHOT, Control, command, tables_of
@@ -37,7 +39,7 @@ if TYPE_CHECKING:
 FEED_KIND: Final = "cdc"
 _TABLES_HINT: Final = "give a CDCConfig(…) for each table's name"
 FIRST_READ_S: Final = 1.0
-AGAIN_S: Final = 0.1
+RESTARTING: Final = Backoff(0.05, 0.2)
 FEED_MESSAGE_SIZE: Final = "8MB"
 """The maximum size of a row in a new feed."""
 FEED_COMPRESSION: Final = "lz4"
@@ -89,7 +91,7 @@ class CDCEngine:
         self._connector: Connector | None = None
         self._running: asyncio.Task[None] | None = None
         self._control: Control | None = None
-        self._controlling: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         self._was_running = False
         self._failure: Exception | None = None
         self._news = asyncio.Event()
@@ -135,16 +137,14 @@ class CDCEngine:
             skip=self._skip,
         )
         self._connector.on_change = self._news.set
-        self._running = asyncio.create_task(self._run(self._connector), name=f"cdc {self.feed}")
+        self._running = self._tasks.start(self._run(self._connector), name=f"cdc {self.feed}")
         if not self._engine.is_embedded:  # no other process can use an embedded engine
             self._control = Control(
                 self._engine, self.feed, self._source, self._connector,
                 # `close` has already cancelled the task that it waits for.
                 lambda: self._running is not None and self._running.cancel(),
             )  # fmt: skip
-            self._controlling = asyncio.create_task(
-                self._control.run(), name=f"cdc control {self.feed}"
-            )
+            self._tasks.start(self._control.run(), name=f"cdc control {self.feed}")
         try:
             await self._started(self._connector)
         except BaseException:
@@ -157,12 +157,8 @@ class CDCEngine:
 
     async def close(self) -> None:
         """Stop the connector; a waiting process takes over. Subscriptions stay open."""
-        running, self._running = self._running, None
-        controlling, self._controlling = self._controlling, None
-        for task in (running, controlling):
-            if task is not None:
-                task.cancel()
-                await asyncio.gather(task, return_exceptions=True)
+        self._running = None
+        await self._tasks.close()
         if self._control is not None:
             control, self._control = self._control, None
             if self._was_running:
@@ -173,6 +169,7 @@ class CDCEngine:
         with `is_snapshot`. Returns once the request is durable. The process whose connector runs
         carries it out. Raises `SourceError` for a table that is not captured, if this process runs
         the connector."""
+        pauses = Pauses(RESTARTING)
         async with asyncio.timeout(self._engine.request_timeout if timeout is None else timeout):
             while self._connector is not None and self._connector.state.role != "stopped":
                 if self._connector.state.role == "running":
@@ -181,7 +178,7 @@ class CDCEngine:
                         return
                 elif not self._engine.is_embedded:
                     break
-                await asyncio.sleep(AGAIN_S)  # the connector is restarting
+                await pauses.wait()  # the connector is restarting
         await command(self._engine, self.feed, SNAPSHOT, table)
 
     def progress(self) -> SnapshotProgress | None:
@@ -190,7 +187,8 @@ class CDCEngine:
 
     async def skipped(self) -> list[dict[str, Any]]:
         """Return the records of the changes that were skipped, the oldest first. Each has `id`,
-        `table`, `key`, `position`, `reason`, `time_ms`, and `by`, which says what has skipped it."""
+        `table`, `key`, `position`, `reason`, `time_ms`, and `by`, which says what has skipped
+        it."""
         return await skipped_changes(self._engine, self.feed)
 
     def subscribe(

@@ -60,7 +60,8 @@ class RowChange:
     key: None: the change concerns a whole table; empty: the table has no key. ts_ms: the time of
     the commit, or of the read. is_last: whether it is the last change of its transaction, or of a
     snapshot's chunk. failure: see `unreadable`. declared: the types that the columns had at that
-    time, as the database writes them. It may lack those that a value shows by itself, such as texts.
+    time, as the database writes them. It may lack those that a value shows by itself, such as
+    texts.
     """
 
     source: ChangeSource
@@ -118,7 +119,8 @@ def unreadable(
     connector stops there with the reason, unless it is told to skip it (`bad_changes`).
 
     source: with an empty table if that is unknown. position: the same each time it is read, unless
-    there is a key. reason: a sentence without values, which may be masked. key: the row's, if known.
+    there is a key. reason: a sentence without values, which may be masked. key: the row's, if
+    known.
     """
     return RowChange(source, "x", position, ts_ms, key or {}, failure=reason)
 

@@ -6,6 +6,8 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.errors import AegisError, Misuse
 
@@ -18,8 +20,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 LOOK_S: Final = 0.5
 """The timeout of one poll for records, in seconds."""
-PAUSE_S: Final = 1.0
-"""The pause before a restart, in seconds."""
+RESTARTS: Final = Backoff(1.0, 1.0)
 
 
 class FeedFollower:
@@ -34,6 +35,7 @@ class FeedFollower:
         self.on_trouble: Callable[[AegisError], None] = lambda _: None
         """Called with a temporary error, before the next try."""
         self._engine, self._feed = engine, feed
+        self._tasks = Tasks()
         self._running: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
@@ -45,7 +47,7 @@ class FeedFollower:
         except BaseException:
             await self.close()
             raise
-        self._running = asyncio.create_task(self._run(), name=f"cdc {self._feed}")
+        self._running = self._tasks.start_awaited(self._run(), name=f"cdc {self._feed}")
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -54,9 +56,9 @@ class FeedFollower:
     async def close(self) -> None:
         """Stop following the feed. Committed work stays."""
         running, self._running = self._running, None
-        if running is not None:
-            running.cancel()
-            await asyncio.gather(running, return_exceptions=True)
+        await self._tasks.close()
+        if running is not None and running.done() and not running.cancelled():
+            running.exception()  # only `stopped` reports it
 
     async def stopped(self) -> None:
         """Wait until it stops. Raises the error that stopped it."""
@@ -68,6 +70,7 @@ class FeedFollower:
     wait = stopped
 
     async def _run(self) -> None:
+        pauses = Pauses(RESTARTS)
         while True:
             try:
                 await self._follow()
@@ -76,7 +79,7 @@ class FeedFollower:
                     raise
                 log.info("%s of feed %s begins again: %s", type(self).__name__, self._feed, error)
                 self.on_trouble(error)
-            await asyncio.sleep(PAUSE_S)
+            await pauses.wait()
 
     async def _open(self) -> None:
         """Prepare to follow the feed. It is called once, on entering."""

@@ -8,6 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable
 
@@ -142,11 +143,11 @@ class LogSource(SourceThread[L]):
             )
         super().__init__(name)
         self._again_if_lost = on_lost_slot == "snapshot"
-        self._watching: asyncio.Task[None] | None = None
+        self._tasks = Tasks(lambda _: None)  # the next `read` has the same error
 
     async def _begin(self, start: Callable[[], None]) -> None:
         await super()._begin(start)
-        self._watching = asyncio.create_task(self._watch(self._opened()))
+        self._tasks.start(self._watch(self._opened()))
 
     async def _watch(self, database: L) -> None:
         """Disconnect from a server that is shutting down, even while the feed is unavailable and
@@ -158,8 +159,7 @@ class LogSource(SourceThread[L]):
                     return
 
     async def _interrupt(self) -> None:
-        if self._watching is not None:
-            self._watching.cancel()
+        self._tasks.cancel()
 
     async def read(self) -> SourceBatch:
         """See `Source.read`."""

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.bars import Bars
 from aegis_cluster.cli.connection import Found, on_cluster, until_stopped

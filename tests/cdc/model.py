@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.feeds.table import FeedTable
+from aegis_cluster.cdc.bad_changes import BadChange, Skips
 from aegis_cluster.cdc.connector import _Sender
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Truncate, Update
@@ -87,6 +88,20 @@ class MemoryFeed:
         return [change for change in found if change is not None]
 
 
+class MemorySkips(Skips):
+    """The records of skipped changes are in a list."""
+
+    def __init__(self, ids: list[str], records: list[BadChange]) -> None:
+        super().__init__(None, "shop", ids)
+        self._records = records
+
+    async def was_skipped(self, bad: BadChange) -> bool:
+        return bad in self._records
+
+    async def record(self, bad: BadChange) -> None:
+        self._records.append(bad)
+
+
 class Runner:
     """This class has one source and its feed; `step` does one round of a connector's loop."""
 
@@ -99,6 +114,8 @@ class Runner:
         self._source: Source | None = None
         self._sender: Any = None
         self._rng = rng
+        self.skip: list[str] = []
+        self.skipped: list[BadChange] = []
 
     @property
     def source(self) -> Source | None:
@@ -118,7 +135,8 @@ class Runner:
             self._source = self._make()
             rows = self._rng.choice((1, 3, 50))
             await self._source.open("cluster/shop", self.feed.points, rows)
-            self._sender = _Sender(self.feed, self.feed, self.feed.points)  # type: ignore[arg-type]
+            skips = MemorySkips(self.skip, self.skipped)
+            self._sender = _Sender(self.feed, self.feed, self.feed.points, skips)  # type: ignore[arg-type]
         batch = await self._source.read()
         await self._sender.send(batch)
         if self._rng.random() < self.crashes:

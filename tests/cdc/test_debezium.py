@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, TopicConfig, sync
+from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cdc import (
     CDCEngine,
     DebeziumConfig,
@@ -20,13 +22,13 @@ from aegis_cluster.cdc import (
     PostgresSource,
     SQLiteSource,
 )
-from aegis_cluster.cli.cdc_commands import _publish
+from aegis_cluster.cli.cdc_commands import _follow
 from aegis_cluster.errors import ConfigError, OutcomeUnknown, TransactionAborted
 from aegis_cluster.testing import mariadb_server
 from aegis_cluster.testing.postgres_server import postgres
 from tests.cdc.test_debezium_types import fits
 from tests.needs import needs_mariadb, needs_postgres
-from tests.waiting import PATIENCE_S
+from tests.waiting import PATIENCE_S, wait_until
 
 if TYPE_CHECKING:
     import sqlite3
@@ -104,7 +106,7 @@ def test_each_change_is_published_once_and_in_order_after_failures(
     monkeypatch: pytest.MonkeyPatch,
     partitions: int,
 ) -> None:
-    monkeypatch.setattr("aegis_cluster.cdc.feed_follower.PAUSE_S", 0.01)
+    monkeypatch.setattr("aegis_cluster.cdc.feed_follower.RESTARTS", Backoff(0.01, 0.01))
     monkeypatch.setattr("aegis_cluster.cdc.publisher.POLL_RECORDS", 7)
     chance, disturbed = random.Random(partitions), []
     users, rounds = range(1, 6), 12
@@ -219,8 +221,10 @@ def test_tables_that_would_share_a_topic_are_refused(
             async with cdc.debezium() as publisher:
                 with pytest.raises(ConfigError, match=r"one topic, shop\.a_b"):
                     await publisher.stopped()
-            await _publish(cdc, DebeziumConfig())  # `aegis cdc run` reports the error and continues
-            assert "feed shop: publishing for Debezium has stopped: " in capsys.readouterr().err
+            # `aegis cdc run` reports the error and continues.
+            async with meanwhile(_follow(cdc, "publishing", cdc.debezium)):
+                await asyncio.to_thread(wait_until, lambda: cdc.state.warning, "a warning")
+            assert "feed shop: publishing has stopped: " in capsys.readouterr().err
 
     run(tmp_path, work)
     with pytest.raises(ConfigError, match="'precise', 'string', 'double'"):

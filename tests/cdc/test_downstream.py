@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, TopicConfig, cdc, sync
+from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.cdc import (
     CDCConfig,
     CDCEngine,
@@ -183,7 +184,7 @@ def test_a_mirror_applies_every_change_once_after_any_crash(
     partitions: int,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("aegis_cluster.cdc.feed_follower.PAUSE_S", 0.01)
+    monkeypatch.setattr("aegis_cluster.cdc.feed_follower.RESTARTS", Backoff(0.01, 0.01))
     rng = random.Random(partitions)
     copy = tmp_path / "copy.db"
     connection.execute("CREATE TABLE notes (x, y)")
@@ -350,7 +351,7 @@ def test_a_truncate_may_reach_each_partition_at_another_time(tmp_path: Path) -> 
 def test_a_mirror_waits_for_an_unavailable_target(
     tmp_path: Path, shop: Path, connection: sqlite3.Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aegis_cluster.cdc.feed_follower.PAUSE_S", 0.01)
+    monkeypatch.setattr("aegis_cluster.cdc.feed_follower.RESTARTS", Backoff(0.01, 0.01))
     copy = tmp_path / "copy.db"
 
     class Away(SQLiteTarget):
@@ -511,7 +512,7 @@ def test_outbox_rows_are_published_once(
 def test_an_outbox_router_continues_after_transient_errors(
     tmp_path: Path, shop: Path, connection: sqlite3.Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aegis_cluster.cdc.feed_follower.PAUSE_S", 0.01)
+    monkeypatch.setattr("aegis_cluster.cdc.feed_follower.RESTARTS", Backoff(0.01, 0.01))
     passing = [
         MemberFenced("Another router has come."), ProducerFenced("It took long."),
         TransactionAborted("It took too long."), OutcomeUnknown("No answer."),

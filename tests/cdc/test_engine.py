@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import Message, Offset, StreamingEngine, TopicConfig
+from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.cdc import (
     CDCConfig,
     CDCEngine,
@@ -333,7 +334,7 @@ def test_a_stop_command_ends_the_connector_and_is_then_removed(tmp_path: Path, s
 def test_a_connector_retries_after_transient_errors(
     tmp_path: Path, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aegis_cluster.cdc.connector.PAUSE_S", 0.01)
+    monkeypatch.setattr("aegis_cluster.cdc.connector.RESTARTS", Backoff(0.01, 0.1))
     passing = [Throttled("Too many at once."), DiskFull("No room.")]
 
     class Busy(SQLiteSource):

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import psycopg2
 import pytest
 
+from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.cdc import Insert, PostgresSource, Truncate
 from aegis_cluster.cdc.postgres.catalogue import Basis, Table
 from aegis_cluster.errors import SourceError, SourceUnavailable
@@ -148,7 +149,7 @@ def play(
 @pytest.fixture(autouse=True)
 def _quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("aegis_cluster.cdc.postgres.table_watch.LOOK_S", 0.05)
-    monkeypatch.setattr("aegis_cluster.cdc.postgres.chunks.ALTER_S", 0.05)
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.chunks.IN_USE", Backoff(0.05, 0.05))
 
 
 @pytest.mark.parametrize("partitions", [1, 3])
@@ -749,15 +750,15 @@ def test_text_that_is_not_utf_8_is_reported(server: PostgresServer, when: str) -
         if when == "later":
             await it.until_same()
         it.execute("INSERT INTO t VALUES (2, E'\\xff')")
-        with pytest.raises(SourceError, match=r"cannot be converted to UTF-8.*on_lost_slot"):
+        told = r'The row {"id":2} of public.t: It has text that is not UTF-8.* skip = '
+        with pytest.raises(SourceError, match=told):
             await it.until(lambda: False, "it is told")
         await it.runner.die()
-        it.execute("DELETE FROM t WHERE id = 2")
-        slot = f"FROM pg_replication_slots WHERE database = '{it.name}'"
-        while it.execute(f"SELECT 1 {slot} AND active"):  # noqa: ASYNC110 - the server has no event
-            await asyncio.sleep(0.02)
-        it.execute(f"SELECT pg_drop_replication_slot(slot_name) {slot}")
-        it.options["on_lost_slot"] = "snapshot"
+        it.runner.skip = ["public.t:*"]
+        it.execute("INSERT INTO t VALUES (3, 'b')")
+        await it.until(lambda: {"id": 3} in [change.key for change in it.changes], "it goes on")
+        assert [bad.key for bad in it.runner.skipped] == [b'{"id":2}']
+        it.execute("UPDATE t SET x = 'c' WHERE id = 2")
         await it.until_same()
 
     play(server, f"ascii_{when}", work, more="ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0")

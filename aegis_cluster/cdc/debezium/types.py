@@ -192,8 +192,8 @@ _OTHER_TYPE: Final = (TypeError, ValueError, ArithmeticError, AttributeError, Ke
 
 
 def written(value: Any, field: Field, decimals: str) -> tuple[Any, Schema]:
-    """Return a value in JSON, and its schema. Raises `UnsupportedPayload` for a number, a date or an
-    interval that is not finite."""
+    """Return a value in JSON, and its schema. Raises `UnsupportedPayload` for a number, a date or
+    an interval that is not finite."""
     if value is None:
         return None, field.schema
     if value is UNCHANGED:

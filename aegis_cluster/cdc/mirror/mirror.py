@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Position, Truncate, Update
@@ -99,9 +100,8 @@ class Mirror(FeedFollower):
                 await self.stopped()
                 raise Misuse("This mirror has ended.")
             self._moved.clear()
-            waiting = asyncio.ensure_future(self._moved.wait())
-            await asyncio.wait([waiting, self._running], return_when=asyncio.FIRST_COMPLETED)
-            waiting.cancel()
+            async with meanwhile(self._moved.wait()) as (moved,):
+                await asyncio.wait([moved, self._running], return_when=asyncio.FIRST_COMPLETED)
 
     async def _do(self, work: Callable[[], Any]) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)

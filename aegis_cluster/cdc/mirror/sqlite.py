@@ -44,8 +44,8 @@ class SQLiteTarget(Target):
     """A SQLite database file, which is created if it does not exist.
 
     Tables and later columns are created on demand, without types, so they store each value
-    unchanged. Exact numbers, times, lists and integers above 2**63 - 1, for which SQLite has no type,
-    are stored as text.
+    unchanged. Exact numbers, times, lists and integers above 2**63 - 1, for which SQLite has no
+    type, are stored as text.
     """
 
     def __init__(self, path: str | Path) -> None:

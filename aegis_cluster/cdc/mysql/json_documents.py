@@ -132,8 +132,8 @@ def changed(before: str, steps: bytes) -> JsonText:
     """Return a document after some of its values were replaced, inserted or removed.
 
     steps: for each change the operation, the path after its length and, unless the value is
-    removed, the value after its length. Raises `ValueError` if a path is not understood, or does not
-    fit the document.
+    removed, the value after its length. Raises `ValueError` if a path is not understood, or does
+    not fit the document.
     """
     tree: Any = [_tree(before)]
     at = 0

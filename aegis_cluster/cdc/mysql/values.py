@@ -69,8 +69,8 @@ def _old_moment(column: str) -> Read:
     def read(_data: bytes, _at: int) -> tuple[Any, int]:
         raise SourceError(
             f"The column {column} is stored in the form of MariaDB 5.3, which the log does not tell"
-            " whole: SET GLOBAL mysql56_temporal_format = ON, ALTER TABLE … FORCE, and have all rows"
-            " read again by on_lost_slot='snapshot'."
+            " whole: SET GLOBAL mysql56_temporal_format = ON, ALTER TABLE … FORCE, and have all"
+            " rows read again by on_lost_slot='snapshot'."
         )
 
     return read

@@ -78,8 +78,8 @@ Name = tuple[str, str]
 
 
 class Sent(NamedTuple):
-    """What a publication sends of a table. columns: None: the server does not say. has_list: whether
-    an administrator has chosen them. rows: a condition in SQL; None: all rows."""
+    """What a publication sends of a table. columns: None: the server does not say. has_list:
+    whether an administrator has chosen them. rows: a condition in SQL; None: all rows."""
 
     columns: Sequence[str] | None = None
     has_list: bool = False
@@ -363,7 +363,7 @@ class Catalogue:
         """Return the changes of a table that the stream may have missed since a basis, or None."""
         _, key, columns, stamp = table.basis
         is_rewritten = partial(has_only_newer_rows, self._ask, table.quoted)
-        return stamp and stamp.gap(have.stamp, columns, key, is_rewritten)
+        return None if stamp is None else stamp.gap(have.stamp, columns, key, is_rewritten)
 
     def key(self, oid: int) -> tuple[tuple[str, str], ...]:
         """Return the columns that identify a row, each with its type's name."""

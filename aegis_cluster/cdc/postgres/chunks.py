@@ -11,6 +11,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.cdc.envelope import SNAPSHOT_OP
 from aegis_cluster.cdc.names import table_hint
 from aegis_cluster.cdc.postgres.rows import copied
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.snapshot import Target
     from aegis_cluster.cdc.postgres.stream import ChangeStream
 
-ALTER_S: Final = 1.0
+IN_USE: Final = Backoff(1.0, 1.0)
 """The pause before another attempt to publish or read a table that is in use."""
 log = logging.getLogger(__name__)
 
@@ -170,7 +171,7 @@ class Snapshots:
             table = self._catalogue.look().get(name)
             if table is not None and name not in publication.tables:
                 if not publication.add(table):
-                    self._alter_at = time.monotonic() + ALTER_S
+                    self._alter_at = time.monotonic() + IN_USE.pause_s(0)
                     return
                 self._on_published(name)
         oid = publication.tables.get(name)
@@ -193,7 +194,7 @@ class Snapshots:
         open_now = {one for (one,) in found}
         self._writers = open_now if self._writers is None else self._writers & open_now
         if self._writers:
-            self._alter_at = time.monotonic() + ALTER_S
+            self._alter_at = time.monotonic() + IN_USE.pause_s(0)
         return bool(self._writers)
 
     # ---- one table

@@ -195,8 +195,8 @@ class Target:
 
     rows: writes its changes. estimate: the number of its rows by the server's statistics; -1:
     unknown. after: the key of the last row that was read. key: the key's columns with the names of
-    their types, in the order of the key; empty if there is no key. columns: see `Catalogue.columns`.
-    done: the number of rows that were read.
+    their types, in the order of the key; empty if there is no key. columns: see
+    `Catalogue.columns`. done: the number of rows that were read.
     """
 
     oid: int

@@ -36,7 +36,8 @@ SELECT c.oid, c.relfilenode, pg_snapshot_xmin(pg_current_snapshot())::xid::text,
         ORDER BY 1),
     ARRAY(SELECT i.xmin::text FROM pg_partition_ancestors(c.oid) a, pg_inherits i
         WHERE i.inhrelid = a.relid AND own.oid IS NULL AND NOT p.puballtables ORDER BY 1),
-    (SELECT oid FROM pg_constraint WHERE conrelid = c.oid AND contype = 'p' AND c.relreplident = 'f'),
+    (SELECT oid FROM pg_constraint WHERE conrelid = c.oid AND contype = 'p'
+        AND c.relreplident = 'f'),
     ARRAY(SELECT ARRAY[atttypid::int8, xmin::text::int8] FROM pg_attribute
         WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum)
 FROM pg_class c LEFT JOIN pg_publication p ON p.pubname = %s
@@ -116,8 +117,8 @@ class Stamp:
     ) -> Gap | None:
         """Return what the stream may have missed since an earlier stamp, or None.
 
-        before: None: an earlier release has read the table. names: the columns in the feed, by their
-        numbers. is_rewritten: see `has_only_newer_rows`.
+        before: None: an earlier release has read the table. names: the columns in the feed, by
+        their numbers. is_rewritten: see `has_only_newer_rows`.
         """
         if before is None:
             return Gap("was read without its publication's limits") if self.is_narrowed else None
@@ -161,7 +162,8 @@ def has_only_newer_rows(ask: Ask, quoted: str, horizon: str) -> bool:
     """Whether all rows of a table may have been written since a `Stamp.horizon`.
 
     `ALTER TABLE` writes each row again if it gives the table a new file. `VACUUM FULL`, `CLUSTER`
-    and `SET TABLESPACE` keep the rows' transactions, so one older row shows that it was one of them.
+    and `SET TABLESPACE` keep the rows' transactions, so one older row shows that it was one of
+    them.
     """
     errors = library().errors
     try:

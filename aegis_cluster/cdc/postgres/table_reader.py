@@ -7,6 +7,7 @@ import time
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.catalogue import HIDDEN
 from aegis_cluster.cdc.postgres.connection import library, rows_encoding
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.postgres.catalogue import Catalogue, Name
     from aegis_cluster.cdc.postgres.connection import Ask
 
-AGAIN_S: Final = 0.02
+UNSEEN: Final = Backoff(0.02, 0.02)
+"""The pause before a chunk is read again, if it did not see a transaction that the feed has."""
 ROWS_AT_FIRST: Final = 200
 """The number of rows in a table's first chunk. The size of the rows determines that of later
 chunks."""
@@ -73,7 +75,7 @@ class TableReader:
             seen = self._lock(target)
             if seen is not None and seen.misses(given):
                 self._connection.rollback()
-                time.sleep(AGAIN_S)
+                time.sleep(UNSEEN.pause_s(0))
                 seen = None
             if seen is not None:
                 self._check(target)
@@ -159,7 +161,8 @@ class TableReader:
                 yield lines.found[place : place + self.rows_next]
 
     def _lines(self, target: Target, rest: str, bytes_max: float) -> _Lines:
-        """Read rows. rest: the end of the query, after a first condition. bytes_max: see `_Lines`."""
+        """Read rows. rest: the end of the query, after a first condition. bytes_max: see
+        `_Lines`."""
         columns = ", ".join(quoted(name) for name, *_ in target.columns)
         published = self._catalogue.row_filter(target.oid)
         query = f"SELECT {columns} FROM ONLY {target.quoted} WHERE ({published}){rest}"

@@ -1,0 +1,176 @@
+"""What PostgreSQL does not send is read again, or refused; what changes no row is left alone."""
+
+from __future__ import annotations
+
+import itertools
+import json
+
+import pytest
+
+from aegis_cluster.cdc import SourceError, Truncate
+from tests.cdc.test_postgres_tables import (  # noqa: F401 - two are fixtures
+    _quick_looks,
+    play,
+    server,
+)
+from tests.needs import needs_postgres
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(90), needs_postgres()]
+
+TABLES = """
+CREATE TYPE mood AS ENUM ('sad', 'glad'); CREATE TYPE pair AS (a int, b int);
+CREATE TABLE t (id int PRIMARY KEY, v varchar(9), n int, m mood, p pair);
+INSERT INTO t SELECT n, 'a', n, 'sad', ROW(1, 2) FROM generate_series(1, 9) n;
+"""
+WRITE = "UPDATE t SET n = n + 1; DELETE FROM t WHERE id = (SELECT min(id) FROM t)"
+INSERT = "INSERT INTO t (id) SELECT max(id) + 1 FROM t"
+NAMES = (f"gaps{number}" for number in itertools.count())
+
+
+async def compared(it):
+    """Continue until the connector has compared the catalogue, and done what follows from that."""
+    name = next(NAMES)
+    it.execute(f"CREATE TABLE {name} (id int PRIMARY KEY); INSERT INTO {name} VALUES (1)")
+    await it.until(lambda: any(change.source.table == name for change in it.changes), name)
+    while (await it.runner.step()).more:
+        pass
+
+
+@pytest.mark.parametrize("is_away", [False, True], ids=["while it runs", "while it is away"])
+@pytest.mark.parametrize(
+    ("published", "gaps"),
+    [
+        ("", [
+            ["ALTER PUBLICATION {} DROP TABLE t", WRITE, "ALTER PUBLICATION {} ADD TABLE t"],
+            ["ALTER PUBLICATION {} SET (publish = 'insert')", WRITE,
+             "ALTER PUBLICATION {} SET (publish = 'insert, update, delete, truncate')"],
+            ["ALTER TABLE t ALTER n TYPE int USING n * 2"],
+            ["ALTER TABLE t ALTER id TYPE int USING id + 100"],
+            ["ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'"],
+            ["ALTER TYPE pair ADD ATTRIBUTE c int"],
+            ["ALTER TABLE t REPLICA IDENTITY NOTHING", INSERT,
+             "ALTER TABLE t REPLICA IDENTITY DEFAULT"],
+            ["UPDATE t SET n = 0", "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (id, n)",
+             WRITE,
+             "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (id)"],
+        ]),
+        ("ALL TABLES", [["ALTER TABLE t SET UNLOGGED", WRITE, "ALTER TABLE t SET LOGGED"]]),
+        ("TABLES IN SCHEMA public", [
+            ["CREATE SCHEMA away; ALTER TABLE t SET SCHEMA away", "DELETE FROM away.t WHERE id = 1",
+             "ALTER TABLE away.t SET SCHEMA public"],
+        ]),
+    ],
+    ids=["its own", "all tables", "a schema"],
+)  # fmt: skip
+def test_changes_that_are_not_sent_are_read_again(server, published, gaps, is_away):  # noqa: F811
+    async def work(it):
+        it.execute(TABLES)
+        if published:
+            it.execute(f"CREATE PUBLICATION aegis_{it.name} FOR {published}")
+        await it.until_same()
+        for statements in gaps:
+            await compared(it)
+            if is_away:
+                await it.runner.die()
+            for statement in statements:
+                it.execute(statement.format(f"aegis_{it.name}"))
+            await it.until_same()
+
+    play(server, next(NAMES), work)
+
+
+@pytest.mark.parametrize("published", ["", "ALL TABLES"])
+def test_statements_that_change_no_row_leave_the_feed_alone(server, published):  # noqa: F811
+    async def work(it):
+        it.execute(TABLES)
+        if published:
+            it.execute(f"CREATE PUBLICATION aegis_{it.name} FOR {published}")
+        await it.until_same()
+        await compared(it)
+        for statement in (
+            "CREATE UNIQUE INDEX ON t (n)",
+            "COMMENT ON TABLE t IS 'x'",
+            "ALTER TABLE t ALTER v TYPE text, ALTER n SET NOT NULL, ALTER n SET DEFAULT 5",
+            "ALTER TYPE mood ADD VALUE 'mad' BEFORE 'sad'",
+            "VACUUM (FULL, FREEZE) t",
+            "CLUSTER t USING t_pkey",
+            "REINDEX TABLE CONCURRENTLY t",
+            "VACUUM FULL pg_publication, pg_publication_rel, pg_attribute, pg_enum",
+        ):
+            it.execute(statement)
+        await compared(it)
+        await it.runner.die()
+        await compared(it)
+        assert len([change for change in it.changes if change.source.table == "t"]) == 9
+
+    play(server, next(NAMES), work)
+
+
+def test_a_snapshot_has_the_columns_and_rows_of_the_publication(server):  # noqa: F811
+    def rows(it):
+        mine = [change for change in it.changes if change.source.table == "t"]
+        return [None if isinstance(change, Truncate) else change.new_row for change in mine]
+
+    async def work(it):
+        publication = f"PUBLICATION aegis_{it.name}"
+        it.execute(f"{TABLES} CREATE {publication} FOR TABLE t (id, n) WHERE (id % 4 = 0)")
+        await it.until(lambda: len(it.changes) == 2, "a snapshot")
+        it.execute("UPDATE t SET n = 0 WHERE id < 5")
+        await compared(it)
+        assert rows(it) == [{"id": 4, "n": 4}, {"id": 8, "n": 8}, {"id": 4, "n": 0}]
+        it.execute(f"ALTER {publication} DROP TABLE t; ALTER {publication} ADD TABLE t (id, v)")
+        await it.until(lambda: len(rows(it)) == 13, "it is read again")
+        assert rows(it)[3:5] == [None, {"id": 1, "v": "a"}]
+
+    play(server, next(NAMES), work)
+
+
+@pytest.mark.parametrize(
+    ("wrong", "right", "told"),
+    [
+        ("publish = 'insert'", "publish = 'insert, update, delete, truncate'", "publish update"),
+        ("publish_via_partition_root = true", "publish_via_partition_root = false", "of public.t"),
+    ],
+)
+def test_a_publication_that_narrows_or_renames_is_refused(server, wrong, right, told):  # noqa: F811
+    async def work(it):
+        it.execute(
+            "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);"
+            " CREATE TABLE t1 PARTITION OF t DEFAULT; INSERT INTO t VALUES (1, 1), (2, 2);"
+            f" CREATE PUBLICATION aegis_{it.name} FOR ALL TABLES WITH ({wrong})"
+        )
+        for _ in ("before the feed begins", "later"):
+            with pytest.raises(SourceError, match=told):
+                await it.until(lambda: False, "it is told")
+            await it.runner.die()
+            it.execute("UPDATE t SET n = n + 1")
+            it.execute(f"ALTER PUBLICATION aegis_{it.name} SET ({right})")
+            await it.until_same()
+            it.execute(f"ALTER PUBLICATION aegis_{it.name} SET ({wrong})")
+
+    play(server, next(NAMES), work)
+
+
+def test_tables_that_are_not_captured_have_warnings_unless_they_are_excluded(server):  # noqa: F811
+    async def work(it):
+        it.execute(TABLES + "CREATE UNLOGGED TABLE u (id int PRIMARY KEY); CREATE TABLE tmp_1 ()")
+        it.options["exclude"] = ["tmp_*"]
+        await it.until_same()
+        assert [*it.runner.source.warnings] == ["public.u"]
+        it.execute("ALTER TABLE u SET LOGGED; INSERT INTO u VALUES (1)")
+        await it.until_same()
+        assert not it.runner.source.warnings
+
+    play(server, next(NAMES), work)
+
+
+def test_earlier_releases_read_a_comment_with_stamps(server):  # noqa: F811
+    async def work(it):
+        it.execute(TABLES)
+        await it.until_same()
+        ((comment,),) = it.execute("SELECT obj_description(oid) FROM pg_publication")
+        rows = json.loads(comment.removeprefix("aegis: "))
+        tables = {(schema, table): key for schema, table, _, key, _ in rows}
+        assert (len(rows), tables) == (2, {("public", "t"): ["id"]})
+
+    play(server, next(NAMES), work)
