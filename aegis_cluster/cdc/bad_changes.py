@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.cdc.commands import newest, store
+from aegis_cluster.cdc.control_topic import newest, store
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:

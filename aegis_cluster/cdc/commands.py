@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.cdc.control_topic import POLL_S, make_topic, newest
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
-from aegis_cluster.client.topics import UNLIMITED, TopicConfig
-from aegis_cluster.errors import AegisError, SourceError, TopicNotFound
+from aegis_cluster.errors import AegisError, SourceError
 from aegis_cluster.ids import CDC_TOPIC
 from aegis_cluster.limits import CONNECTOR_SILENT_S
 
@@ -41,16 +41,9 @@ TOPIC: Final = CDC_TOPIC
 STATUS_S: Final = 2.0
 """The interval at which a running connector publishes its status, in seconds."""
 WAITING_S: Final = 30.0
-POLL_S: Final = 0.5
 SILENT_S: Final = CONNECTOR_SILENT_S
 SNAPSHOT: Final = "snapshot"
 STOP: Final = "stop"
-
-
-async def make_topic(engine: StreamingEngine) -> None:
-    """Create the topic if it does not exist."""
-    config = TopicConfig(partitions=1, retention=UNLIMITED, cleanup="compact")
-    await engine.create_topic(TOPIC, config, exist_ok=True)
 
 
 async def statuses(engine: StreamingEngine) -> dict[str, dict[str, Any]]:
@@ -70,34 +63,6 @@ async def tables_of(engine: StreamingEngine, feed: str) -> dict[ChangeSource, li
     message = (await newest(engine, "tables")).get(feed)
     listed = [] if message is None else message.payload["tables"]
     return {ChangeSource(*source): columns for source, columns in listed}
-
-
-async def store(engine: StreamingEngine, kind: str, name: str, payload: dict[str, Any]) -> None:
-    """Store a message, which replaces the one of the same kind and name."""
-    await make_topic(engine)
-    await engine.publish(TOPIC, Message(key=f"{kind}/{name}", payload=payload))
-
-
-async def newest(engine: StreamingEngine, kind: str) -> dict[str, Any]:
-    """Return the newest messages of a kind, by their names, which begin with the feed's."""
-    found: dict[str, Any] = {}
-    try:
-        end = (await engine.offsets(TOPIC))[0].high_watermark
-    except TopicNotFound:
-        return found
-    reading = SubscribeConfig(start=Offset.EARLIEST)
-    async with engine.subscribe(TOPIC, reading) as subscriber:
-        while end:
-            messages = await subscriber.poll(timeout=POLL_S)
-            for message in messages:
-                of, _, name = str(message.key).partition("/")
-                if of == kind and isinstance(message.payload, dict):
-                    found[name] = message
-                elif of == kind:
-                    found.pop(name, None)
-            if not messages or messages[-1].offset >= end - 1:
-                break
-    return found
 
 
 async def command(engine: StreamingEngine, feed: str, what: str, table: str = "") -> str:

@@ -24,7 +24,7 @@ from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.cdc.bad_changes import BadChange, Skips, how_to_skip
 from aegis_cluster.cdc.column_filter import Tracker
-from aegis_cluster.cdc.commands import newest, store
+from aegis_cluster.cdc.control_topic import newest, store
 from aegis_cluster.cdc.envelope import rows_of
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.cdc.record_size import fitted

@@ -219,7 +219,7 @@ def test_sources_that_cannot_be_captured_are_refused_with_advice(
         assert "is captured into the feed" in await refused(engine, other)
         broken = await refused(engine, SQLiteSource(shop))
         assert "cannot read table 'broken' of shop" in broken
-        assert "tables=" in broken
+        assert "exclude=" in broken
 
     run(tmp_path, work)
 

@@ -16,6 +16,7 @@ from aegis_cluster.cdc.mysql.reader import Reader, _Piece
 from aegis_cluster.cdc.mysql.retention import concern
 from aegis_cluster.cdc.mysql.tables import Table
 from aegis_cluster.cdc.source import PartitionPoint
+from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.cli.cdc_commands import _described
 from aegis_cluster.errors import SourceUnavailable
 from tests.cdc.mysql_servers import SERVERS, captured
@@ -58,7 +59,8 @@ class Halfway(Reader):
 
     def __init__(self, names: list[str], lost: str | None, unread: list[str]) -> None:
         at = Place(1, 100)
-        self._control, self._again_if_lost, self._wanted, self._name = None, True, None, "shop"
+        self._control, self._again_if_lost, self._name = None, True, "shop"
+        self._wanted = TableChoice()
         self._there = {name: Table(name, "InnoDB", 1, (("x", "int"),), ()) for name in names}
         self._added, self._requests, self._batches = [], deque(), deque()
         self._position, self._marked, self._marked_at, self._changed_at = (0, 0), at, 0, 0

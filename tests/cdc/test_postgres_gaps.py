@@ -18,9 +18,9 @@ from tests.needs import needs_postgres
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(90), needs_postgres()]
 
 TABLES = """
-CREATE TYPE mood AS ENUM ('sad', 'glad'); CREATE TYPE pair AS (a int, b int);
-CREATE TABLE t (id int PRIMARY KEY, v varchar(9), n int, m mood, p pair);
-INSERT INTO t SELECT n, 'a', n, 'sad', ROW(1, 2) FROM generate_series(1, 9) n;
+CREATE TYPE mood AS ENUM ('sad', 'glad'); CREATE TYPE two AS (a int, b int);
+CREATE TABLE t (id int PRIMARY KEY, v varchar(9), n int, m mood, p two);
+INSERT INTO t SELECT n, 'a', n, 'sad', '(1,2)' FROM generate_series(1, 9) n;
 """
 WRITE = "UPDATE t SET n = n + 1; DELETE FROM t WHERE id = (SELECT min(id) FROM t)"
 INSERT = "INSERT INTO t (id) SELECT max(id) + 1 FROM t"
@@ -47,7 +47,7 @@ async def compared(it):
             ["ALTER TABLE t ALTER n TYPE int USING n * 2"],
             ["ALTER TABLE t ALTER id TYPE int USING id + 100"],
             ["ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'"],
-            ["ALTER TYPE pair ADD ATTRIBUTE c int"],
+            ["ALTER TYPE two ADD ATTRIBUTE c int"],
             ["ALTER TABLE t REPLICA IDENTITY NOTHING", INSERT,
              "ALTER TABLE t REPLICA IDENTITY DEFAULT"],
             ["UPDATE t SET n = 0", "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (id, n)",

@@ -19,7 +19,7 @@ import pytest
 
 from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.cdc import Insert, PostgresSource, Truncate
-from aegis_cluster.cdc.postgres.catalogue import Basis, Table
+from aegis_cluster.cdc.postgres.basis import Basis, Table
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc import application

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from aegis_cluster.cdc.envelope import EncodedChange
-    from aegis_cluster.cdc.postgres.catalogue import Catalogue, Name
+    from aegis_cluster.cdc.postgres.basis import Name
+    from aegis_cluster.cdc.postgres.catalogue import Catalogue
     from aegis_cluster.cdc.postgres.connection import Ask
     from aegis_cluster.cdc.postgres.output import Output
     from aegis_cluster.cdc.postgres.publication import Publication

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from aegis_cluster.cdc.envelope import EncodedChange
-    from aegis_cluster.cdc.postgres.catalogue import Catalogue, Name
+    from aegis_cluster.cdc.postgres.basis import Name
+    from aegis_cluster.cdc.postgres.catalogue import Catalogue
     from aegis_cluster.cdc.postgres.stream import ChangeStream
 
 

@@ -10,19 +10,19 @@ filters. Any other setting that is not known to leave the stream whole is refuse
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
 from aegis_cluster.cdc.names import quoted
-from aegis_cluster.cdc.postgres.catalogue import Basis, Sent
+from aegis_cluster.cdc.postgres.basis import Basis
 from aegis_cluster.cdc.postgres.connection import LOCK_MS, library
 from aegis_cluster.cdc.postgres.stamps import Stamp
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
-    from aegis_cluster.cdc.postgres.catalogue import Name, Table
+    from aegis_cluster.cdc.postgres.basis import Name, Table
     from aegis_cluster.cdc.postgres.connection import Ask
 
 PUBLISH_MS: Final = 3_000
@@ -49,6 +49,20 @@ FROM pg_publication_tables t JOIN pg_publication p USING (pubname)
 WHERE t.pubname = %s ORDER BY 1, 2
 """
 """Rows are selected as JSON, since each version of the server has other columns."""
+
+
+class Sent(NamedTuple):
+    """What a publication sends of a table. columns: None: the server does not say. has_list:
+    whether an administrator has chosen them. rows: a condition in SQL; None: all rows."""
+
+    columns: Sequence[str] | None = None
+    has_list: bool = False
+    rows: str | None = None
+
+    @property
+    def is_narrowed(self) -> bool:
+        """Whether it sends only some columns or rows."""
+        return self.has_list or self.rows is not None
 
 
 class Publication:

@@ -168,7 +168,7 @@ def has_only_newer_rows(ask: Ask, quoted: str, horizon: str) -> bool:
     errors = library().errors
     try:
         return not ask(
-            f"SELECT FROM (SELECT xmin FROM ONLY {quoted.replace('%', '%%')} LIMIT {SAMPLE_ROWS})"
+            f"SELECT 1 FROM (SELECT xmin FROM ONLY {quoted.replace('%', '%%')} LIMIT {SAMPLE_ROWS})"
             " sample WHERE age(xmin) > age(%s::xid) LIMIT 1",
             horizon,
         )

@@ -19,7 +19,8 @@ from aegis_cluster.errors import SourceError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from aegis_cluster.cdc.postgres.catalogue import Catalogue, Name
+    from aegis_cluster.cdc.postgres.basis import Name
+    from aegis_cluster.cdc.postgres.catalogue import Catalogue
     from aegis_cluster.cdc.postgres.connection import Ask
 
 UNSEEN: Final = Backoff(0.02, 0.02)

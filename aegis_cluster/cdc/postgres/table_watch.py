@@ -11,7 +11,7 @@ import time
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.cdc.postgres.catalogue import OUTDATED
+from aegis_cluster.cdc.postgres.basis import OUTDATED
 from aegis_cluster.cdc.postgres.snapshot import ASKED_MAX, DONE, EMPTY, FORGET, READ, Asked
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
@@ -19,7 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
     from aegis_cluster.cdc.names import Tables
-    from aegis_cluster.cdc.postgres.catalogue import Basis, Catalogue, Name, Table
+    from aegis_cluster.cdc.postgres.basis import Basis, Name, Table
+    from aegis_cluster.cdc.postgres.catalogue import Catalogue
     from aegis_cluster.cdc.postgres.output import Output
     from aegis_cluster.cdc.postgres.pgoutput import Relation
     from aegis_cluster.cdc.postgres.publication import Publication

@@ -1,0 +1,109 @@
+"""Describes the version of a table that a feed's rows match, and compares it with a later one."""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aegis_cluster.cdc.postgres.stamps import Stamp
+
+GONE: Final = "\0"
+"""The prefix that marks the name of a dropped column. No name contains this character."""
+
+Name = tuple[str, str]
+"""A table's schema and name."""
+
+
+class Basis(NamedTuple):
+    """The version of a table that a feed's rows match. If it changes, the rows may have to be read
+    again.
+
+    oid: the table's id, which it keeps when it is renamed. key: the columns of its key, in order.
+    columns: all columns, by their numbers. A dropped column is None, or `GONE` and its name if the
+    feed's rows may still have it. If the last one is `GONE` alone, rows may have values under names
+    that are not listed. stamp: None: an earlier release has saved this basis.
+    """
+
+    oid: int
+    key: tuple[str, ...]
+    columns: tuple[str | None, ...] = ()
+    stamp: Stamp | None = None
+
+    def _present(self) -> list[str | None]:
+        """Return the current columns, by their numbers; None for dropped ones."""
+        return [None if name is None or name.startswith(GONE) else name for name in self.columns]
+
+    @property
+    def named(self) -> list[str]:
+        """The names of the current columns."""
+        return [name for name in self._present() if name is not None]
+
+    @property
+    def past(self) -> set[str]:
+        """The names of the current columns and of known dropped ones."""
+        return {name.removeprefix(GONE) for name in self.columns if name is not None}
+
+    @property
+    def is_unsure(self) -> bool:
+        """Whether rows may have values under names that are not listed."""
+        return self.columns[-1:] == (GONE,)
+
+    def unsure(self) -> Basis:
+        """Return the same basis, marked as unsure."""
+        return self if self.is_unsure else self._replace(columns=(*self.columns, GONE))
+
+    def void(self) -> Basis:
+        """Return the same basis with a key that no table has, so that the feed's rows are void."""
+        return self._replace(key=(GONE,))
+
+    def after(self, have: Basis) -> Basis:
+        """Return this basis for rows that were read with an older one."""
+        past = (name if name is None else GONE + name.removeprefix(GONE) for name in have.columns)
+        columns = zip_longest(self.columns, past)
+        return self._replace(columns=tuple(now or before for now, before in columns))
+
+    def had(self, columns: Sequence[str], now: Basis) -> bool:
+        """Whether these were the columns at some time between this basis and a later one, if no
+        column was renamed meanwhile. Columns get rising numbers. So when a column existed, all
+        earlier ones that exist now did too."""
+        both = zip_longest(now._present(), self._present())
+        known = [(one or other, one is not None) for one, other in both]
+        while known and known[-1][0] not in columns:
+            known.pop()
+        return [name for name, is_there in known if is_there or name in columns] == [*columns]
+
+    def is_void(self, now: Basis) -> bool:
+        """Whether the table was created again or has another key, so that the feed's rows are
+        void."""
+        return (self.oid, self.key) != (now.oid, now.key)
+
+
+OUTDATED: Final = Basis(0, ())
+"""The basis of a table that exists and is no longer captured."""
+
+
+class Table(NamedTuple):
+    """A table that can be captured. quoted: its name in SQL. filled: columns that have a value in
+    rows that are older than the column."""
+
+    quoted: str
+    basis: Basis
+    filled: frozenset[str]
+
+    def still_fits(self, have: Basis) -> bool:
+        """Whether the feed's rows, which match an older basis, are still right.
+
+        The stream does not show that a column was renamed, or added with a value. A new column may
+        also have the name of a dropped one, whose values the feed still has.
+        """
+        known, now = len(have.columns), self.basis.columns
+        past = have.past
+        return not (have.is_void(self.basis) or have.is_unsure) and not any(
+            name not in (None, have.columns[place])
+            if place < known
+            else name in self.filled or name in past or (name and None in now[known:place])
+            for place, name in enumerate(now)
+        )
