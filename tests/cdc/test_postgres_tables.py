@@ -757,6 +757,7 @@ def test_text_that_is_not_utf_8_is_reported(server: PostgresServer, when: str) -
         it.runner.skip = ["public.t:*"]
         it.execute("INSERT INTO t VALUES (3, 'b')")
         await it.until(lambda: {"id": 3} in [change.key for change in it.changes], "it goes on")
+        await it.until(lambda: bool(it.runner.skipped), "it is skipped")
         assert [bad.key for bad in it.runner.skipped] == [b'{"id":2}']
         it.execute("UPDATE t SET x = 'c' WHERE id = 2")
         await it.until_same()
