@@ -81,8 +81,8 @@ class Connectors:
     async def _read(self, cluster: ClusterClient, deadline: float) -> None:
         end = (await list_offsets(cluster, CDC_TOPIC, deadline))[0]
         info = cluster.metadata.topic(CDC_TOPIC)
-        if info.partitions[0].log != self._log:  # it was created again
-            self._log, self._position = info.partitions[0].log, 0
+        if info.partitions[0].log_id != self._log:  # it was created again
+            self._log, self._position = info.partitions[0].log_id, 0
             self._statuses, self._skipped = {}, set()
         fetcher = Fetcher(cluster, required=[CDC_TOPIC])
         try:
