@@ -20,20 +20,21 @@ import contextlib
 import uuid
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.names import made
 from aegis_cluster.basics.steady_clock import steady_s
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.basics.waiting import is_set_within
-from aegis_cluster.client.connection.cluster import ASK_S, Pause
-from aegis_cluster.client.connection.failures import better
+from aegis_cluster.client.connection.cluster import NODE_REPLY_S
+from aegis_cluster.client.connection.failures import is_undecided
+from aegis_cluster.client.connection.retries import RETRY, Failures, ask_until
 from aegis_cluster.errors import (
     AegisError,
     LeaseHeld,
     LeaseLost,
     Misuse,
-    NotReady,
     OutcomeUnknown,
     PeerViolation,
-    Throttled,
     Unavailable,
 )
 from aegis_cluster.limits import (
@@ -53,7 +54,7 @@ if TYPE_CHECKING:
 TTL_S_DEFAULT: Final = 10.0
 RENEWALS_PER_TTL: Final = 4
 RELEASE_S: Final = 2.0
-_RETRY_S: Final = 0.25
+_RENEW_AGAIN: Final = Backoff(0.25, 0.25)
 _LOOK_S: Final = 1.0
 """The longest delay of `lost` after the machine has slept."""
 
@@ -72,7 +73,7 @@ class Lease:
         self._leases = leases
         self._until = until
         self._ended = asyncio.Event()
-        self._keeping: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
 
     @property
     def is_valid(self) -> bool:
@@ -109,15 +110,13 @@ class Lease:
             await self._leases.ask("release", self, timeout)
 
     async def __aenter__(self) -> Self:
-        if self._keeping is not None:
+        if self._tasks:
             raise Misuse("This lease is kept already.")
-        self._keeping = asyncio.create_task(self._keep(), name=f"lease {self.name}")
+        self._tasks.start(self._keep(), name=f"lease {self.name}")
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        if self._keeping is not None:
-            self._keeping.cancel()
-            await asyncio.wait([self._keeping])
+        await self._tasks.close()
         with contextlib.suppress(AegisError):  # without an answer it ends by itself
             await self.release()
 
@@ -129,8 +128,8 @@ class Lease:
                 await self.renew(timeout=max(0.0, self._until - steady_s()))
             except LeaseLost:
                 return
-            except AegisError:
-                pause_s = _RETRY_S
+            except AegisError as error:
+                pause_s = _RENEW_AGAIN.pause_s(0, error)
             else:
                 pause_s = self.ttl / RENEWALS_PER_TTL
 
@@ -167,7 +166,7 @@ class Leases:
         name = made(name, bytes_max=LEASE_NAME_CHARS_MAX)
         who = made(holder, f"#{mark[:12]}", bytes_max=LEASE_NAME_CHARS_MAX) if holder else mark
         deadline = self._cluster.deadline(timeout)
-        pause = Pause(deadline)
+        pauses = Pauses(RETRY, deadline)
         while True:
             lease = Lease(self, name, who, 0, ttl=ttl, until=0.0)
             asked_at = steady_s()
@@ -177,32 +176,30 @@ class Leases:
                 return Lease(self, name, who, reply.token, ttl=ttl, until=until)
             if not wait or self._cluster.now() >= deadline:
                 raise _held(name, reply)
-            await pause.wait()
+            await pauses.wait()
 
     async def ask(self, action: str, lease: Lease, timeout: float) -> LeaseState:
         """Send a request to one node after the other. It may be repeated, because it contains the
         holder and the token."""
         ttl_ms = int(lease.ttl * 1000)
         request = LeaseAction(action, lease.name, lease.holder, lease.token, ttl_ms)
-        deadline = self._cluster.deadline(timeout)
-        pause = Pause(deadline)
-        unknown = False
-        failure: AegisError = Unavailable("No node of the cluster is known.")
-        while self._cluster.now() < deadline:
-            for endpoint in self._cluster.metadata.control_endpoints():
-                if self._cluster.now() >= deadline:
-                    break
-                try:
-                    until = min(deadline, self._cluster.now() + ASK_S)
-                    return await self._cluster.ask(endpoint, request, until)
-                except OutcomeUnknown as error:
-                    unknown, failure = True, better(failure, error)
-                except (Unavailable, NotReady, Throttled) as error:
-                    failure = better(failure, error)
-            await pause.wait()
-        if unknown:
-            raise OutcomeUnknown(f"No node could tell what became of the lease: {failure}")
-        raise failure
+        cluster = self._cluster
+        deadline = cluster.deadline(timeout)
+
+        async def ask(failures: Failures) -> LeaseState:
+            endpoints = cluster.metadata.control_endpoints()
+            if not endpoints:
+                raise Unavailable("No node of the cluster is known.")
+            endpoint = endpoints[failures.count % len(endpoints)]
+            return await cluster.ask(endpoint, request, min(deadline, cluster.now() + NODE_REPLY_S))
+
+        return await ask_until(deadline, ask, _late, passes=is_undecided)
+
+
+def _late(failures: Failures) -> AegisError:
+    if failures.is_unsure:
+        return OutcomeUnknown(f"No node could tell what became of the lease: {failures.best}")
+    return failures.best or Unavailable("The deadline passed before a node could be asked.")
 
 
 def _held(name: str, reply: LeaseState) -> AegisError:

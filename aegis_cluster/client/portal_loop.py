@@ -6,7 +6,6 @@ leaves a note for the event loop.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 import sys
@@ -17,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics import process_end
 from aegis_cluster.basics.loop_thread import LoopThread
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.session import CALLER, IS_FAILING, LEAVE_S
 
 if TYPE_CHECKING:
@@ -37,8 +37,8 @@ class PortalLoop:
         """Held while a coroutine is submitted, so that none is submitted after the end."""
         self._close_engine: Close | None = None
         self._process = os.getpid()
-        self._closing: set[asyncio.Task[None]] = set()
-        self._ending: asyncio.Task[None] | None = None
+        self._closing = Tasks()
+        self._ending = Tasks()
 
     def owns(self, close_engine: Close) -> None:
         """Have an engine closed by `end_soon`, and at the end of the process."""
@@ -78,8 +78,7 @@ class PortalLoop:
     async def after_dropped(self, work: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine that closes the engine, when dropped readers have left their groups."""
         try:
-            if self._closing:
-                await asyncio.wait(self._closing, timeout=LEAVE_S)
+            await self._closing.wait(LEAVE_S)
         finally:
             await work
 
@@ -90,13 +89,12 @@ class PortalLoop:
 
     def _start_closing(self, close: Close) -> None:
         IS_FAILING.set(True)
-        task = asyncio.create_task(_logged(close))
-        self._closing.add(task)
-        task.add_done_callback(self._closing.discard)
+        self._closing.start(_logged(close))
 
     def _start_ending(self, caller: object) -> None:
         CALLER.set(caller)
-        self._ending = self._ending or asyncio.create_task(self._end())
+        if not self.is_closed:
+            self._ending.once("end", self._end)
 
     async def _end(self) -> None:
         try:

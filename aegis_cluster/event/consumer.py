@@ -15,7 +15,8 @@ import contextlib
 from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Final, Self
 
-from aegis_cluster.client.connection.failures import AGAIN_S, is_passing
+from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig
 from aegis_cluster.errors import AegisError, CorruptRecord, OffsetOutOfRange
 from aegis_cluster.event.model import Event
@@ -179,7 +180,7 @@ class EventConsumer:
             self.subscription._put_back(other for other in messages if other is not unreadable)
             if not is_passing(error):
                 raise
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RESTART.pause_s(0, error))
             return []
         for message in lost:
             self.subscription._lose(message)

@@ -105,7 +105,7 @@ class EventLink:
             streams = zip(appended.versions, appended.offsets, strict=True)
             return Written([(*versions, offset) for versions, offset in streams], appended.known)
 
-        return await self._ask_leader(partition, ask, deadline, is_question=False)
+        return await self._ask_leader(partition, ask, deadline, is_read=False)
 
     async def read(
         self,
@@ -160,7 +160,7 @@ class EventLink:
         ask: Callable[[ShardAddress, LogId, float], Awaitable[T]],
         deadline: float,
         *,
-        is_question: bool = True,
+        is_read: bool = True,
     ) -> T:
         """Send a request to the leader of a partition; see `ask_leader`. Appends may be repeated,
         because events are recognised by their ids."""
@@ -180,7 +180,7 @@ class EventLink:
             return info
 
         return await ask_leader(
-            self._cluster, find, partition, ask, deadline, try_s=TRY_S, is_question=is_question
+            self._cluster, find, partition, ask, deadline, try_s=TRY_S, is_read=is_read
         )
 
 

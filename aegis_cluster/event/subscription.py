@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.tasks import Tasks
-from aegis_cluster.client.connection.failures import outlast
+from aegis_cluster.client.connection.retries import outlast
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.names import check_stream

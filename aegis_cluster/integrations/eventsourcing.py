@@ -42,7 +42,7 @@ from eventsourcing.persistence import (
 )
 from eventsourcing.utils import resolve_topic
 
-from aegis_cluster.client.connection.failures import outlast
+from aegis_cluster.client.connection.retries import outlast
 from aegis_cluster.errors import (
     AegisError,
     MessageTooLarge,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.client.connection.cluster import ASK_S
+from aegis_cluster.client.connection.cluster import NODE_REPLY_S
 from aegis_cluster.client.connection.coordinators import commit_positions
 from aegis_cluster.errors import (
     AegisError,
@@ -169,7 +169,7 @@ def test_metadata_come_from_the_next_node_if_the_first_does_not_answer() -> None
                 mute.answers[Api.METADATA] = lambda _: None
                 begun, asked = engine.cluster.now(), len(mute.requests)
                 await engine.cluster.refresh(["t"], begun + 30)
-                assert engine.cluster.now() - begun < ASK_S, (
+                assert engine.cluster.now() - begun < NODE_REPLY_S, (
                     "the client gives up on the first node before that"
                 )
                 assert len(mute.requests) > asked

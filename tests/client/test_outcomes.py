@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.client.connection.cluster import Pause
+from aegis_cluster.basics.backoff import Pauses
 from aegis_cluster.client.connection.coordinators import commit_positions, delete_group
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.client.publish.transaction_calls import Identity
@@ -59,7 +59,7 @@ class Write(NamedTuple):
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Pause, "wait", lambda _: asyncio.sleep(0))
+    monkeypatch.setattr(Pauses, "wait", lambda *_: asyncio.sleep(0))
 
 
 def commit(engine: StreamingEngine, deadline: float) -> Awaitable[None]:

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import re
 import uuid
-from functools import partial
+from functools import partial, reduce
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -19,7 +19,9 @@ from msgspec import UNSET
 
 from aegis_cluster import versions
 from aegis_cluster.basics import arguments
-from aegis_cluster.client.connection.failures import better, is_answer
+from aegis_cluster.basics.backoff import Pauses
+from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.client.connection.failures import better, is_answer, is_undecided
 from aegis_cluster.client.connection.first_answer import first_answer
 from aegis_cluster.client.connection.link import Link, NotAccepted
 from aegis_cluster.client.connection.metadata import (
@@ -28,17 +30,16 @@ from aegis_cluster.client.connection.metadata import (
     Routes,
     TcpRoutes,
 )
+from aegis_cluster.client.connection.retries import RETRY, Failures, ask_until
 from aegis_cluster.config import PORT_MAX
 from aegis_cluster.errors import (
     AegisError,
     ConfigError,
     Misuse,
-    NotLeader,
     NotReady,
     OutcomeUnknown,
     PeerViolation,
     RequestTimeout,
-    Throttled,
     TopicNotFound,
     Unavailable,
     UnsupportedVersion,
@@ -70,37 +71,19 @@ if TYPE_CHECKING:
 R = TypeVar("R", bound="Message")
 
 _ADDRESS: Final = re.compile(r"tcp://[^\s/,]+:\d{1,5}")
-FIRST_PAUSE_S: Final = 0.02
-PAUSE_S_MAX: Final = 0.5
 CONNECT_S: Final = 0.5
 """Seconds to wait for a connection to one address before the next one is tried."""
-ASK_S: Final = 2.0
+NODE_REPLY_S: Final = 2.0
 """Seconds to wait for the reply of one node if another node could answer, too."""
 SILENT_S: Final = 0.25
 """Seconds to wait for one node before the next one gets the same request."""
-LAST_ASK_S: Final = 1.0
+LAST_TRY_S: Final = 1.0
 """Send no new request less than this time before a deadline. If it timed out, the reason in the
 last reply would be lost."""
 AROUND_S: Final = 0.25
 """The longest wait for other nodes, after one has answered."""
 RENEW_S: Final = 30.0
 """Seconds after which metadata in use is refreshed, because settings and partitions may change."""
-
-
-class Pause:
-    """Growing pauses between attempts, which never exceed the deadline."""
-
-    def __init__(
-        self, deadline: float, *, first_s: float = FIRST_PAUSE_S, longest_s: float = PAUSE_S_MAX
-    ) -> None:
-        self._deadline = deadline
-        self._next_s = first_s
-        self._longest_s = longest_s
-
-    async def wait(self) -> None:
-        left = self._deadline - asyncio.get_running_loop().time()
-        await asyncio.sleep(max(0.0, min(self._next_s, left)))
-        self._next_s = min(self._next_s * 1.5, self._longest_s)
 
 
 class ClusterClient:
@@ -142,7 +125,7 @@ class ClusterClient:
             new_context() if context is None else context
         )
         self._links: dict[str, Link] = {}
-        self._renewing: asyncio.Task[None] | None = None
+        self._tasks = Tasks()
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self._thread = get_ident()
@@ -173,15 +156,15 @@ class ClusterClient:
     def now(self) -> float:
         return self._loop.time()
 
-    def link(self, endpoint: str, lane: int = 0) -> Link:
+    def link(self, endpoint: str, number: int = 0) -> Link:
         """The link to an address, which is opened on first use. Raises `Misuse` after `close`.
 
-        lane: the number of the link, for a caller that needs more than one. A node limits what it
+        number: that of the link, for a caller that needs more than one. A node limits what it
         does for each.
         """
         if self._closed:
             raise Misuse("The engine is closed.")
-        name = f"{endpoint}#{lane}" if lane else endpoint
+        name = f"{endpoint}#{number}" if number else endpoint
         link = self._links.get(name)
         if link is None:
             cluster_id = self.metadata.cluster_id
@@ -220,13 +203,12 @@ class ClusterClient:
     async def close(self) -> None:
         """Close all links. No new one can be opened after this."""
         self._closed = True
-        if self._renewing is not None:
-            self._renewing.cancel()
         for link in self._links.values():
             link.close()
         self._links.clear()
         if self._own_context:
             self._context.destroy(linger=0)
+        await self._tasks.close()
 
     def abandon(self) -> None:
         """Close all links after the end of the event loop."""
@@ -271,11 +253,10 @@ class ClusterClient:
     def renew_aside(self, now: float) -> None:
         """Refresh the metadata in the background if it is older than `RENEW_S`, because topics may
         have changed."""
-        if now < self._renew_at:
+        if now < self._renew_at or self._closed:
             return
         self._renew_at = now + RENEW_S
-        if self._renewing is None or self._renewing.done():
-            self._renewing = self._loop.create_task(self._renew(self._renew_at))
+        self._tasks.once("renew", partial(self._renew, self._renew_at))
 
     async def _renew(self, deadline: float) -> None:
         with contextlib.suppress(AegisError):  # callers that need metadata request it themselves
@@ -283,23 +264,25 @@ class ClusterClient:
 
     async def _ask_any(self, request: Request[R], deadline: float) -> R:
         """Send a request that any node can answer to one node after the other."""
-        pause = Pause(deadline)
-        failure: AegisError | None = None
-        while self.now() < deadline:
-            asks = [partial(self._try, one, request, deadline) for one in self._endpoints()]
+
+        async def ask_all(_: Failures) -> R | AegisError:
+            asks = [partial(self._try, node, request, deadline) for node in self._endpoints()]
             reply, failures = await first_answer(asks, SILENT_S)
             self.refusal = next(filter(is_answer, failures), None) if reply is None else None
             if reply is not None:
                 return reply
-            for one in failures:
-                failure = better(failure, one)
-            if failures and all(isinstance(e, NotAccepted | WrongCluster) for e in failures):
-                raise failures[0]  # every node has refused permanently, so waiting does not help
-            await pause.wait()
-        raise self._nobody_serves(failure) from failure
+            if all(isinstance(failure, NotAccepted | WrongCluster) for failure in failures):
+                return failures[0]  # every node has refused permanently, so waiting does not help
+            raise reduce(better, failures)
 
-    def _nobody_serves(self, best: AegisError | None) -> Unavailable:
+        reply = await ask_until(deadline, ask_all, self._nobody_serves, passes=_another_may_serve)
+        if isinstance(reply, AegisError):
+            raise reply
+        return reply
+
+    def _nobody_serves(self, failures: Failures) -> Unavailable:
         """The error at the deadline of `_ask_any`."""
+        best = failures.best
         if best is None:
             return Unavailable(f"The deadline passed before a node could be asked.{self.absent()}")
         endpoints = self._endpoints()
@@ -336,14 +319,16 @@ class ClusterClient:
     async def _try(self, endpoint: str, request: Request[R], deadline: float) -> R | AegisError:
         """Send a request to one node. Returns its reply, or the reason to ask another node."""
         try:
-            return await self.ask(endpoint, request, min(deadline, self.now() + ASK_S))
+            return await self.ask(endpoint, request, min(deadline, self.now() + NODE_REPLY_S))
         except WrongCluster:
             return WrongCluster(
                 f"The cluster at {endpoint} is not {self.metadata.cluster_id}, as expected. Start"
                 " that one (`aegis cluster up` in its directory), or use another address.",
                 endpoint=endpoint,
             )
-        except (Unavailable, OutcomeUnknown, NotReady, Throttled) as error:
+        except AegisError as error:
+            if not is_undecided(error):
+                raise
             return error
 
     def _endpoints(self) -> list[str]:
@@ -373,42 +358,34 @@ class ClusterClient:
         request: Request[R],
         deadline: float,
         *,
-        before_again: Callable[[], Awaitable[None]] | None = None,
+        before_again: Callable[[Failures], Awaitable[None]] | None = None,
     ) -> R:
         """Have the controller execute a change.
 
-        before_again: called before each attempt after one without a reply; it may raise an error.
-        Raises the controller's refusal; `RequestTimeout` if it has not executed the request in
-        time; `OutcomeUnknown`.
+        before_again: see `ask_until`. Raises the controller's refusal; `RequestTimeout` if it has
+        not executed the request in time; `OutcomeUnknown`.
         """
-        pause = Pause(deadline)
-        unanswered = False
-        failure: AegisError | None = None
-        while self.now() < deadline:
-            if unanswered and before_again is not None:
-                await before_again()
+
+        async def ask(_: Failures) -> R:
             try:
                 endpoint = await self._controller_endpoint(deadline)
-                return await self.ask(endpoint, request, min(deadline, self.now() + ASK_S))
-            except (NotLeader, OutcomeUnknown, Unavailable, NotReady, Throttled) as error:
-                # A search that the deadline has cut short says nothing new.
-                if failure is None or self.now() < deadline:
-                    failure = better(failure, error)
-                unanswered |= isinstance(error, OutcomeUnknown)
-                leader = error.details.get("leader")  # only `NotLeader` may name one
-                named = (node for node in self.metadata.nodes if node == leader)
-                self.metadata.controller = next(named, NO_NODE)
+                return await self.ask(endpoint, request, min(deadline, self.now() + NODE_REPLY_S))
             except AegisError as error:
-                if unanswered:
-                    raise OutcomeUnknown(
-                        f"An earlier try was not answered, and now: {error}", now=str(error)
-                    ) from error
+                if is_undecided(error):
+                    leader = error.details.get("leader")  # only `NotLeader` may name one
+                    named = (node for node in self.metadata.nodes if node == leader)
+                    self.metadata.controller = next(named, NO_NODE)
                 raise
-            await pause.wait()
-        why = f"{failure or 'No controller is known.'}{self.absent()}"
-        if unanswered:
-            raise OutcomeUnknown(f"The controller did not answer in time: {why}")
-        raise RequestTimeout(f"The controller did not do it in time: {why}")
+
+        def late(failures: Failures) -> AegisError:
+            why = f"{failures.best or 'No controller is known.'}{self.absent()}"
+            if failures.is_unsure:
+                return OutcomeUnknown(f"The controller did not answer in time: {why}")
+            return RequestTimeout(f"The controller did not do it in time: {why}")
+
+        return await ask_until(
+            deadline, ask, late, passes=is_undecided, knows_repeats=False, before_again=before_again
+        )
 
     async def _controller_endpoint(self, deadline: float) -> str:
         if self.metadata.controller not in self.metadata.nodes:
@@ -462,13 +439,13 @@ class ClusterClient:
         report."""
 
         async def has_applied(endpoint: str) -> None:
-            pause, found = Pause(deadline), -1
+            pauses, found = Pauses(RETRY, deadline), -1
             with contextlib.suppress(AegisError):
                 while found < release and self.now() < deadline:
-                    until = min(deadline, self.now() + ASK_S)
+                    until = min(deadline, self.now() + NODE_REPLY_S)
                     found = (await self.ask(endpoint, AskMetadata(index, [], True), until)).release
                     if found < release:
-                        await pause.wait()
+                        await pauses.wait()
 
         shards = [
             self.metadata.routes.data(node, shard)
@@ -490,9 +467,11 @@ class ClusterClient:
         has then deleted the topic."""
         known = self.metadata.topics.get(name)
 
-        async def still_the_same() -> None:
+        async def still_the_same(failures: Failures) -> None:
             """Raise an error if the topic was created again since, so that a retry does not delete
             the new one."""
+            if not failures.is_unsure:
+                return
             with contextlib.suppress(Unavailable):
                 await self.refresh([name], deadline)
             found = self.metadata.topics.get(name)
@@ -522,7 +501,7 @@ class ClusterClient:
         `UnsupportedVersion`; `NotReady` with the reason, if it is not possible in time;
         `RequestTimeout`, `OutcomeUnknown`.
         """
-        pause = Pause(deadline)
+        pauses = Pauses(RETRY, deadline)
         while True:
             try:
                 found = await self.ask_controller(Finalize(wanted), deadline)
@@ -533,9 +512,9 @@ class ClusterClient:
                 raise versions.too_old(info.name, versions.FIRST_PROGRAM) from error
             if not found.why:
                 break
-            if self.now() >= deadline - LAST_ASK_S:
+            if self.now() >= deadline - LAST_TRY_S:
                 raise NotReady(found.why)
-            await pause.wait()
+            await pauses.wait()
         await self.refresh([], deadline, found.index)
         await self.await_everybody(found.index, deadline, 0 if wanted else self.metadata.release)
         return self.metadata.release
@@ -572,6 +551,10 @@ class ClusterClient:
     async def new_producer_id(self, deadline: float) -> int:
         """Get a producer id that was never used before."""
         return (await self._ask_any(InitProducer(), deadline)).producer_id
+
+
+def _another_may_serve(error: AegisError) -> bool:
+    return is_undecided(error) or isinstance(error, WrongCluster)
 
 
 def addresses_of(bootstrap: str | Sequence[str]) -> list[str]:

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 R = TypeVar("R", bound=Message)
 
-ASK_S: Final = 3.0
+COORDINATOR_REPLY_S: Final = 3.0
 """Seconds to wait for the reply of a coordinator. Heartbeats have another limit."""
 
 
@@ -69,7 +69,7 @@ async def ask_coordinator(
     request: ToCoordinator[R],
     deadline: float,
     *,
-    ask_s: float = ASK_S,
+    ask_s: float = COORDINATOR_REPLY_S,
     missing: AegisError | None = None,
     parts: Sequence[Part] = (),
     on_failure: Callable[[AegisError], None] | None = None,
@@ -95,7 +95,7 @@ async def ask_coordinator(
         lambda leader, _, until: cluster.ask(leader.control, request, until, parts=parts),
         deadline,
         try_s=ask_s,
-        is_question=request.is_question,
+        is_read=request.is_question,
         knows_repeats=request.knows_repeats,
         on_failure=on_failure,
     )

@@ -1,31 +1,22 @@
 """Which failures pass, and which of several explains most.
 
-The rules it protects: a reader waits through an outage of any length. And the error at a deadline
-has the best reason that any node gave, although the last try is usually cut short by that deadline.
+The rule it protects: the error at a deadline has the best reason that any node gave, although the
+last try is usually cut short by that deadline.
 """
 
 from __future__ import annotations
 
-import asyncio
-from typing import TYPE_CHECKING, Final, TypeVar
-
 from aegis_cluster.errors import (
     AegisError,
     NotLeader,
+    NotReady,
     OutcomeUnknown,
     RequestTimeout,
+    Throttled,
     Unauthorized,
     Unavailable,
     WrongCluster,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-T = TypeVar("T")
-
-AGAIN_S: Final = 0.5
-"""The pause before work begins again after a failure."""
 
 
 def is_passing(error: BaseException) -> bool:
@@ -33,15 +24,9 @@ def is_passing(error: BaseException) -> bool:
     return isinstance(error, OutcomeUnknown) or (isinstance(error, AegisError) and error.retriable)
 
 
-async def outlast(attempt: Callable[[], Awaitable[T]]) -> T:
-    """Repeat an attempt for as long as its failures are passing ones."""
-    while True:
-        try:
-            return await attempt()
-        except AegisError as error:
-            if not is_passing(error):
-                raise
-        await asyncio.sleep(AGAIN_S)
+def is_undecided(error: AegisError) -> bool:
+    """Whether the node has not decided about the request, so that another one may."""
+    return isinstance(error, NotLeader | NotReady | OutcomeUnknown | Throttled | Unavailable)
 
 
 def better(known: AegisError | None, new: AegisError) -> AegisError:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.errors import AegisError
 
 if TYPE_CHECKING:
@@ -28,13 +29,13 @@ async def first_answer(
     should be asked, and raise one that ends the search. silent_s: seconds to wait before the next
     node is asked, too.
     """
-    waiting = list(asks)
+    waiting, tasks = list(asks), Tasks()
     asked: list[asyncio.Task[T | AegisError]] = []
     failures: list[AegisError] = []
     try:
         while waiting or asked:
             if waiting:
-                asked.append(asyncio.create_task(waiting.pop(0)()))
+                asked.append(tasks.start_awaited(waiting.pop(0)()))
             patience_s = silent_s if waiting else None
             await asyncio.wait(asked, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
             for task in [one for one in asked if one.done()]:
@@ -44,7 +45,6 @@ async def first_answer(
                     return outcome, failures
                 failures.append(outcome)
     finally:
-        for task in asked:
-            task.cancel()
-        await asyncio.gather(*asked, return_exceptions=True)
+        await tasks.close()
+        await asyncio.gather(*asked, return_exceptions=True)  # those that ended with the winner
     return None, failures

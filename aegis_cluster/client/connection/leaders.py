@@ -9,10 +9,11 @@ means that it was not; `OutcomeUnknown` means that this is not known.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-from aegis_cluster.client.connection.cluster import CONNECT_S, ClusterClient, Pause
-from aegis_cluster.client.connection.failures import better, is_passing
+from aegis_cluster.client.connection.cluster import CONNECT_S, ClusterClient
+from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.retries import Failures, ask_until
 from aegis_cluster.errors import (
     AegisError,
     NotLeader,
@@ -33,11 +34,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-HELD_S: Final = 0.003
-HELD_S_MAX: Final = 0.05
-"""The longest pause between attempts to use an event stream that a transaction holds. That usually
-takes a few milliseconds."""
-
 
 async def ask_leader(
     cluster: ClusterClient,
@@ -47,80 +43,72 @@ async def ask_leader(
     deadline: float,
     *,
     try_s: float,
-    is_question: bool = False,
+    is_read: bool = False,
     knows_repeats: bool = True,
     on_failure: Callable[[AegisError], None] | None = None,
 ) -> T:
     """Call `ask` with the leader's address, the partition's log and a deadline until it succeeds.
 
     find: returns the topic; called before each attempt. try_s: the seconds to wait for one leader.
-    is_question: whether the request changes nothing, so that a lost reply does no harm.
-    knows_repeats: whether the leader recognises a repeated request. If it does not, a refusal after
-    a lost reply becomes `OutcomeUnknown`, because the first request may have succeeded.
-    on_failure: gets the failure of each attempt that is followed by another.
-    Raises the leader's refusal, `RequestTimeout`, `OutcomeUnknown`.
+    is_read, knows_repeats: see `ask_until`. on_failure: gets the failure of each attempt before the
+    deadline. Raises the leader's refusal, `RequestTimeout`, `OutcomeUnknown`.
     """
-    pause = Pause(deadline)
-    held = Pause(deadline, first_s=HELD_S, longest_s=HELD_S_MAX)
-    is_unsure = False
-    best: AegisError | None = None
-    while True:
-        info = await find()
-        log = info.partitions[partition].log_id
-        leader = cluster.metadata.address_of(info, partition)
-        failure: AegisError
+    info = await find()
+
+    async def ask_once(failures: Failures) -> T:
+        nonlocal info
+        if failures.count:
+            info = await find()
+        log, metadata = info.partitions[partition].log_id, cluster.metadata
+        leader = metadata.address_of(info, partition)
         try:
             if leader is None:
                 raise Unavailable("The cluster's nodes are not known yet.")
             return await ask(leader, log, min(deadline, cluster.now() + try_s))
-        except NotLeader as error:
-            failure = error
-            cluster.metadata.note_leader(log, error.details.get("leader"))
-        except (StreamHeld, Throttled) as error:
-            failure = error
         except AegisError as error:
-            failure = error
-            is_lost = isinstance(error, OutcomeUnknown)
             if not is_passing(error):
-                if is_unsure and not knows_repeats:
-                    raise OutcomeUnknown(
-                        f"The reply to an earlier try was lost, and now: {error}"
-                    ) from error
                 raise
-            is_unsure |= is_lost and not is_question
-            if leader is not None:
-                cluster.metadata.forget_leader(log)
-        best = better(best, failure)
-        if cluster.now() >= deadline:
-            break
-        if on_failure is not None:
-            on_failure(failure)
-        if isinstance(failure, StreamHeld):
-            await held.wait()
-            continue
-        await pause.wait()
+            if isinstance(error, NotLeader):
+                metadata.note_leader(log, error.details.get("leader"))
+            elif leader is not None and not isinstance(error, StreamHeld | Throttled):
+                metadata.forget_leader(log)
+            if on_failure is not None and cluster.now() < deadline:
+                on_failure(error)
+            raise
+
+    async def refresh(failures: Failures) -> None:
+        if isinstance(failures.last, StreamHeld):
+            return
         try:
             await cluster.refresh([info.name], min(deadline, cluster.now() + CONNECT_S))
         except AegisError as error:  # for a moment, no node may know the leader
-            if isinstance(error, WrongCluster) and not is_unsure:
+            if isinstance(error, WrongCluster) and not failures.is_unsure:
                 raise  # at every address
-    place = f"{info.name}/{partition}"
-    why = why_no_leader(cluster, place, best)
-    if is_unsure:
-        raise OutcomeUnknown(f"The leader of {place} did not answer in time: {why}") from best
-    if isinstance(failure, StreamHeld):
-        raise failure
-    what = (
-        "has refused until the deadline"
-        if isinstance(best, Throttled)
-        else "could not be reached in time"
+
+    return await ask_until(
+        deadline,
+        ask_once,
+        lambda failures: _late(cluster, f"{info.name}/{partition}", failures),
+        is_read=is_read,
+        knows_repeats=knows_repeats,
+        before_again=refresh,
     )
-    raise RequestTimeout(f"The leader of {place} {what}: {why}") from best
 
 
-def why_no_leader(cluster: ClusterClient, place: str, best: AegisError) -> str:
+def _late(cluster: ClusterClient, partition: str, failures: Failures) -> AegisError:
+    why = why_no_leader(cluster, partition, failures.best)
+    if failures.is_unsure:
+        return OutcomeUnknown(f"The leader of {partition} did not answer in time: {why}")
+    if isinstance(failures.last, StreamHeld):
+        return failures.last
+    if isinstance(failures.best, Throttled):
+        return RequestTimeout(f"The leader of {partition} has refused until the deadline: {why}")
+    return RequestTimeout(f"The leader of {partition} could not be reached in time: {why}")
+
+
+def why_no_leader(cluster: ClusterClient, partition: str, best: AegisError | None) -> str:
     """The reason for the error at a deadline, from the best failure of a partition's replicas."""
     if isinstance(best, NotLeader) and not best.details.get("leader"):
-        explain = f"`aegis explain partition {place}` says why."
+        explain = f"`aegis explain partition {partition}` says why."
         return f"Its replicas that answer know no leader.{cluster.absent()} {explain}"
-    return f"{best}{cluster.absent()}"
+    return f"{best or 'The deadline passed before it could be asked.'}{cluster.absent()}"

@@ -14,6 +14,7 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from aegis_cluster.basics.tasks import Alarm
 from aegis_cluster.basics.waiting import is_set_within
 from aegis_cluster.client.connection.plain_socket import PlainSocket
 from aegis_cluster.client.connection.socket import ClientSocket
@@ -102,9 +103,7 @@ class Link:
         self._pending: dict[int, Done] = {}
         self._deadlines: dict[int, float] = {}
         """Of the pending requests that `begin` has sent."""
-        self._alarm: asyncio.TimerHandle | None = None
-        """One timer for all of them, because one for each would cost more than sending it."""
-        self._alarm_at = math.inf
+        self._alarm = Alarm(self._loop, self._expire)
         self._is_greeted = False
         """Whether this connection is ready or refused."""
         self._broken_at: float | None = None
@@ -200,23 +199,15 @@ class Link:
         """The same as `send`, but `done` is called at the deadline at the latest."""
         number = self.send(api, fields, parts, deadline=deadline, done=done)
         self._deadlines[number] = deadline
-        if deadline < self._alarm_at:
-            self._set_alarm(deadline)
+        self._alarm.ring_by(deadline)
         return number
 
-    def _set_alarm(self, at: float) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
-        self._alarm_at = at
-        self._alarm = None if at == math.inf else self._loop.call_at(at, self._expire)
-
-    def _expire(self) -> None:
+    def _expire(self, now: float) -> None:
         """Give up the requests whose deadlines have passed."""
-        now = max(self._loop.time(), self._alarm_at)  # a timer may be a little early
         late = [number for number, deadline in self._deadlines.items() if deadline <= now]
         for number in late:
             del self._deadlines[number]
-        self._set_alarm(min(self._deadlines.values(), default=math.inf))
+        self._alarm.ring_by(min(self._deadlines.values(), default=math.inf))
         for done in [self._pending.pop(number) for number in late]:
             done(self._too_late())
 
@@ -376,7 +367,7 @@ class Link:
     def _fail_pending(self) -> None:
         pending, self._pending = self._pending, {}
         self._deadlines.clear()
-        self._set_alarm(math.inf)
+        self._alarm.cancel()
         for done in pending.values():
             done(OutcomeUnknown(f"The connection to {self.endpoint} broke before an answer."))
 

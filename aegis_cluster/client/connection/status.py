@@ -73,12 +73,12 @@ async def cluster_status(
         await cluster.connect(deadline)
         infos = sorted(cluster.metadata.nodes.values(), key=lambda info: info.node)
         soon = min(deadline, cluster.now() + SHARD_S)
-        async with asyncio.TaskGroup() as asked:
-            for info in infos:
-                asked.create_task(_hear_of_topics(cluster, info, soon))
-            views = {i: asked.create_task(_ask_view(cluster, i, deadline)) for i in infos}
-            answers = {i: asked.create_task(ask_node(cluster, i, soon)) for i in infos}
-        nodes = {info: answer.result() for info, answer in answers.items()}
+        _, views, answers = await asyncio.gather(
+            asyncio.gather(*(_hear_of_topics(cluster, info, soon) for info in infos)),
+            asyncio.gather(*(_ask_view(cluster, info, deadline) for info in infos)),
+            asyncio.gather(*(ask_node(cluster, info, soon) for info in infos)),
+        )
+        nodes = dict(zip(infos, answers, strict=True))
         status = {
             "cluster_id": cluster.metadata.cluster_id,
             "controller": _name(cluster, cluster.metadata.controller),
@@ -86,7 +86,7 @@ async def cluster_status(
             "nodes": [_node_status(info, shards) for info, shards in nodes.items()],
             "topics": _topics(cluster, nodes),
         }
-        _add_view(status, {info.node: view.result() for info, view in views.items()})
+        _add_view(status, {info.node: view for info, view in zip(infos, views, strict=True)})
         return status
 
 

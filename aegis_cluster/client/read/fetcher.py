@@ -18,9 +18,12 @@ import logging
 from bisect import bisect_left
 from collections import defaultdict, deque
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.basics.seldom import Seldom
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.link import reply_to
@@ -66,10 +69,7 @@ PARTITION_BYTES_MIN: Final = 64 * KIB
 """The size that each partition may return in one fetch, even if there are many."""
 DECODE_BYTES: Final = 512 * KIB
 """The approximate size of the frames, or of their decompressed records, to decode at one time."""
-RETRY_S: Final = 0.02
-RETRY_S_MAX: Final = 0.5
-RAISES_MAX: Final = 20
-"""The pause is at its limit long before, and a power of thousands of failures would overflow."""
+RETRY: Final = Backoff(0.03, 0.5, factor=1.5)
 LASTING: Final = (OffsetOutOfRange, TopicNotFound, OutcomeUnknown)
 """Failures of a reader that another fetch cannot mend; the last is that of its own tasks."""
 
@@ -155,11 +155,10 @@ class Fetcher:
         """The partition that has caused the failure; None: it concerns several."""
         self._closed = False
         self._seldom = Seldom(log)
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._locating: set[str] = set()
+        self._tasks = Tasks(self._broke_down)
         self._news = asyncio.Event()
         self._room = asyncio.Event()
-        self._spawn(self._run())
+        self._tasks.start(self._run())
 
     # ---- choosing partitions
 
@@ -243,9 +242,7 @@ class Fetcher:
         """Stop fetching. A waiting call of `next_batches` returns None."""
         self._closed = True
         self._news.set()
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
 
     def wake(self) -> None:
         """Have a waiting call of `next_batches` return."""
@@ -380,7 +377,7 @@ class Fetcher:
         return pause
 
     def _begin(self, address: ShardAddress, cursors: list[_Cursor]) -> None:
-        poll = _Poll(self._spawn(self._fetch(address, cursors)), len(cursors))
+        poll = _Poll(self._tasks.start(self._fetch(address, cursors)), len(cursors))
         for cursor in cursors:
             cursor.poll = poll
 
@@ -397,7 +394,7 @@ class Fetcher:
         ]
         try:
             link = self._cluster.link(address.endpoint)
-            await link.ready(loop.time() + RETRY_S_MAX)
+            await link.ready(loop.time() + CONNECT_S)
             request = Fetch(WAIT_MS, items, self._isolation)
             reply = await link.request_patiently(
                 request.api, request, wait_s=WAIT_MS / 1000, answer_s=ANSWER_S
@@ -450,14 +447,14 @@ class Fetcher:
         if isinstance(error, NotLeader):
             self._cluster.metadata.note_leader(cursor.log_id, error.details.get("leader"))
             if cursor.log_id not in self._cluster.metadata.leaders:  # the leader is not known
-                self._pause(cursor)
+                self._pause(cursor, error)
                 self._locate(cursor.place.topic)
         elif isinstance(error, OffsetOutOfRange) or not error.retriable:
             error.details |= cursor.place._asdict()  # name the partition, because others are read
             self._fail(error)
             self.failure_of = cursor.place
         else:
-            self._pause(cursor)
+            self._pause(cursor, error)
 
     def _failed(self, cursor: _Cursor, error: AegisError) -> None:
         """Handle the failure of a whole request. The leader may have died or changed."""
@@ -467,12 +464,11 @@ class Fetcher:
         if isinstance(error, Throttled):
             self._seldom.warn("limit", f"A limit holds reading {cursor.place.topic} back: {error}")
         self._cluster.metadata.forget_leader(cursor.log_id)
-        self._pause(cursor)
+        self._pause(cursor, error)
 
-    def _pause(self, cursor: _Cursor) -> None:
+    def _pause(self, cursor: _Cursor, error: AegisError | None = None) -> None:
+        cursor.retry_at = asyncio.get_running_loop().time() + RETRY.pause_s(cursor.failures, error)
         cursor.failures += 1
-        pause = min(RETRY_S * 1.5 ** min(cursor.failures, RAISES_MAX), RETRY_S_MAX)
-        cursor.retry_at = asyncio.get_running_loop().time() + pause
 
     def _fail(self, error: AegisError) -> None:
         self._failure, self.failure_of = error, None
@@ -483,9 +479,7 @@ class Fetcher:
     def _locate(self, topic: str) -> None:
         """Refresh the metadata of a topic, because its leaders or the topic itself may have
         changed."""
-        if topic not in self._locating:
-            self._locating.add(topic)
-            self._spawn(self._refresh(topic))
+        self._tasks.once(topic, partial(self._refresh, topic))
 
     async def _refresh(self, topic: str) -> None:
         loop = asyncio.get_running_loop()
@@ -504,8 +498,6 @@ class Fetcher:
             self._fail(error)
         except AegisError:
             return
-        finally:
-            self._locating.discard(topic)
 
     def _follow(self, fresh: TopicInfo) -> None:
         """Use the newest replicas of the topic."""
@@ -518,17 +510,9 @@ class Fetcher:
             ):
                 cursor.info = fresh
 
-    def _spawn(self, work: Any) -> asyncio.Task[None]:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._ended)
-        return task
-
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _broke_down(self, error: BaseException) -> None:
         """Report the error of a failed task. Otherwise the reader would wait for ever."""
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._fail(OutcomeUnknown(f"The reader broke down: {error!r}."))
+        self._fail(OutcomeUnknown(f"The reader broke down: {error!r}."))
 
 
 async def fetch_once(

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.seldom import Seldom
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.basics.waiting import is_set_within
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.connection.failures import better, is_answer, is_passing
@@ -161,20 +162,16 @@ class GroupSession:
         self, session: str, changed: asyncio.Event
     ) -> Assignment | AegisError | None:
         """Send one heartbeat and return its reply; None if it was cancelled or has no reply."""
-        ask = asyncio.ensure_future(self._beat(session))
-        wait = asyncio.ensure_future(changed.wait())
-        try:
-            await asyncio.wait({ask, wait}, return_when=asyncio.FIRST_COMPLETED)
-            if not ask.done():
+        async with meanwhile(self._beat(session), changed.wait()) as (beat, change):
+            await asyncio.wait({beat, change}, return_when=asyncio.FIRST_COMPLETED)
+            if not beat.done():
                 return None
-            reply, self.trouble = ask.result(), None
+            try:
+                reply: Assignment = beat.result()
+            except AegisError as error:
+                return None if is_passing(error) else error
+            self.trouble = None
             return reply
-        except AegisError as error:
-            return None if is_passing(error) else error
-        finally:
-            for task in (ask, wait):
-                task.cancel()
-            await asyncio.gather(ask, wait, return_exceptions=True)
 
     async def _beat(self, session: str) -> Assignment:
         config, cluster = self.config, self._background.cluster

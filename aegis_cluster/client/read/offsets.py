@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
-from aegis_cluster.client.connection.cluster import ClusterClient, Pause
+from aegis_cluster.basics.backoff import Pauses, asked_s
 from aegis_cluster.client.connection.failures import better, is_passing
 from aegis_cluster.client.connection.leaders import why_no_leader
+from aegis_cluster.client.connection.retries import RETRY
 from aegis_cluster.errors import (
     AegisError,
     NotLeader,
@@ -30,6 +31,7 @@ from aegis_cluster.wire.messages.records import FoundOffsets, ListOffsets
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
+    from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.connection.metadata import ShardAddress
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.descriptions import PartitionInfo
@@ -48,7 +50,7 @@ async def list_offsets(
     found: dict[int, FoundOffsets] = {}
     failures: dict[int, AegisError] = {}
     is_cluster_there = False
-    pause = Pause(deadline)
+    pauses = Pauses(RETRY, deadline)
     while True:
         by_leader: defaultdict[ShardAddress, list[PartitionInfo]] = defaultdict(list)
         for placed in info.partitions[:count]:
@@ -61,7 +63,7 @@ async def list_offsets(
         missing = sorted(set(range(count)) - set(found))
         if not missing:
             return dict(sorted(found.items()))
-        await pause.wait()
+        await pauses.wait(max(map(failures.get, missing), key=asked_s))
         if cluster.now() >= deadline:
             break
         try:

@@ -28,7 +28,8 @@ from weakref import ref
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.earlier_calls import EarlierCalls
 from aegis_cluster.basics.seldom import Seldom
-from aegis_cluster.client.connection.failures import AGAIN_S, is_passing
+from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.heartbeats import MemberConfig
@@ -574,7 +575,7 @@ class Subscriber(EarlierCalls):
             if not is_passing(error) and not isinstance(error, MemberFenced):
                 raise
             self._seldom.warn("waits", f"Messages of group {self.group_id} wait: {error}")
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RESTART.pause_s(0, error))
             return False
         return True
 

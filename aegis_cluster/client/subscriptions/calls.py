@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from aegis_cluster.client.connection.coordinators import (
-    ASK_S,
+    COORDINATOR_REPLY_S,
     ask_coordinator,
     internal_topic,
 )
@@ -59,7 +59,11 @@ class SubscriptionCalls:
         """The first fields of every request."""
 
     async def ask(
-        self, request: SubscriptionRequest[R], deadline: float, *, ask_s: float = ASK_S
+        self,
+        request: SubscriptionRequest[R],
+        deadline: float,
+        *,
+        ask_s: float = COORDINATOR_REPLY_S,
     ) -> R:
         """Send a request and return its reply; see `ask_coordinator`."""
         missing = None
@@ -86,7 +90,7 @@ class SubscriptionCalls:
         """Send a request that needs no reply, before this returns, if there is a connection."""
         link = self._link()
         if link is not None:
-            deadline = self.cluster.now() + ASK_S
+            deadline = self.cluster.now() + COORDINATOR_REPLY_S
             with suppress(Unavailable):
                 link.begin(request.api, request, deadline=deadline, done=lambda _: None)
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.holdings import Lease
     from aegis_cluster.client.subscriptions.session import SubscriptionSession
 
-ASK_S: Final = 1.0
+LOOK_UP_S: Final = 1.0
 """The longest wait for the age of the messages, and for the present settings."""
 CLOCKS_MS: Final = 60_000
 
@@ -31,7 +31,7 @@ async def check_delay(
     cluster, topic = session.calls.cluster, session.calls.topic
     if not leases or (retention_ms := _retention_ms(session)) is None:
         return
-    deadline = min(deadline, cluster.now() + ASK_S)
+    deadline = min(deadline, cluster.now() + LOOK_UP_S)
     age_ms = await _age_ms(session, leases, deadline)
     if age_ms > 2 * retention_ms + CLOCKS_MS:
         age_ms = 0  # no message gets so old: a clock is wrong, and retention does not go by it

@@ -176,7 +176,7 @@ class LeaseReader:
             ask,
             deadline,
             try_s=TRY_S,
-            is_question=True,
+            is_read=True,
         )
 
 

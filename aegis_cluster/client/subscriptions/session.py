@@ -21,7 +21,8 @@ from collections import deque
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.client.connection.failures import AGAIN_S
+from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.subscriptions.holdings import Holdings, Lease, Portion
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, Notices
 from aegis_cluster.client.subscriptions.read_ahead import Scout
@@ -132,16 +133,16 @@ class SubscriptionSession:
         self._closed = False
         self._room = asyncio.Event()
         """Set when the consumer may be able to take more messages."""
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks(self._broke_down)
         self._polling: asyncio.Task[None] | None = None
         self._looking: asyncio.Task[None] | None = None
         self._sending: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._polling = self._spawn(self._keep_on(self._poll))
-        self._looking = self._spawn(self._look_after())
-        self._sending = self._spawn(self.settling.run())
-        self._spawn(self._keep_on(self._scout.run))
+        self._polling = self._tasks.start(self._keep_on(self._poll))
+        self._looking = self._tasks.start(self._look_after())
+        self._sending = self._tasks.start(self.settling.run())
+        self._tasks.start(self._keep_on(self._scout.run))
 
     # ---- for callers
 
@@ -239,11 +240,9 @@ class SubscriptionSession:
             if not isinstance(self._failure, FINAL):
                 await self._say_goodbye()
         finally:  # also if the caller is cancelled: this consumer must not get more messages
-            tasks = set(self._tasks)
-            for task in tasks:
-                task.cancel()
+            self._tasks.cancel()
             self.settling.end(LockLost("The subscription is closed."))
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.wait()
 
     async def _say_goodbye(self) -> None:
         """Give back all messages and leave. Only messages that the program has got count as
@@ -258,7 +257,7 @@ class SubscriptionSession:
             if left:
                 self.settling.settle(decision, left, deadline, own=True)
         if self._sending is None or self._sending.done():  # the event loop has cancelled all tasks
-            self._sending = self._spawn(self.settling.run())
+            self._sending = self._tasks.start(self.settling.run())
         await self.settling.finish()
         with contextlib.suppress(AegisError):  # a closed connection has the same effect
             await self.calls.ask(LeaveSubscription(*self.key), self._loop.time() + LEAVE_S)
@@ -333,7 +332,7 @@ class SubscriptionSession:
         """Replace the present poll, because its request is outdated."""
         if self._polling is not None:
             self._polling.cancel()
-            self._polling = self._spawn(self._keep_on(self._poll))
+            self._polling = self._tasks.start(self._keep_on(self._poll))
 
     async def _until_wanted(self) -> None:
         """Wait until more messages are needed, or until the next heartbeat is due."""
@@ -381,7 +380,7 @@ class SubscriptionSession:
         self._runs += [(run, since) for run in reply.runs]
         self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._want
         if reply.burials and not self._closed:
-            self._spawn(self._read_and_bury([Lease(*one) for one in reply.burials]))
+            self._tasks.start(self._read_and_bury([Lease(*one) for one in reply.burials]))
 
     async def _read(self, run: Run, since: float) -> None:
         """Read the messages of a run, so that they wait for the program."""
@@ -449,19 +448,10 @@ class SubscriptionSession:
                 raise
             except AegisError as error:
                 self.notices.failed(error)
-            await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RESTART.pause_s(0, error))
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._ended)
-        return task
-
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _broke_down(self, error: BaseException) -> None:
         """Report the error of a failed task. Otherwise the program would wait for ever."""
-        self._tasks.discard(task)
-        if task.cancelled() or (error := task.exception()) is None:
-            return
         if not isinstance(error, AegisError):
             error = OutcomeUnknown(f"The subscription broke down: {error!r}.")
         self._failure = self._failure or error

@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from aegis_cluster.basics.tasks import Alarm
 from aegis_cluster.errors import (
     AegisError,
     LockLost,
@@ -105,8 +107,7 @@ class Settling:
         self._news = asyncio.Event()
         self._failure: AegisError | None = None
         """The error that prevents further requests."""
-        self._sweep_at: asyncio.TimerHandle | None = None
-        """The timer for the next deadline. One timer serves all requests."""
+        self._alarm = Alarm(self._loop, self._expire)
 
     # ---- for callers
 
@@ -121,8 +122,7 @@ class Settling:
             future.set_exception(self._failure)
             return future
         self._gathered.append(Wanted(decision, leases, deadline, future, own))
-        if self._sweep_at is None or deadline < self._sweep_at.when():
-            self._sweep_next(deadline)
+        self._alarm.ring_by(deadline)
         self._news.set()
         return future
 
@@ -171,8 +171,7 @@ class Settling:
     def end(self, error: AegisError) -> None:
         """End all requests with this error, and refuse new ones."""
         self._failure = error
-        if self._sweep_at is not None:
-            self._sweep_at.cancel()
+        self._alarm.cancel()
         for wanted in self.pending:
             wanted.future.set_exception(error)
         self._gathered.clear()
@@ -238,25 +237,13 @@ class Settling:
         else:
             wanted.future.set_exception(_lock_lost(self._calls.topic, lost, wanted))
 
-    # ---- deadlines
-
-    def _sweep_next(self, when: float) -> None:
-        if self._sweep_at is not None:
-            self._sweep_at.cancel()
-        self._sweep_at = self._loop.call_at(when, self._sweep)
-
-    def _sweep(self) -> None:
+    def _expire(self, now: float) -> None:
         """End the messages whose deadline has passed as unknown."""
-        self._sweep_at = None
-        now = self._loop.time()
-        pending = self.pending
-        for wanted in pending:
+        for wanted in self.pending:
             if wanted.deadline <= now:
                 why = f"The subscription's coordinator did not answer in time.{self._calls.absent}"
                 wanted.future.set_exception(OutcomeUnknown(why))
-        left = [one.deadline for one in pending if one.deadline > now]
-        if left:
-            self._sweep_next(min(left))
+        self._alarm.ring_by(min((wanted.deadline for wanted in self.pending), default=math.inf))
 
 
 def most_at_once(reason: str = "") -> int:

@@ -1,0 +1,91 @@
+"""The one loop that repeats a request until its deadline, whoever is asked.
+
+The rules it protects: the caller learns whether the request may have been executed, and the best
+reason that any node gave. And no try comes earlier than a node has asked for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.client.connection.failures import better, is_passing
+from aegis_cluster.errors import AegisError, OutcomeUnknown, StreamHeld
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+T = TypeVar("T")
+
+RETRY: Final = Backoff(0.02, 0.5, factor=1.5)
+"""Between the tries of one request."""
+RETRY_HELD: Final = Backoff(0.003, 0.05, factor=1.5)
+"""While a transaction holds an event stream, which usually takes a few milliseconds."""
+RESTART: Final = Backoff(0.5, 0.5)
+"""Before work begins again whose request has failed until its deadline."""
+
+
+@dataclass(slots=True)
+class Failures:
+    """The failed tries of one request. best: the failure that explains most. is_unsure: whether a
+    try got no reply, so that it may have taken effect."""
+
+    count: int = 0
+    last: AegisError | None = None
+    best: AegisError | None = None
+    is_unsure: bool = False
+
+
+async def ask_until(
+    deadline: float,
+    ask: Callable[[Failures], Awaitable[T]],
+    late: Callable[[Failures], AegisError],
+    *,
+    passes: Callable[[AegisError], bool] = is_passing,
+    is_read: bool = False,
+    knows_repeats: bool = True,
+    before_again: Callable[[Failures], Awaitable[None]] | None = None,
+) -> T:
+    """Call `ask` until it succeeds, or raises an error for which `passes` is false.
+
+    late: returns the error to raise at the deadline. is_read: whether the request changes nothing,
+    so that a lost reply does no harm. knows_repeats: whether nodes recognise a repeated request. If
+    they do not, a refusal after a lost reply becomes `OutcomeUnknown`, because the first request
+    may have succeeded. before_again: called after each pause; its errors end the tries.
+    """
+    now, failures = asyncio.get_running_loop().time, Failures()
+    pauses, held_pauses = Pauses(RETRY, deadline), Pauses(RETRY_HELD, deadline)
+    while now() < deadline:
+        try:
+            return await ask(failures)
+        except AegisError as error:
+            if not passes(error):
+                if failures.is_unsure and not knows_repeats:
+                    raise OutcomeUnknown(
+                        f"An earlier try was not answered, and now: {error}", now=str(error)
+                    ) from error
+                raise
+            failures.count, failures.last = failures.count + 1, error
+            failures.is_unsure |= isinstance(error, OutcomeUnknown) and not is_read
+            if failures.best is not None and now() >= deadline:
+                failures.best = better(error, failures.best)  # a try that was cut short says less
+            else:
+                failures.best = better(failures.best, error)
+        await (held_pauses if isinstance(failures.last, StreamHeld) else pauses).wait(failures.last)
+        if before_again is not None and now() < deadline:
+            await before_again(failures)
+    verdict = late(failures)
+    raise verdict from (verdict.__cause__ if verdict is failures.best else failures.best)
+
+
+async def outlast(attempt: Callable[[], Awaitable[T]]) -> T:
+    """Repeat an attempt for as long as its failures are passing ones."""
+    while True:
+        try:
+            return await attempt()
+        except AegisError as error:
+            if not is_passing(error):
+                raise
+            await asyncio.sleep(RESTART.pause_s(0, error))
