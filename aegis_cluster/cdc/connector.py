@@ -48,8 +48,8 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.client.leases import Lease
-    from aegis_cluster.client.publish.batches import Row
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
 
 FRAME_BYTES: Final = 6 << 20

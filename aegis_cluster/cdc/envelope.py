@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from aegis_cluster.client.message import ReceivedMessage
-    from aegis_cluster.client.publish.batches import Row
+    from aegis_cluster.wire.batch import Row
 
 VERSION: Final = "1"
 SNAPSHOT_OP: Final = "r"

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from aegis_cluster.basics.quantities import Seconds, Timeout
-    from aegis_cluster.client.publish.posting import Queue
+    from aegis_cluster.client.publish.posts import Queue
     from aegis_cluster.client.read.subscriber import MessageBatch
     from aegis_cluster.ids import TopicPartition
 

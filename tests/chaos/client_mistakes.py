@@ -9,8 +9,9 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.client.connection.link import Link
-from aegis_cluster.client.publish import batches, transaction
+from aegis_cluster.client.publish import transaction
 from aegis_cluster.client.publish.partition_queue import PartitionQueue
+from aegis_cluster.client.publish.sender import Sender
 from aegis_cluster.client.publish.transaction import Transaction
 from aegis_cluster.client.read import fetcher
 from aegis_cluster.client.read.fetcher import Fetcher
@@ -106,14 +107,14 @@ def a_commit_waits_for_nothing(patch: pytest.MonkeyPatch) -> None:
         def add(self, _batch: Any) -> None:
             """Forget the batch at once."""
 
-    start = batches.Producer.start
+    start = Sender.start
 
-    async def forgetful(self: batches.Producer, deadline: float) -> None:
+    async def forgetful(self: Sender, deadline: float) -> None:
         if self._within is not None:
-            self.under_way = Nothing()
+            self.buffer.under_way = Nothing()
         await start(self, deadline)
 
-    patch.setattr(batches.Producer, "start", forgetful)
+    patch.setattr(Sender, "start", forgetful)
 
 
 def an_unknown_end_is_told_as_an_abort(patch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from aegis_cluster import SubscribeConfig
 from aegis_cluster.client import message as message_module
 from aegis_cluster.client.message import Message, Offset
-from aegis_cluster.client.publish.batches import Producer, ProducerOptions
+from aegis_cluster.client.publish.accumulator import Accumulator
+from aegis_cluster.client.publish.batches import ProducerOptions
 from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import (
     AegisError,
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
     from aegis_cluster import Subscriber
-    from aegis_cluster.client.publish.batches import Row
+    from aegis_cluster.wire.batch import Row
 
 EARLIEST = SubscribeConfig(start=Offset.EARLIEST)
 HANG_S = 1.0
@@ -403,9 +404,9 @@ def test_a_full_buffer_makes_senders_wait_and_ends_their_wait_at_the_deadline() 
 
             node.answers[Api.PRODUCE] = slowly
             cluster = engine.cluster
-            producer = Producer(cluster, ProducerOptions(buffer_bytes=1_000))
+            producer = Accumulator(cluster, ProducerOptions(buffer_bytes=1_000))
             try:
-                await producer.start(cluster.deadline(2))
+                await producer.sender.start(cluster.deadline(2))
                 row: Row = (1, None, b"x" * 400, [])
                 deadline = cluster.deadline(4)
                 futures = [(await producer.add(info, 0, row, deadline))[0] for _ in range(2)]
@@ -418,7 +419,7 @@ def test_a_full_buffer_makes_senders_wait_and_ends_their_wait_at_the_deadline() 
                 futures.append((await third)[0])
                 offsets = [(await batch.waiter()).base_offset for batch in futures]
                 assert offsets == [0, 0, 2]
-                assert producer._buffered == 0
+                assert producer.buffer.used == 0
                 assert node.end(1) == 3
             finally:
                 await producer.close()

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.client.publish.batches import Producer
+from aegis_cluster.client.publish.sender import Sender
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.testing import simulated
 
@@ -15,7 +15,7 @@ FAILURES = 10_000
 """More than an outage of an hour makes."""
 
 
-@pytest.mark.parametrize(("kind", "method"), [(Fetcher, "_pause"), (Producer, "_retry")])
+@pytest.mark.parametrize(("kind", "method"), [(Fetcher, "_pause"), (Sender, "_retry")])
 def test_clients_go_on_after_thousands_of_failures_in_a_row(kind, method, monkeypatch):
     failed, original = [], getattr(kind, method)
 
@@ -63,7 +63,7 @@ def test_a_client_forgets_the_partitions_of_deleted_topics():
             metadata = engine.cluster.metadata
             log_ids = {one.log_id for info in metadata.topics.values() for one in info.partitions}
             assert {*metadata.leaders, *metadata._asked, *metadata._failed} <= log_ids
-            assert list(engine._publisher._lanes._lanes) == [("last", 0)]
+            assert list(engine._publisher._accumulator._partitions) == [("last", 0)]
 
     with simulated(nodes=1) as world:
         world.run(main(world))

@@ -6,13 +6,11 @@ the node recognizes repeats of the same call.
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.basics.backoff import Pauses
 from aegis_cluster.client.connection.coordinators import commit_positions, delete_group
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.client.publish.transaction_calls import Identity
@@ -55,11 +53,6 @@ class Write(NamedTuple):
     do: Callable[[StreamingEngine, float], Awaitable[Any]]
     refused: type[AegisError]
     knows_repeats: bool = False
-
-
-@pytest.fixture(autouse=True)
-def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Pauses, "wait", lambda *_: asyncio.sleep(0))
 
 
 def commit(engine: StreamingEngine, deadline: float) -> Awaitable[None]:
@@ -120,23 +113,19 @@ def told(write: Write, tries: list[AegisError]) -> type[BaseException]:
         names = ("t", "__groups", "__transactions", "__subscriptions")
         topics = [topic_info(name, first_log=9 * n + 1) for n, name in enumerate(names)]
         async with fake_node(*topics) as node:
-            loop, left, later = asyncio.get_running_loop(), list(tries), [0.0]
+            left = list(tries)
 
             def fail(_: Request) -> Any:
                 error = left.pop(0)
-                if not left:
-                    later[0] = 2 * FAR
-                raise error
+                raise error if left else type(error)(error.message, retry_after_ms=1_000 * FAR)
 
             node.answers[Api.TRANSACTION_DESCRIBE] = lambda _: [*WHO, 1, 0, 0, "", [], [], 1]
             node.answers[write.api] = fail
             async with StreamingEngine.connect(node.endpoint, request_timeout=FAR) as engine:
                 await engine.cluster.refresh(list(names), engine.deadline(FAR))
-                engine.cluster.now = lambda: loop.time() + later[0]  # type: ignore[method-assign]
                 with pytest.raises(AegisError) as raised:
-                    await write.do(engine, loop.time() + FAR)
+                    await write.do(engine, engine.deadline(FAR))
                 found.append(raised.type)
-                later[0] = 0.0
 
     run(test())
     return found[0]

@@ -59,7 +59,7 @@ def queue_with(
         builder = BatchBuilder()
         builder.append_rows([(1, None, str(number).encode(), [])])
         done = results.callback(number)
-        queue.add(PendingBatch(builder, deadline, done, count=1, size=1))
+        queue.add(PendingBatch(builder, deadline, done, count=1))
     return queue, results
 
 
@@ -283,7 +283,7 @@ def test_a_batch_that_cannot_be_encoded_fails_alone() -> None:
         builder = BatchBuilder()
         for _ in range(2 if number == 1 else 1):
             builder.append_rows([(1, None, bytes(BATCH_BYTES_MAX // 2), [])])
-        queue.add(PendingBatch(builder, 100.0, results.callback(number), count=1, size=1))
+        queue.add(PendingBatch(builder, 100.0, results.callback(number), count=1))
     assert (take(queue).sequence, queue.take(), take(queue).sequence) == (0, None, 1)
     assert isinstance(results.of[1], MessageTooLarge)
 

@@ -9,9 +9,12 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import Message, ProducerConfig, StreamingEngine
+from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.client.connection import cluster as cluster_module
-from aegis_cluster.client.publish import batches
-from aegis_cluster.client.publish.batches import Columns, Producer, ProducerOptions
+from aegis_cluster.client.publish import sender
+from aegis_cluster.client.publish.accumulator import Accumulator
+from aegis_cluster.client.publish.batches import ProducerOptions
+from aegis_cluster.client.publish.columns import Columns
 from aegis_cluster.errors import Misuse, OutcomeUnknown, RequestTimeout, TopicNotFound
 from aegis_cluster.ids import LogId, Member, NodeId
 from aegis_cluster.wire.codes import Code
@@ -20,7 +23,7 @@ from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import FakeNode, fake_node, mute, no_leader, run, topic_info, until
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.publish.batches import Row
+    from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.protocol import Request
 
 
@@ -32,8 +35,8 @@ def test_closing_refuses_a_message_that_waits_for_buffer_space() -> None:
         ):
             node.answers[Api.PRODUCE] = mute
             cluster, info = engine.cluster, topic_info()
-            producer = Producer(cluster, ProducerOptions(buffer_bytes=1_000))
-            await producer.start(cluster.deadline(5))
+            producer = Accumulator(cluster, ProducerOptions(buffer_bytes=1_000))
+            await producer.sender.start(cluster.deadline(5))
             row: Row = (1, None, b"x" * 900, [])
             first, _ = await producer.add(info, 0, row, cluster.deadline(30))
             waiting = asyncio.create_task(producer.add(info, 0, row, cluster.deadline(30)))
@@ -57,8 +60,8 @@ def test_a_record_ends_although_its_topic_was_created_again(ended: str) -> None:
         async with fake_node(old) as node, StreamingEngine.connect(node.endpoint) as engine:
             node.answers[Api.PRODUCE] = mute
             cluster = engine.cluster
-            producer = Producer(cluster, ProducerOptions(linger_s=60))
-            await producer.start(cluster.deadline(5))
+            producer = Accumulator(cluster, ProducerOptions(linger_s=60))
+            await producer.sender.start(cluster.deadline(5))
             row: Row = (1, None, b"x", [])
             await producer.add(old, 0, row, cluster.deadline(30))
             await until(lambda: node.count(Api.PRODUCE) == 1)
@@ -80,8 +83,8 @@ def test_a_record_ends_although_its_topic_has_fewer_partitions_now() -> None:
             node.answers[Api.PRODUCE] = no_leader
             node.topics["t"] = topic_info(first_log=9)
             cluster = engine.cluster
-            producer = Producer(cluster, ProducerOptions())
-            await producer.start(cluster.deadline(5))
+            producer = Accumulator(cluster, ProducerOptions())
+            await producer.sender.start(cluster.deadline(5))
             row: Row = (1, None, b"x", [])
             waits, _ = await producer.add(old, 1, row, cluster.deadline(30))
             with pytest.raises(TopicNotFound):
@@ -282,8 +285,8 @@ def test_a_leader_that_cannot_be_reached_causes_no_storm_of_requests() -> None:
 def test_the_first_retries_after_a_change_of_the_leader_do_not_back_off(
     refusals: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for pause in ("FOLLOW_S", "RETRY_S", "RETRY_S_MAX"):
-        monkeypatch.setattr(batches, pause, 3_600.0)
+    monkeypatch.setattr(sender, "FOLLOW_S", 3_600.0)
+    monkeypatch.setattr(sender, "RETRY", Backoff(3_600, 3_600))
 
     async def test() -> None:
         async with (
@@ -298,22 +301,17 @@ def test_the_first_retries_after_a_change_of_the_leader_do_not_back_off(
     run(test())
 
 
-def test_a_lone_publish_leaves_at_once_and_concurrent_ones_find_together_again() -> None:
+def test_concurrent_calls_of_publish_share_a_batch() -> None:
     async def test() -> None:
         async with (
             fake_node(topic_info()) as node,
             StreamingEngine.connect(node.endpoint) as engine,
         ):
-            await engine.publish("t", b"first")
-            link = engine.cluster.link(f"tcp://127.0.0.1:{node.base_port + 2}")
-            lone = asyncio.create_task(engine.publish("t", b"lone"))
-            await asyncio.sleep(0)  # the task runs up to its first wait
-            assert link._pending
-            await lone
+            await engine.publish("t", b"lone")
             for values in ([b"a", b"b", b"c"], [b"d", b"e", b"f"]):
                 await asyncio.gather(*(engine.publish("t", value) for value in values))
             sent = [b"".join(values) for ((_, values),) in node.produced]
-            assert sent == [b"first", b"lone", b"a", b"bc", b"def"]
+            assert sent == [b"lone", b"abc", b"def"]
 
     run(test())
 

@@ -188,8 +188,7 @@ def test_acknowledgements_are_sent_although_the_loop_cancels_all_tasks() -> None
         (message,) = await one.take()
         acking = asyncio.create_task(message.settle("ack"))
         await asyncio.sleep(0)
-        for task in list(one.session._tasks):
-            task.cancel()
+        one.session._tasks.cancel()
         await one.session.close()
         await acking
         assert world.is_done

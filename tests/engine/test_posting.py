@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import Message, ProducerConfig, StreamingEngine, TopicConfig, sync
-from aegis_cluster.client.publish import posting
+from aegis_cluster.client.publish import posting, posts
 from aegis_cluster.errors import (
     BufferFull,
     KeyRequired,
@@ -336,7 +336,7 @@ def test_each_message_has_its_own_time_until_the_topic_is_found() -> None:
             await asyncio.sleep(0)
             hurried._request_timeout = 30.0
             hurried.post("later", b"second")
-            await until(lambda: hurried._lanes.failure is not None)
+            await until(lambda: hurried._accumulator.buffer.failure is not None)
             node.answers[Api.METADATA] = node.metadata
             with pytest.raises(Unavailable):
                 await hurried.flush()
@@ -494,7 +494,7 @@ def test_a_thread_learns_that_the_producer_was_closed_during_its_call(tmp_path: 
         engine.create_topic("t")
         producer = engine.producer()
         producer.post("t", 0)
-        queue = posting.Queue(producer._inner._lanes.posts, "t", None, 1_000, 0.0)
+        queue = posts.Queue(producer._inner._accumulator.posts, "t", None, 1_000, 0.0)
         producer.close()
         queue.is_taken = True
         producer._queues = {"t": queue}  # what the thread had found before

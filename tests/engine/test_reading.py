@@ -25,7 +25,7 @@ from aegis_cluster import (
     TopicConfig,
     TopicPartition,
 )
-from aegis_cluster.client.publish.batches import Producer as Lanes
+from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import ProducerOptions
 from aegis_cluster.errors import (
     ConfigError,
@@ -37,7 +37,7 @@ from aegis_cluster.errors import (
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.publish.batches import Row
+    from aegis_cluster.wire.batch import Row
     from tests.places import Run
 
 EARLIEST = SubscribeConfig(start=Offset.EARLIEST)
@@ -271,9 +271,9 @@ def test_reading_stops_at_a_record_that_cannot_be_decoded(
 
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
-        lanes = Lanes(engine.cluster, ProducerOptions())
+        accumulator = Accumulator(engine.cluster, ProducerOptions())
         deadline = engine.cluster.deadline(10)
-        await lanes.start(deadline)
+        await accumulator.sender.start(deadline)
         info = await engine.cluster.topic(topic, deadline)
         rows: list[Row] = [
             (0, None, b"a", []),
@@ -281,9 +281,9 @@ def test_reading_stops_at_a_record_that_cannot_be_decoded(
             (0, None, b"c", []),
         ]
         for row in rows:
-            stored, _ = await lanes.add(info, 0, row, deadline)
+            stored, _ = await accumulator.add(info, 0, row, deadline)
         await stored.waiter()
-        await lanes.close()
+        await accumulator.close()
         async with engine.subscribe(topic, EARLIEST) as subscriber:
             assert await read(subscriber) == [b"a"]
             for _ in range(2):  # the error stays until a seek

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from aegis_cluster.client.publish.batches import Producer as Lanes
+from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import ProducerOptions
 from aegis_cluster.errors import CorruptRecord, MemberInUse
 from aegis_cluster.wire.records import RecordColumns
@@ -131,15 +131,15 @@ def test_a_loop_stops_at_a_record_that_cannot_be_decoded(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
-        lanes = Lanes(engine.cluster, ProducerOptions())
+        accumulator = Accumulator(engine.cluster, ProducerOptions())
         deadline = engine.cluster.deadline(PATIENCE_S)
-        await lanes.start(deadline)
+        await accumulator.sender.start(deadline)
         info = await engine.cluster.topic(topic, deadline)
         for number in range(5):
             headers = [("aegis", b"?")] if number == good else []
-            stored, _ = await lanes.add(info, 0, (0, None, b"%d" % number, headers), deadline)
+            stored, _ = await accumulator.add(info, 0, (0, None, b"%d" % number, headers), deadline)
         await stored.waiter()
-        await lanes.close()
+        await accumulator.close()
         async with engine.subscribe(topic, start="earliest") as subscriber:
             messages = aiter(subscriber)
             found = [(await anext(messages)).offset for _ in range(good)]

@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
-from aegis_cluster.client.publish.batches import Producer
+from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.partition_queue import PartitionQueue
-from aegis_cluster.client.publish.posting import Posts, Queue
+from aegis_cluster.client.publish.posts import Posts, Queue
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.progress import Handled
 from aegis_cluster.client.read.subscriber import Subscriber
@@ -95,10 +95,10 @@ def a_delay_is_sent_in_seconds(patch: pytest.MonkeyPatch) -> None:
 def what_was_sent_and_not_flushed_is_dropped(patch: pytest.MonkeyPatch) -> None:
     """After `send` and `close`, nothing is stored."""
 
-    async def finish(self: Producer, until: float) -> None:
+    async def finish(self: Accumulator, until: float) -> None:
         """Return without waiting."""
 
-    patch.setattr(Producer, "finish", finish)
+    patch.setattr(Accumulator, "finish", finish)
 
 
 def a_producer_that_is_closed_tells_nobody(patch: pytest.MonkeyPatch) -> None:
@@ -109,35 +109,31 @@ def a_producer_that_is_closed_tells_nobody(patch: pytest.MonkeyPatch) -> None:
 def what_was_posted_too_early_is_dropped(patch: pytest.MonkeyPatch) -> None:
     """Messages that were posted before their producer had an id are forgotten."""
 
-    def place_waiting(self: Posts, topic: str, _info: TopicInfo) -> None:
-        for queue in self._unplaced.pop(topic, ()):
+    def batch_waiting(self: Posts, topic: str, _info: TopicInfo) -> None:
+        for queue in self._aside.pop(topic, ()):
             self._free(queue)
 
-    patch.setattr(Posts, "_place_waiting", place_waiting)
+    patch.setattr(Posts, "_batch_waiting", batch_waiting)
 
 
 def a_sent_message_overtakes_posted_ones(patch: pytest.MonkeyPatch) -> None:
     """`send` adds its message to a batch at once, and posted messages follow later."""
-    right = Producer.try_add
-
-    def try_add(self: Producer, *what: Any, **how: Any) -> Any:
-        return right(self, *what, **{**how, "is_admitted": True})
-
-    patch.setattr(Producer, "try_add", try_add)
+    right = Accumulator._batch_for
+    patch.setattr(Accumulator, "_batch_for", lambda self, *what: right(self, *what[:-1], True))
 
 
 def posted_messages_stay_in_their_queue(patch: pytest.MonkeyPatch) -> None:
     """They are stored, and then stored again with the next ones."""
-    right = Posts._place
+    right = Posts._batch
 
-    def place(self: Posts, queue: Queue, info: TopicInfo) -> None:
+    def batch(self: Posts, queue: Queue, info: TopicInfo) -> None:
         kept = queue.items[:]
         right(self, queue, info)
         if len(kept) > 1:
             queue.items.append(kept[-1])
             right(self, queue, info)
 
-    patch.setattr(Posts, "_place", place)
+    patch.setattr(Posts, "_batch", batch)
 
 
 # ---- seeks and pauses of readers

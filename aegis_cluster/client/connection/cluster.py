@@ -12,7 +12,6 @@ import contextlib
 import re
 import uuid
 from functools import partial, reduce
-from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec import UNSET
@@ -128,8 +127,6 @@ class ClusterClient:
         self._tasks = Tasks()
         self._closed = False
         self._loop = asyncio.get_running_loop()
-        self._thread = get_ident()
-        """The thread in which the event loop was last seen."""
         self._renew_at = self._loop.time() + RENEW_S
 
     def deadline(self, timeout: float) -> float:
@@ -139,19 +136,12 @@ class ClusterClient:
 
     def deadline_in(self, seconds: float) -> float:
         """The same as `deadline`, for seconds that were checked before."""
-        # A thread runs one loop at a time. `get_running_loop` makes a system call, which would be a
-        # tenth of the cost of `send`.
-        if get_ident() != self._thread or not self._loop.is_running():
-            self._check_loop()
-        return self._loop.time() + seconds
-
-    def _check_loop(self) -> None:
         if asyncio.get_running_loop() is not self._loop:
             raise Misuse(
                 "This engine belongs to another event loop. Open one for each loop, or use"
                 " aegis_cluster.sync, whose engine may be called from any thread."
             )
-        self._thread = get_ident()
+        return self._loop.time() + seconds
 
     def now(self) -> float:
         return self._loop.time()

@@ -6,7 +6,7 @@ from collections import defaultdict
 from itertools import repeat
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from aegis_cluster.errors import MessageTooLarge
+from aegis_cluster.errors import KeyRequired, MessageTooLarge
 from aegis_cluster.wire.batch import check_row
 from aegis_cluster.wire.partitioner import partitions_for
 
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from aegis_cluster.wire.batch import Row
+    from aegis_cluster.wire.descriptions import TopicInfo
 
 RECORD_OVERHEAD_BYTES: Final = 64
 """Estimated overhead of a buffered record, in bytes."""
@@ -57,7 +58,7 @@ class Columns:
         self.largest = self._fixed_bytes + longest_key + max(self._lengths)
         """The size of the largest record in the buffer, or slightly more."""
 
-    def cut(self, start: int, count: int) -> tuple[_Cut, int]:
+    def cut(self, start: int, count: int) -> tuple[Cut, int]:
         """Some consecutive records, and their approximate size in the buffer."""
         values = self.values[start : start + count]
         size = len(values) * self._fixed_bytes + sum(self._lengths[start : start + count])
@@ -103,7 +104,7 @@ class Columns:
 Part: TypeAlias = "tuple[int | None, Sequence[int], Columns]"
 """A partition (None: that of the next batch), the numbers of its records, and the records."""
 
-_Cut: TypeAlias = "tuple[int | Sequence[int], Iterable[bytes | None], Sequence[bytes | None]]"
+Cut: TypeAlias = "tuple[int | Sequence[int], Iterable[bytes | None], Sequence[bytes | None]]"
 """The timestamp or timestamps, the keys and the values of some records."""
 
 
@@ -122,7 +123,20 @@ def row_bytes(row: Row) -> int:
         size += len(key)
     if value is not None:
         size += len(value)
-    return size + headers_bytes(headers)
+    if headers:
+        for name, content in headers:
+            size += len(name) + len(content or b"")
+    return size
+
+
+def check_message(info: TopicInfo, size: int, *, has_key: bool) -> None:
+    """Check the size of a record in the buffer, and its key. Raises `MessageTooLarge`,
+    `KeyRequired`."""
+    if not has_key and info.settings.compacts:
+        raise KeyRequired(
+            f"{info.name} is compacted, so every message needs a key.", topic=info.name
+        )
+    check_size(info.name, size, info.settings.max_message_bytes)
 
 
 def check_size(topic: str, size: int, at_most: int) -> None:
@@ -134,8 +148,3 @@ def check_size(topic: str, size: int, at_most: int) -> None:
             have=have,
             at_most=at_most,
         )
-
-
-def headers_bytes(headers: Sequence[tuple[str, bytes | None]]) -> int:
-    """The size of the headers in the buffer."""
-    return sum([len(name) + len(content or b"") for name, content in headers])

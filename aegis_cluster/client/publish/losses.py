@@ -19,7 +19,7 @@ from aegis_cluster.errors import OutcomeUnknown
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-    from aegis_cluster.client.publish.batches import Producer as Lanes
+    from aegis_cluster.client.publish.accumulator import Accumulator
 
 FIRST_S: Final = 0.5
 """Seconds from a loss to its warning, in which the sender may still await the error."""
@@ -37,32 +37,33 @@ _SENDING: Final[set[LossLog]] = set()
 class LossLog:
     """The warnings of one producer."""
 
-    def __init__(self, lanes: Lanes, *, is_awaited: bool) -> None:
+    def __init__(self, accumulator: Accumulator, *, is_awaited: bool) -> None:
         """is_awaited: whether each caller waits for its message."""
-        self._lanes = lanes
+        self._accumulator = accumulator
+        self._loop, self._lost = accumulator.buffer.loop, accumulator.buffer.lost
         self._timer: asyncio.TimerHandle | None = None
         self._warned_at = -math.inf
-        lanes.lost.on_loss = self._warn_soon
+        self._lost.on_loss = self._warn_soon
         if not is_awaited:
             _SENDING.add(self)
             process_end.watch(self)
 
     def _warn_soon(self) -> None:
-        loop = self._lanes.loop
+        loop = self._loop
         if self._timer is None and not loop.is_closed():
             due = max(loop.time() + FIRST_S, self._warned_at + AGAIN_S)
             self._timer = loop.call_at(due, self._warn_in_time)
 
     def _warn_in_time(self) -> None:
         self._timer = None
-        if self._lanes.lost.count:
-            self._warned_at = self._lanes.loop.time()
+        if self._lost.count:
+            self._warned_at = self._loop.time()
             self.warn()
 
     def warn(self, unfinished: int = 0, why: str = "") -> None:
         """Log the losses since the last warning. unfinished: the number of messages that get no
         outcome any more, for the reason `why`."""
-        count, first = self._lanes.lost.take()
+        count, first = self._lost.take()
         if count + unfinished:
             log.warning(
                 "%d messages that were sent are not known to be stored: %s",
@@ -74,7 +75,7 @@ class LossLog:
         """Log the last losses of a producer that is closed."""
         _SENDING.discard(self)
         process_end.unwatch(self)
-        self._lanes.lost.on_loss = None
+        self._lost.on_loss = None
         if self._timer is not None:
             self._timer.cancel()
         self.warn()
@@ -83,20 +84,20 @@ class LossLog:
         """Count all messages without an outcome as lost."""
         while True:
             with suppress(RuntimeError):  # the event loop has changed them, in another thread
-                unfinished = self._lanes.unfinished
+                unfinished = self._accumulator.unfinished
                 break
         self.warn(unfinished, why)
 
     def hurry(self) -> Future[None] | None:
         """Send all messages now, if the event loop can do so while this thread waits."""
-        loop = self._lanes.loop
+        loop = self._loop
         if not loop.is_running() or loop is asyncio._get_running_loop():
             return None
         return asyncio.run_coroutine_threadsafe(self._send_all(), loop)
 
     async def _send_all(self) -> None:
-        self._lanes.close_batches()
-        await self._lanes.emptied()
+        self._accumulator.close_batches()
+        await self._accumulator.emptied()
 
 
 def _store_or_tell(why: str) -> None:

@@ -22,10 +22,10 @@ from aegis_cluster.wire.payload import encode_keys, encode_payloads
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from aegis_cluster.client.publish.batches import Producer as Lanes
-    from aegis_cluster.client.publish.batches import Row
+    from aegis_cluster.client.publish.accumulator import Accumulator
     from aegis_cluster.client.publish.columns import Part
     from aegis_cluster.client.publish.outcome import BatchOutcome, Stored
+    from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
 
 T = TypeVar("T")
@@ -37,10 +37,10 @@ fill about one batch."""
 
 @dataclass(slots=True)
 class _Run:
-    """Consecutive records in one batch, from index `place` on. numbers: those of their inputs."""
+    """Consecutive records in one batch, from index `index` on. numbers: those of their inputs."""
 
     numbers: Sequence[int]
-    place: int
+    index: int
 
 
 @dataclass(slots=True)
@@ -92,11 +92,15 @@ class Publication:
     keys."""
 
     def __init__(
-        self, lanes: Lanes, info: TopicInfo, deadline: float, partition: int | None = None
+        self,
+        accumulator: Accumulator,
+        info: TopicInfo,
+        deadline: float,
+        partition: int | None = None,
     ) -> None:
         self._partition = partition
         self.outcomes = Outcomes()
-        self._lanes = lanes
+        self._accumulator = accumulator
         self._info = info
         self._deadline = deadline
         self._at_ms = now_ms()
@@ -123,7 +127,7 @@ class Publication:
 
     def _without_their_time(self, chunks: Iterator[T]) -> Iterator[T]:
         """Move the deadline by the time that the program's own iterator takes."""
-        loop = self._lanes.loop
+        loop = asyncio.get_running_loop()
         asked = loop.time()
         for chunk in chunks:
             self._deadline += loop.time() - asked
@@ -175,24 +179,24 @@ class Publication:
     ) -> None:
         """Add the records of one partition to its batches. partition: None: chosen for each
         batch."""
-        lanes, info = self._lanes, self._info
+        accumulator = self._accumulator
         done = 0
         while done < len(numbers):
-            to = lanes.choose_partition(info) if partition is None else partition
             try:
-                added = lanes.try_add_columns(info, to, columns, done, self._deadline)
+                added = accumulator.add_columns(
+                    self._info, partition, columns, done, self._deadline
+                )
                 if added is None:
-                    await lanes.wait_for_room(self._deadline)
+                    await accumulator.wait_for_room(self._deadline)
                     continue
             except AegisError as error:
                 self.outcomes.refused.update(dict.fromkeys(numbers[done:], error))
                 return
-            batch, place, count = added
-            self.outcomes.batches[batch].append(_Run(numbers[done : done + count], place))
+            batch, index, count = added
+            self.outcomes.batches[batch].append(_Run(numbers[done : done + count], index))
             done += count
-            if lanes.batch_filled and done < len(numbers):
-                lanes.batch_filled = False
-                await asyncio.sleep(0)  # let the event loop send the batch
+            if done < len(numbers):
+                await accumulator.let_full_batches_leave()
 
     # ---- one by one
 
@@ -200,12 +204,12 @@ class Publication:
         try:
             partition = self._partition
             if partition is None:
-                partition = self._lanes.partition_of(self._info, row[1])
-            batch, place = await self._lanes.add(self._info, partition, row, self._deadline)
+                partition = self._accumulator.partition_of(self._info, row[1])
+            batch, index = await self._accumulator.add(self._info, partition, row, self._deadline)
         except AegisError as error:
             self.outcomes.refused[number] = error
         else:
-            self.outcomes.batches[batch].append(_Run((number,), place))
+            self.outcomes.batches[batch].append(_Run((number,), index))
 
 
 def _chunks(
@@ -281,10 +285,10 @@ def _partly(
 def _receipts(stored: Stored, runs: list[_Run]) -> Iterator[BatchReceipt]:
     """One receipt for each group of consecutive records, because records of other callers may be
     between them."""
-    place, count = runs[0].place, 0
+    index, count = runs[0].index, 0
     for run in runs:
-        if run.place != place + count:
-            yield BatchReceipt(stored.partition, stored.offset_at(place), count)
-            place, count = run.place, 0
+        if run.index != index + count:
+            yield BatchReceipt(stored.partition, stored.offset_at(index), count)
+            index, count = run.index, 0
         count += len(run.numbers)
-    yield BatchReceipt(stored.partition, stored.offset_at(place), count)
+    yield BatchReceipt(stored.partition, stored.offset_at(index), count)

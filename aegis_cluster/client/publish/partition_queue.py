@@ -61,7 +61,6 @@ class PendingBatch:
     deadline: float
     done: Callable[[Outcome | AegisError], None]
     count: int = 0
-    size: int = 0
     data: Part = b""
     epoch: int = -1
     """The epoch of the queue when the batch got its sequence; -1: it has none yet."""
@@ -131,6 +130,12 @@ class PartitionQueue:
         waiting, self.waiting = list(self.waiting), deque()
         for batch in waiting:
             batch.done(self.failure)
+
+    def end_waiting(self, gone: AegisError) -> None:
+        """End the waiting batches, because their topic was deleted."""
+        waiting, self.waiting = self.waiting, deque()
+        for batch in waiting:
+            batch.done(_unknown(gone.message) if batch.unanswered else gone)
 
     def close(self, why: AegisError | None = None) -> None:
         """End all batches without an outcome, and ignore later replies.

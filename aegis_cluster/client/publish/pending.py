@@ -18,12 +18,12 @@ class Pending:
     Awaiting is optional: the message is sent in any case, and `flush` raises its error.
     """
 
-    __slots__ = ("_batch", "_place", "_topic")
+    __slots__ = ("_batch", "_index", "_topic")
 
-    def __init__(self, topic: str, batch: BatchOutcome, place: int) -> None:
+    def __init__(self, topic: str, batch: BatchOutcome, index: int) -> None:
         self._topic = topic
         self._batch = batch
-        self._place = place
+        self._index = index
 
     @property
     def done(self) -> bool:
@@ -34,8 +34,8 @@ class Pending:
         return self.receipt().__await__()
 
     async def receipt(self) -> Receipt:
-        """The place of the stored message. Raises `Refused` or `OutcomeUnknown`, by its
+        """The position of the stored message. Raises `Refused` or `OutcomeUnknown`, by its
         deadline."""
         stored = await self._batch.waiter()
-        offset = stored.offset_at(self._place)
+        offset = stored.offset_at(self._index)
         return Receipt(self._topic, stored.partition, offset, from_ms(stored.time_ms))

@@ -11,7 +11,8 @@ then refuses late copies of the message: it is stored before all newer messages,
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, replace
+from contextlib import closing
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypedDict
 
 from aegis_cluster.basics import arguments
@@ -26,8 +27,9 @@ from aegis_cluster.basics.options import (
     size,
     text,
 )
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.client.message import BatchReceipt, now_ms, to_row
-from aegis_cluster.client.publish.batches import Producer as Lanes
+from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import ProducerOptions
 from aegis_cluster.client.publish.losses import LossLog
 from aegis_cluster.client.publish.many import Publication
@@ -184,9 +186,11 @@ class Producer(LoopPosting, EarlierCalls):
         engine.producers.add(self)
         self._options = options
         self._request_timeout = arguments.seconds(request_timeout)
-        self._lanes: Lanes | None = None
+        self._accumulator: Accumulator | None = None
         self._losses: LossLog | None = None
         self._closed = False
+        self._is_awaited = False
+        """Whether each caller waits for its message."""
 
     def __repr__(self) -> str:
         return f"<Producer{', closed' if self._closed else ''}>"
@@ -199,7 +203,7 @@ class Producer(LoopPosting, EarlierCalls):
         if self._transactional is not None:
             await self._transactional.ready(deadline)
         else:
-            await self._ready(deadline)
+            await self._accumulator_now().sender.start(deadline)
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -228,26 +232,17 @@ class Producer(LoopPosting, EarlierCalls):
         timeout: seconds in which the message must be stored. Raises `TopicNotFound`,
         `MessageTooLarge`, `UnsupportedPayload`, and `RequestTimeout` if the buffer stays full.
         """
-        lanes = self._lanes
-        if timeout is None and lanes is not None and type(topic) is str:
-            if type(message) is bytes and key is None and headers is None and timestamp is None:
-                pending = lanes.send_bytes(topic, message)
-                if pending is not None:
-                    return pending
-            at_ms = now_ms()
-            row = to_row(message, at_ms, key, headers, timestamp)
-            pending = lanes.send_now(topic, row, at_ms, self._request_timeout)
+        accumulator = self._accumulator
+        is_bare = key is None and headers is None and timestamp is None and type(message) is bytes
+        if is_bare and timeout is None and type(topic) is str and accumulator is not None:
+            pending = accumulator.continue_run(topic, message)
             if pending is not None:
                 return pending
-        cluster = self._session.cluster
         wait_s = self._request_timeout if timeout is None else arguments.seconds(timeout)
-        deadline = cluster.deadline_in(wait_s)
-        info = cluster.metadata.topics.get(topic) if type(topic) is str else None
-        if lanes is None or info is None or not lanes.is_ready:
-            lanes = await self._ready(deadline)
-            info = await cluster.topic(topic, deadline)
+        deadline = self._session.cluster.deadline_in(wait_s)  # refuses another event loop
+        accumulator = accumulator or self._accumulator_now()
         row = to_row(message, now_ms(), key, headers, timestamp)
-        return await lanes.send(info, row, deadline)
+        return await accumulator.send(topic, row, deadline, is_bare and timeout is None)
 
     def transaction(self, *subscribers: Subscriber) -> Transaction:
         """A block in which `tx.send` and `tx.send_offsets` take effect together, or not at all.
@@ -271,32 +266,24 @@ class Producer(LoopPosting, EarlierCalls):
         last flush, even if its `Pending` was awaited, and `OutcomeUnknown` at the timeout. The
         other messages are still sent then.
         """
-        if timeout is not None:
-            timeout = max(0.0, arguments.seconds(timeout))
-        left = timeout
-        lanes = self._lanes
-        if lanes is None:
+        timeout = None if timeout is None else max(0.0, arguments.seconds(timeout))
+        accumulator = self._accumulator
+        if accumulator is None:
             return
-        lanes.close_batches()
-        if lanes.posts.placed is not None:  # a topic must be found first
-            begun = lanes.loop.time()
-            await asyncio.wait([lanes.posts.placed], timeout=timeout)
-            lanes.close_batches()
+        begun, left = self._cluster.now(), timeout
+        accumulator.close_batches()
+        if accumulator.posts.batched is not None:  # a topic must be found first
+            await asyncio.wait([accumulator.posts.batched], timeout=timeout)
+            accumulator.close_batches()
             if timeout is not None:
-                left = max(0.0, begun + timeout - lanes.loop.time())
-        waiting = lanes.waiters()
-        answers = (
-            asyncio.ensure_future(lanes.emptied()) if self._options.acks is Acks.NONE else None
-        )
-        if answers is not None:
-            waiting.add(answers)
-        if waiting:
-            _, late = await asyncio.wait(waiting, timeout=left)
-            if answers is not None:
-                answers.cancel()
-            if late:
+                left = max(0.0, begun + timeout - self._cluster.now())
+        # With `acks="none"` a batch has its outcome when it is sent, and its reply comes later.
+        replies = [accumulator.emptied()] if self._options.acks is Acks.NONE else []
+        async with meanwhile(*replies) as answered:
+            waiting = accumulator.waiters().union(answered)
+            if waiting and (late := (await asyncio.wait(waiting, timeout=left))[1]):
                 raise OutcomeUnknown(f"{len(late)} batches are still under way after {timeout} s.")
-        failure, lanes.failure = lanes.failure, None
+        failure, accumulator.buffer.failure = accumulator.buffer.failure, None
         if failure is not None:
             assert self._losses is not None
             self._losses.warn()
@@ -316,13 +303,13 @@ class Producer(LoopPosting, EarlierCalls):
         try:
             if self._transactional is not None:
                 await self._transactional.close()
-            if self._lanes is not None:
-                await self._lanes.finish(until)
+            if self._accumulator is not None:
+                await self._accumulator.finish(until)
         finally:
             self._session.producers.discard(self)
-            if self._lanes is not None and self._losses is not None:
-                await self._lanes.close()
-                self._losses.close()
+            if self._accumulator is not None and self._losses is not None:
+                with closing(self._losses):
+                    await self._accumulator.close()
 
     def _abandon(self) -> None:
         """Log the number of unsent messages, because the event loop has ended."""
@@ -335,7 +322,7 @@ class Producer(LoopPosting, EarlierCalls):
 
     def _for_engine(self) -> Self:
         """Make this new producer the one of `engine.publish`, whose callers wait."""
-        self._options = replace(self._options, is_awaited=True)
+        self._is_awaited = True
         return self
 
     async def _publish(self, topic: str, message: Message, deadline: float) -> Receipt:
@@ -347,9 +334,9 @@ class Producer(LoopPosting, EarlierCalls):
         self, topic: str, messages: Iterable[Any], keys: Iterable[Any] | None, deadline: float
     ) -> list[BatchReceipt]:
         """Send all messages and wait for their receipts. Raises `PartlyPublished`."""
-        lanes = await self._ready(deadline)
-        info = await self._cluster.topic(topic, deadline)
-        publication = Publication(lanes, info, deadline)
+        accumulator = self._accumulator_now()
+        info = await accumulator.sender.find_topic(topic, deadline)
+        publication = Publication(accumulator, info, deadline)
         await publication.add(messages, keys)
         return await publication.outcomes.receipts()
 
@@ -358,7 +345,7 @@ class Producer(LoopPosting, EarlierCalls):
         """The size in bytes of the messages that are sent and not acknowledged yet."""
         if self._transactional is not None:
             return self._transactional.buffered_bytes
-        return self._lanes.buffered_bytes if self._lanes else 0
+        return self._accumulator.buffered_bytes if self._accumulator else 0
 
     @property
     def _cluster(self) -> ClusterClient:
@@ -367,17 +354,12 @@ class Producer(LoopPosting, EarlierCalls):
     def _deadline(self, timeout: Timeout) -> float:
         return self._session.deadline(timeout, self._request_timeout)
 
-    async def _ready(self, deadline: float) -> Lanes:
-        lanes = self._lanes_now()
-        await lanes.start(deadline)
-        return lanes
-
-    def _lanes_now(self) -> Lanes:
+    def _accumulator_now(self) -> Accumulator:
         if self._closed:
             raise Misuse("This producer is closed; make another one with engine.producer().")
         if self._transactional is not None:
             raise Misuse("A producer with a transactional_id sends in producer.transaction() only.")
-        if self._lanes is None:
-            self._lanes = Lanes(self._cluster, self._options)
-            self._losses = LossLog(self._lanes, is_awaited=self._options.is_awaited)
-        return self._lanes
+        if self._accumulator is None:
+            self._accumulator = Accumulator(self._cluster, self._options)
+            self._losses = LossLog(self._accumulator, is_awaited=self._is_awaited)
+        return self._accumulator

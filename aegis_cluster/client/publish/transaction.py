@@ -19,12 +19,13 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.earlier_calls import EarlierCalls
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.basics.waiting import held
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.message import now_ms, to_row
 from aegis_cluster.client.publish import transaction_calls
+from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import InTransaction
-from aegis_cluster.client.publish.batches import Producer as Lanes
 from aegis_cluster.client.publish.many import Publication, partition_in
 from aegis_cluster.client.publish.posting import LoopPosting
 from aegis_cluster.client.read.subscriber import Subscriber
@@ -187,7 +188,7 @@ class Transaction(LoopPosting, EarlierCalls):
         self._owner = owner
         self._subscribers = subscribers
         self._identity: Identity | None = None
-        self._lanes: Lanes | None = None
+        self._accumulator: Accumulator | None = None
         self._joined = False
         """Whether the coordinator may have this transaction."""
         self._places: set[TopicPartition] = set()
@@ -197,7 +198,7 @@ class Transaction(LoopPosting, EarlierCalls):
         self._has_messages = False
         self._coming: set[TopicPartition] = set()
         """The partitions that `_ahead` registers."""
-        self._ahead: asyncio.Task[None] | None = None
+        self._ahead = Tasks()
         self._positions: list[tuple[Subscriber, dict[TopicPartition, int]]] = []
         self._left_out: dict[Subscriber, BaseException] = {}
         """Subscribers whose positions could not be added, with the error."""
@@ -218,8 +219,8 @@ class Transaction(LoopPosting, EarlierCalls):
             assert owner.identity is not None
             self._identity = owner.identity
             within = InTransaction(owner.name, *owner.identity, self._use, owner.sticky)
-            self._lanes = Lanes(owner.cluster, owner.options, within=within)
-            await self._lanes.start(deadline)
+            self._accumulator = Accumulator(owner.cluster, owner.options, within=within)
+            await self._accumulator.sender.start(deadline)
         except BaseException:
             owner.ended(owner.identity, None)
             self._rewind()
@@ -259,16 +260,12 @@ class Transaction(LoopPosting, EarlierCalls):
         buffer stays full, and `ProducerFenced` or `TransactionAborted` if the transaction has
         failed already.
         """
-        lanes, deadline = self._lanes_now(), self._deadline(timeout)
+        accumulator, deadline = self._accumulator_now(), self._deadline(timeout)
         is_first = not self._has_messages
         if is_first:
             self._join_ahead()
-        cluster = self._owner.cluster
-        info = cluster.metadata.topics.get(topic)
-        if info is None:
-            info = await cluster.topic(topic, deadline)
         row = to_row(message, now_ms(), key, headers, timestamp)
-        pending = await lanes.send(info, row, deadline)
+        pending = await accumulator.send(topic, row, deadline)
         if is_first:  # not earlier, because messages of other tasks would overtake this one
             await asyncio.sleep(0)  # sends the request of `_join_ahead`
         return pending
@@ -304,11 +301,11 @@ class Transaction(LoopPosting, EarlierCalls):
     async def _publication(
         self, topic: str, partition: int | None, timeout: Timeout
     ) -> Publication:
-        lanes, deadline = self._lanes_now(), self._deadline(timeout)
+        accumulator, deadline = self._accumulator_now(), self._deadline(timeout)
         if not self._has_messages:
             self._join_ahead()
         info = await self._owner.cluster.topic(topic, deadline)
-        return Publication(lanes, info, deadline, partition_in(info, partition))
+        return Publication(accumulator, info, deadline, partition_in(info, partition))
 
     async def send_offsets(
         self, subscriber: Subscriber, *, unmoved: bool = False, timeout: Timeout = None
@@ -326,12 +323,12 @@ class Transaction(LoopPosting, EarlierCalls):
         """
         hint = "give what engine.subscribe() returned"
         arguments.instance(subscriber, Subscriber, "subscriber", hint)
-        lanes, deadline = self._lanes_now(), self._deadline(timeout)
+        accumulator, deadline = self._accumulator_now(), self._deadline(timeout)
         subscriber._is_committed_by(self._owner)
         try:
             positions = subscriber._positions_in_hand(unmoved=unmoved)
             if positions:
-                lanes.close_batches()  # the messages are sent meanwhile
+                accumulator.close_batches()  # the messages are sent meanwhile
                 cluster, group = self._owner.cluster, subscriber.group_id
                 place = await coordinators.place_of_group(cluster, group, deadline)
                 await self._use([place])
@@ -346,17 +343,17 @@ class Transaction(LoopPosting, EarlierCalls):
     @property
     def buffered_bytes(self) -> int:
         """The size in bytes of the messages that are sent and not acknowledged yet."""
-        return 0 if self._lanes is None else self._lanes.buffered_bytes
+        return 0 if self._accumulator is None else self._accumulator.buffered_bytes
 
-    def _lanes_now(self) -> Lanes:
-        if self._lanes is None:
+    def _accumulator_now(self) -> Accumulator:
+        if self._accumulator is None:
             raise Misuse("Use a transaction in a block: 'async with producer.transaction() as tx'.")
         if self._over or self._is_committing:
             raise Misuse("This transaction has ended; ask the producer for another one.")
-        failure = self._lanes.failure
+        failure = self._accumulator.buffer.failure
         if failure is not None and isinstance(failure, ProducerFenced | TransactionAborted):
             raise failure
-        return self._lanes
+        return self._accumulator
 
     def _deadline(self, timeout: Timeout) -> float:
         return self._owner.session.deadline(timeout, self._owner.request_timeout)
@@ -374,7 +371,7 @@ class Transaction(LoopPosting, EarlierCalls):
             except AegisError:  # what is used is registered again, and raises its own error
                 owner.usual = set()
 
-        self._ahead = asyncio.get_running_loop().create_task(join())
+        self._ahead.start(join())
 
     async def _use(self, places: list[TopicPartition]) -> None:
         """Register the partitions of messages or positions, if they are not registered yet."""
@@ -382,8 +379,8 @@ class Transaction(LoopPosting, EarlierCalls):
         missing = {*places} - self._places
         if new := missing - self._coming:
             await self._join(new)
-        if self._ahead is not None and not self._coming.isdisjoint(missing):
-            await asyncio.wait({self._ahead})
+        if not self._coming.isdisjoint(missing):
+            await self._ahead.wait()
             if left := missing - self._places:
                 await self._join(left)
 
@@ -398,14 +395,14 @@ class Transaction(LoopPosting, EarlierCalls):
     # ---- its end
 
     async def _commit(self) -> None:
-        lanes = self._lanes
-        if lanes is None or lanes.failure is None:
-            lanes = self._lanes_now()
-        lanes.close_batches()
-        while waiting := lanes.waiters():
+        accumulator = self._accumulator
+        if accumulator is None or accumulator.buffer.failure is None:
+            accumulator = self._accumulator_now()
+        accumulator.close_batches()
+        while waiting := accumulator.waiters():
             await asyncio.wait(waiting)
         self._is_committing = True
-        failure = lanes.failure or next(iter(self._left_out.values()), None)
+        failure = accumulator.buffer.failure or next(iter(self._left_out.values()), None)
         if failure is not None:
             await self._abort_after(failure)
         if not self._joined:
@@ -514,17 +511,17 @@ class Transaction(LoopPosting, EarlierCalls):
         if not self._over:
             self._over = True
             self._owner.ended(follower, self._identity)
-        if self._ahead is not None:
-            self._ahead.cancel()
+        self._ahead.cancel()
         await self._stop()
+        await self._ahead.wait()
 
     async def _stop(self) -> None:
         """Stop sending. Messages that are still in flight are not committed, because a commit has
         waited for all messages."""
-        if self._lanes is not None:
+        if self._accumulator is not None:
             why = f"The transaction of {self._owner.name!r} has ended without a commit."
             name = self._owner.name
-            await self._lanes.close(TransactionAborted(why, transactional_id=name))
+            await self._accumulator.close(TransactionAborted(why, transactional_id=name))
 
     def _rewind(self) -> None:
         """Have subscribers deliver again the messages that are not committed."""

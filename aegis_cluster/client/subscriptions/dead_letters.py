@@ -13,7 +13,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.publish import transaction_calls
-from aegis_cluster.client.publish.batches import InTransaction, Producer, ProducerOptions
+from aegis_cluster.client.publish.accumulator import Accumulator
+from aegis_cluster.client.publish.batches import InTransaction, ProducerOptions
 from aegis_cluster.client.subscriptions.settling import RELEASE, Decision
 from aegis_cluster.errors import AegisError, TopicNotFound
 from aegis_cluster.ids import TopicPartition
@@ -24,10 +25,10 @@ from aegis_cluster.wire.partitioner import partition_for
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from aegis_cluster.client.publish.batches import Row
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
     from aegis_cluster.client.subscriptions.holdings import Lease
     from aegis_cluster.client.subscriptions.session import Burial, SubscriptionSession
+    from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.transactions import Identity
 
@@ -191,13 +192,14 @@ async def _write(
         """Do nothing, because all partitions are registered already."""
 
     within = InTransaction(name, *identity, join, {})
-    lanes = Producer(session.calls.cluster, ProducerOptions(), within=within)
+    accumulator = Accumulator(session.calls.cluster, ProducerOptions(), within=within)
     try:
-        await lanes.start(deadline)
+        await accumulator.sender.start(deadline)
         stored = {
-            (await lanes.add(info, one.partition, one.row, deadline))[0]: None for one in letters
+            (await accumulator.add(info, one.partition, one.row, deadline))[0]: None
+            for one in letters
         }
-        lanes.close_batches()
+        accumulator.close_batches()
         await asyncio.gather(*(batch.waiter(0) for batch in stored))
     finally:
-        await lanes.close()
+        await accumulator.close()

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.client.publish.batches import Producer as Lanes
 from aegis_cluster.errors import AegisError, ProducerFenced
 from aegis_cluster.testing.load.clients import Producer
 from aegis_cluster.testing.simulator.scheduler import MS
@@ -47,11 +46,9 @@ class Holder(Producer):
         if self._lease.producer_id is None:
             number = await engine.cluster.new_producer_id(engine.deadline(None))
             self._lease.producer_id = self._lease.producer_id or number
-        publisher = engine._own_producer()
-        lanes = Lanes(engine.cluster, publisher._options)
-        lanes._first_epoch = self._token * EPOCHS_PER_TOKEN
-        lanes._producer_id = self._lease.producer_id
-        publisher._lanes = lanes
+        sender = engine._own_producer()._accumulator_now().sender
+        sender.first_epoch = self._token * EPOCHS_PER_TOKEN
+        sender.producer_id = self._lease.producer_id
         await super().work(engine)
 
     def ended(self, write: Write, error: AegisError | None) -> None:

@@ -12,7 +12,7 @@ from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.transactions import coordinator
 from aegis_cluster.broker.upkeep.compaction import Compaction
 from aegis_cluster.broker.upkeep.retention import Retention
-from aegis_cluster.client.publish.batches import Producer
+from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.read import fetcher
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.subscriptions import persistent
@@ -155,7 +155,7 @@ def a_group_keeps_what_it_knew_of_deleted_topics(patch):
 
 
 def a_producer_keeps_the_lanes_of_deleted_topics(patch):
-    patch.setattr(Producer, "_drop_deleted", lambda _: None)
+    patch.setattr(Accumulator, "_drop_deleted", lambda _: None)
 
 
 def a_gateway_keeps_the_leaders_of_deleted_topics(patch):

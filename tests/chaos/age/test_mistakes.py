@@ -98,7 +98,11 @@ MISTAKES = [
         Plan(nodes=1, residents=(residents.Member,), visitors=(visitors.topic,)),
         "memory: node 1: Group.logs",
     ),
-    (planted.a_producer_keeps_the_lanes_of_deleted_topics, TOPICS, "memory: host: Producer._lanes"),
+    (
+        planted.a_producer_keeps_the_lanes_of_deleted_topics,
+        TOPICS,
+        "memory: host: Accumulator._partitions",
+    ),
     (
         planted.a_gateway_keeps_the_leaders_of_deleted_topics,
         Plan(nodes=1, visitors=(kafka_users.kafka_producer,)),

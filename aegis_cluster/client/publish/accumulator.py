@@ -1,0 +1,335 @@
+"""Collects records in batches: it chooses their partitions, and checks them against their topics.
+
+Records come one by one (`send`), as columns (`publish_many`) or from the queues of `post`. All of
+them get into a batch by `_batch_for`. The `Sender` closes batches and sends them.
+
+The rule it protects: the records of one partition are in batches in the order of their calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.client.publish.batches import OpenBatch, PartitionBuffer
+from aegis_cluster.client.publish.columns import RECORD_OVERHEAD_BYTES, check_message, row_bytes
+from aegis_cluster.client.publish.pending import Pending
+from aegis_cluster.client.publish.posts import Posts
+from aegis_cluster.client.publish.sender import Sender
+from aegis_cluster.errors import AegisError, KeyRequired, MessageTooLarge, RequestTimeout
+from aegis_cluster.limits import BATCH_RECORDS_MAX
+from aegis_cluster.wire.batch import check_row
+from aegis_cluster.wire.partitioner import partition_for
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.client.publish.batches import InTransaction, ProducerOptions
+    from aegis_cluster.client.publish.columns import Columns
+    from aegis_cluster.client.publish.outcome import BatchOutcome
+    from aegis_cluster.wire.batch import Row
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+TIMESTAMP_USUAL: Final = 2**42
+"""Milliseconds since 1970, in the year 2109. `check_row` looks at later timestamps."""
+
+
+@dataclass(slots=True, eq=False)
+class _Run:
+    """The batch that took the last bare value, and the millisecond in which it did."""
+
+    batch: OpenBatch
+    time_ms: int
+    size_max: int
+
+
+class Accumulator:
+    """The batches of one public producer, or of one transaction. Belongs to one event loop."""
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        options: ProducerOptions,
+        *,
+        within: InTransaction | None = None,
+    ) -> None:
+        """within: the transaction to which all records belong."""
+        self.sender = Sender(cluster, options, within)
+        self.buffer = self.sender.buffer
+        self.posts = Posts(self.sender, self._put_row, self._put_columns)
+        self._cluster = cluster
+        self._options = options
+        self._partitions: dict[tuple[str, int], PartitionBuffer] = {}
+        self._deletions = cluster.metadata.deletions
+        """The deletions of topics whose partitions are dropped."""
+        self._sticky: dict[str, int] = {} if within is None else within.sticky
+        self._runs: dict[str, _Run] = {}
+        self._has_full_batch = False
+
+    # ---- records one by one
+
+    async def send(self, topic: str, row: Row, deadline: float, is_bare: bool = False) -> Pending:
+        """Add one record. Waits only while the buffer is full, and once to find the topic.
+
+        is_bare: whether the caller gave only a value, so that `continue_run` may follow.
+        Raises `TopicNotFound`, `MessageTooLarge`, `KeyRequired`, `RequestTimeout`.
+        """
+        info = self._cluster.metadata.topics.get(topic) if type(topic) is str else None
+        if info is None or not self.sender.is_ready:
+            info = await self.sender.find_topic(topic, deadline)
+        partition = self.partition_of(info, row[1])
+        try:
+            while (batch := self._add_row(info, partition, row, deadline, False)) is None:
+                await self.wait_for_room(deadline)
+        except (KeyRequired, MessageTooLarge):
+            await self._cluster.refresh([info.name], deadline)  # it may have been altered
+            if self._cluster.metadata.topic(info.name).settings == info.settings:
+                raise
+            return await self.send(topic, row, deadline)
+        pending = Pending(info.name, batch.outcome, batch.count - 1)
+        if is_bare and not self._has_full_batch:
+            size_max = self._partitions[info.name, partition].record_bytes_max
+            self._runs[info.name] = _Run(batch, row[0], size_max)
+        if self._has_full_batch:
+            await self.let_full_batches_leave()
+        return pending
+
+    def continue_run(self, topic: str, value: bytes) -> Pending | None:
+        """A shortcut of `send` for a bare value that follows another in the same millisecond, whose
+        partition and deadline it gets. Returns None, and adds nothing, if the run has ended."""
+        run = self._runs.get(topic)
+        if run is None or run.time_ms != time.time_ns() // 1_000_000:
+            return None
+        batch, size = run.batch, len(value) + RECORD_OVERHEAD_BYTES
+        if size > run.size_max or self.sender.backlog or not batch.admit(1, size, batch.deadline):
+            return None
+        batch.rows.append((run.time_ms, None, value, ()))
+        return Pending(topic, batch.outcome, batch.count - 1)
+
+    async def add(
+        self, info: TopicInfo, partition: int, row: Row, deadline: float
+    ) -> tuple[BatchOutcome, int]:
+        """Add one record to this partition, and wait while the buffer is full. Returns the outcome
+        of its batch and its index there. Raises `MessageTooLarge`, `KeyRequired`, `RequestTimeout`.
+        """
+        while (batch := self._add_row(info, partition, row, deadline, False)) is None:
+            await self.wait_for_room(deadline)
+        return batch.outcome, batch.count - 1
+
+    def _put_row(self, info: TopicInfo, row: Row, deadline: float) -> None:
+        self._add_row(info, self.partition_of(info, row[1]), row, deadline, True)
+
+    def _add_row(
+        self, info: TopicInfo, partition: int, row: Row, deadline: float, is_posted: bool
+    ) -> OpenBatch | None:
+        """Returns the batch whose last record it is now; None if the buffer is full."""
+        size, target = row_bytes(row), self._partitions.get((info.name, partition))
+        if target is None or target.info is not info:
+            target = self._target(info, partition)
+        if size > target.record_bytes_max or (row[1] is None and target.needs_keys):
+            check_message(info, size, has_key=row[1] is not None)
+        if row[3] or not 0 <= row[0] <= TIMESTAMP_USUAL:
+            check_row(0, row[0], row[3])
+        batch = self._batch_for(target, 1, size, deadline, is_posted)
+        if batch is not None:
+            batch.rows.append(row)
+            if batch.left <= 0:
+                self._close_full(target)
+        return batch
+
+    # ---- records as columns
+
+    def add_columns(
+        self,
+        info: TopicInfo,
+        partition: int | None,
+        columns: Columns,
+        start: int,
+        deadline: float,
+        is_posted: bool = False,
+    ) -> tuple[BatchOutcome, int, int] | None:
+        """Add as many records as fit to one batch, from index `start` on. The caller has checked
+        them. partition: None: that of records without a key.
+
+        Returns the outcome of the batch, the index of the first record in it, and the number of
+        added records; None if the buffer is full.
+        """
+        number = self.partition_of(info, None) if partition is None else partition
+        target = self._target(info, number)
+        left, slots = self._options.batch_bytes, BATCH_RECORDS_MAX
+        if target.open is not None:
+            left, slots = target.open.left, slots - target.open.count
+        left = min(left, self.buffer.limit - self.buffer.used)
+        cut, size = columns.cut(start, max(1, min(left // columns.largest, slots)))
+        count = len(cut[2])
+        batch = self._batch_for(target, count, size, deadline, is_posted)
+        if batch is None:
+            return None
+        batch.append(cut, columns.headers)
+        if batch.left < columns.largest:  # now, so that records without a key change partition
+            self._close_full(target)
+        return batch.outcome, batch.count - count, count
+
+    def _put_columns(self, info: TopicInfo, columns: Columns, deadline: float) -> None:
+        if columns.largest > self._options.batch_bytes // 4:
+            # `add_columns` leaves room for the largest record in every batch.
+            for row in columns.rows():
+                self._put_row(info, row, deadline)
+            return
+        for partition, numbers, part in columns.parts(len(info.partitions)):
+            done = 0
+            while done < len(numbers):
+                added = self.add_columns(info, partition, part, done, deadline, True)
+                assert added is not None
+                done += added[2]
+
+    # ---- the way into a batch
+
+    def partition_of(self, info: TopicInfo, key: bytes | None) -> int:
+        """The partition of a record. Those without a key get the same one until its batch is
+        closed, then the next one."""
+        if key is not None:
+            return partition_for(key, len(info.partitions))
+        number = self._sticky.get(info.name)
+        if number is None:  # different clients start at different partitions
+            start = int(self._cluster.client_id[:8], 16)
+            number = self._sticky[info.name] = start % len(info.partitions)
+        return number % len(info.partitions)
+
+    def _target(self, info: TopicInfo, partition: int) -> PartitionBuffer:
+        """The batches of a partition, by this description of its topic."""
+        target = self._partitions.get((info.name, partition))
+        log = info.partitions[partition].log_id
+        if target is None or target.log_id != log:
+            self._drop_deleted()
+            queue = self.sender.new_queue()
+            target = PartitionBuffer(
+                info, partition, log, queue, self._closed, not queue.transactional
+            )
+            self._partitions[info.name, partition] = target
+        target.learn(info)
+        return target
+
+    def _drop_deleted(self) -> None:
+        """Forget the partitions of deleted topics. Any other one must stay: a new one would begin
+        its sequence again, and the leader would take its batches for repeats."""
+        metadata = self._cluster.metadata
+        if self._deletions != metadata.deletions:
+            self._deletions = metadata.deletions
+            for topic, partition in list(self._partitions):
+                if metadata.is_deleted(topic):
+                    del self._partitions[topic, partition]
+                    self._sticky.pop(topic, None)
+
+    def _batch_for(
+        self, target: PartitionBuffer, count: int, size: int, deadline: float, is_posted: bool
+    ) -> OpenBatch | None:
+        """The batch that has admitted these records: the open one, or a new one. None if the buffer
+        is full, which it never is for posted records, because they had their room before."""
+        if self.sender.backlog is not None and not is_posted:
+            self.posts.take_all()  # posted records must not be overtaken
+        batch = target.open
+        if batch is not None and batch.admit(count, size, deadline):
+            return batch
+        if not is_posted and not self.buffer.has_room(size):
+            return None
+        if batch is not None:
+            self._close_full(target)
+        sender = self.sender
+        if sender.is_ended:  # this may happen while a caller waits
+            raise sender.ended()
+        batch = OpenBatch(self.buffer, self._options, target.info, target.partition)
+        sender.excuse_stall(batch.since)  # before the new deadline, which must not move
+        batch.admit(count, size, deadline)
+        target.open, sender.busy[target.log_id] = batch, target
+        self._cluster.renew_aside(batch.since)  # sending alone would never refresh the metadata
+        sender.wake()
+        return batch
+
+    def _close_full(self, target: PartitionBuffer) -> None:
+        target.close_batch()
+        self._has_full_batch = True
+        self.sender.wake()
+
+    def _closed(self, target: PartitionBuffer) -> None:
+        topic = target.info.name
+        self._runs.pop(topic, None)
+        if self._sticky.get(topic) == target.partition:
+            self._sticky[topic] = (target.partition + 1) % len(target.info.partitions)
+
+    # ---- waiting
+
+    async def let_full_batches_leave(self) -> None:
+        """Let the event loop run if a batch is full. Otherwise a program that only sends would
+        block it until the buffer is full."""
+        if self._has_full_batch:
+            self._has_full_batch = False
+            await asyncio.sleep(0)
+
+    async def wait_for_room(self, deadline: float) -> None:
+        """Wait until records have left the buffer. Raises `RequestTimeout`."""
+        self.sender.wake()
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self.buffer.more_room()
+        except TimeoutError:
+            troubles = [target.queue.trouble for target in self.sender.busy.values()]
+            why = next((f" {trouble}" for trouble in troubles if trouble), "")
+            raise RequestTimeout(
+                f"The producer's buffer stayed full until the deadline.{why}"
+            ) from None
+
+    async def emptied(self) -> None:
+        """Wait until every record has an outcome, including those with `acks="none"`."""
+        while self.buffer.used:
+            await self.wait_for_room(math.inf)
+
+    def waiters(self) -> set[asyncio.Future[Any]]:
+        """Futures that are done when every present record has an outcome, or is in a batch if it
+        was posted."""
+        waiters: set[asyncio.Future[Any]] = {batch.waiter(0) for batch in self.buffer.under_way}
+        return waiters if self.posts.batched is None else waiters | {self.posts.batched}
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The size of all records without an outcome."""
+        return self.buffer.used - self.posts.unused_bytes
+
+    @property
+    def unfinished(self) -> int:
+        """The number of records without an outcome."""
+        return self.posts.count + sum(
+            (0 if target.open is None else target.open.count) + target.queue.unfinished
+            for target in self.sender.busy.values()
+        )
+
+    # ---- the end
+
+    def close_batches(self) -> None:
+        """Send all open batches without waiting for more records."""
+        self.posts.take_all()
+        for target in self.sender.busy.values():
+            target.close_batch()
+        self.sender.wake()
+
+    async def finish(self, until: float) -> None:
+        """Refuse new records, and wait until every record has an outcome. until: the latest time to
+        wait, in the event loop's time. After a permanent failure of the cluster, do not wait."""
+        self.close_batches()
+        if self.posts.batched is not None and self._cluster.failure is None:
+            left = max(0.0, until - self._cluster.now())  # a topic must be found first
+            await asyncio.wait([self.posts.batched], timeout=left)
+        self.sender.is_ended = True
+        self.close_batches()
+        if self._cluster.failure is None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(until):
+                    await self.emptied()
+
+    async def close(self, why: AegisError | None = None) -> None:
+        """Stop sending; see `Sender.stop`."""
+        self.sender.stop(why)
+        await self.sender.tasks.close()

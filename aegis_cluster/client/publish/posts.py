@@ -1,0 +1,354 @@
+"""Posted messages that are in no batch yet: a queue for each topic.
+
+The rule it protects: every message that `post` has accepted is stored, or `flush` raises an error
+and the log counts it. This is also true if the topic must be found first, and if several threads
+post at the same time.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import chain, pairwise, repeat
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
+
+from aegis_cluster.basics import arguments, system
+from aegis_cluster.client.message import now_ms
+from aegis_cluster.client.publish.columns import (
+    RECORD_OVERHEAD_BYTES,
+    Columns,
+    check_message,
+    check_size,
+)
+from aegis_cluster.errors import AegisError, BufferFull, RequestTimeout
+from aegis_cluster.limits import MESSAGE_BYTES_MAX, MIB
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable, Iterable
+
+    from aegis_cluster.client.publish.sender import Sender
+    from aegis_cluster.wire.batch import Row
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+QUEUE_BYTES: Final = 1 * MIB
+"""The size of the messages that one queue collects. Packing them takes a few milliseconds."""
+TOGETHER_S: Final = 1.0
+"""Seconds in which messages are put into one queue while their topic is not known. The earliest
+deadline applies to all."""
+
+
+class Queue:
+    """Posted messages of one topic that are in no batch yet.
+
+    size_max: the size of the largest message that the topic accepts. needs_keys: whether every
+    message needs a key. deadline: the time by which the messages must be stored.
+    """
+
+    __slots__ = (
+        "deadline", "is_taken", "items", "left", "needs_keys", "posts", "reserved", "settings",
+        "since", "size_max", "times", "topic", "until",
+    )  # fmt: skip
+
+    def __init__(
+        self, posts: Posts, topic: str, info: TopicInfo | None, room: int, deadline: float
+    ) -> None:
+        self.posts = posts
+        self.topic = topic
+        self.items: list[Any] = []
+        """For each message one of these: its value, if that is `bytes` and has no key; its encoded
+        key and such a value; or a row with all fields. A message without a row has its time in
+        `times`."""
+        self.times: list[tuple[int, int]] = []
+        """For each millisecond with messages: the index of the first one, and that time."""
+        self.since = self.until = 0.0
+        """The bounds of the last of these milliseconds, in seconds since 1970."""
+        self.left = self.reserved = room
+        """`left`: the bytes that the queue still accepts, of those `reserved` in the buffer."""
+        self.settings = None if info is None else info.settings
+        size_max = MESSAGE_BYTES_MAX if info is None else info.settings.max_message_bytes
+        self.size_max = size_max + RECORD_OVERHEAD_BYTES
+        self.needs_keys = info is not None and info.settings.compacts
+        self.deadline = deadline
+        self.is_taken = False
+        """Whether its messages were moved into batches, so that nobody looks at later ones."""
+
+    def note_time(self) -> None:
+        """Give the next messages the present millisecond."""
+        time_ms = now_ms()
+        self.times.append((len(self.items), time_ms))
+        self.since, self.until = time_ms / 1_000, (time_ms + 1) / 1_000
+
+    def pop_all(self) -> tuple[list[Any], list[tuple[int, int]]]:
+        """Remove all items, and return them with their `times`. Another thread may add more
+        meanwhile, and calls `take_rest` then."""
+        items = self.items[:]
+        del self.items[: len(items)]
+        times = self.times or [(0, now_ms())]
+        self.times = [(0, times[-1][1])]
+        return items, times
+
+
+NO_QUEUE: Final = Queue.__new__(Queue)
+"""Stands for a queue that is not open: it has no room."""
+NO_QUEUE.left = 0
+
+
+class Posts:
+    """The posted messages of one producer, or of one transaction, that are in no batch yet."""
+
+    everywhere: Final[WeakSet[Posts]] = WeakSet()
+
+    def __init__(
+        self,
+        sender: Sender,
+        put_row: Callable[[TopicInfo, Row, float], None],
+        put_columns: Callable[[TopicInfo, Columns, float], None],
+    ) -> None:
+        """put_row, put_columns: add messages to batches, with their deadline."""
+        self.queues: dict[str, Queue] = {}
+        """By topic, the queue that accepts messages."""
+        self.batched: asyncio.Future[None] | None = None
+        """Ends when all messages are in batches. None: they are."""
+        self.loop = sender.loop
+        self._aside: dict[str, list[Queue]] = {}
+        """By topic, queues whose partitions are not known yet, without unused room."""
+        self._sender = sender
+        self._buffer = sender.buffer
+        self._put_row = put_row
+        self._put_columns = put_columns
+        self.everywhere.add(self)
+
+    @property
+    def count(self) -> int:
+        """The number of messages."""
+        return sum(len(queue.items) for queue in self._all())
+
+    @property
+    def unused_bytes(self) -> int:
+        """The size of the reserved part of the buffer without messages."""
+        return sum(queue.left for queue in self._all())
+
+    def _all(self) -> Iterable[Queue]:
+        return chain(self.queues.values(), *self._aside.values())
+
+    def _known_topic(self, name: str) -> TopicInfo | None:
+        self._sender.cluster.renew_aside(self.loop.time())
+        return self._sender.cluster.metadata.topics.get(name)
+
+    def postpone(self, seconds: float) -> None:
+        """Move the deadlines of all messages."""
+        for queue in self._all():
+            queue.deadline += seconds
+
+    def queue_for(
+        self, topic: str, size: int, *, has_key: bool, deadline: float, pause: float
+    ) -> Queue:
+        """The queue of a topic, with room for a message of this size. pause: the seconds until its
+        messages are taken. Raises `MessageTooLarge`, `KeyRequired`, `BufferFull`."""
+        info = self._known_topic(arguments.name(topic))
+        if info is not None:
+            check_message(info, size, has_key=has_key)
+        else:
+            check_size(topic, size, MESSAGE_BYTES_MAX)
+        self._sender.excuse_stall(self.loop.time())
+        queue = self.queues.get(topic)
+        if queue is not None:
+            if size <= queue.left:
+                return queue  # another thread has opened it meanwhile
+            self._take(queue)
+        room = self._buffer.reserve(size, QUEUE_BYTES)
+        if not room:
+            self.take_all()  # other queues may have reserved more than they needed
+            room = self._buffer.reserve(size, QUEUE_BYTES)
+        if not room:
+            have = self._buffer.used - self.unused_bytes
+            raise BufferFull(
+                f"The producer's buffer is full: {have} bytes are not stored yet."
+                " Wait for room with `await producer.drain()`, or set a larger buffer_size.",
+                have=have,
+            )
+        queue = self.queues[topic] = Queue(self, topic, info, room, deadline)
+        self._sender.wake_later(pause)
+        if self.batched is None:
+            self.batched, self._sender.backlog = self.loop.create_future(), self
+        return queue
+
+    def take_all(self) -> None:
+        """Move all messages into batches, if their partitions are known."""
+        self._sender.excuse_stall(self.loop.time())
+        for queue in list(self.queues.values()):
+            self._take(queue)
+        for topic in list(self._aside):
+            info = self._known_topic(topic)
+            if info is not None and self._sender.is_ready:
+                self._batch_waiting(topic, info)
+            else:  # the end of `asyncio.run` cancels every task
+                self._sender.tasks.once(("posted", topic), partial(self._find, topic))
+        self._settle()
+
+    def take_rest(self, queue: Queue) -> None:
+        """Move messages into batches that another thread has added to a queue after it was
+        taken. Raises `Misuse` if the producer was closed meanwhile."""
+        is_late = self._sender.is_ended and bool(queue.items)
+        self._take(queue)
+        self._settle()
+        if is_late:
+            raise self._sender.ended()
+
+    def end(self, error: AegisError | None) -> None:
+        """Count all messages as lost. error: None: they were not sent."""
+        error = error or RequestTimeout("The producer was closed before it could be stored.")
+        for queue in list(self._all()):
+            self._lose(queue, error)
+        self.queues.clear()
+        self._aside.clear()
+        self._settle()
+
+    def _settle(self) -> None:
+        if self.batched is not None and not self.queues and not self._aside:
+            if not self.batched.done():
+                self.batched.set_result(None)
+            self.batched = self._sender.backlog = None
+
+    def _lose(self, queue: Queue, error: AegisError) -> None:
+        queue.is_taken = True
+        count = len(queue.items)
+        self._free(queue)
+        del queue.items[:count]
+        if count:
+            self._buffer.lose(count, error)
+
+    def _free(self, queue: Queue) -> None:
+        """Give back the reserved room."""
+        reserved, queue.reserved, queue.left = queue.reserved, 0, 0
+        self._buffer.give_back(reserved)
+
+    def _take(self, queue: Queue) -> None:
+        """Move the messages of a queue into batches, or have their topic found first."""
+        queue.is_taken = True
+        topic = queue.topic
+        if self.queues.get(topic) is queue:
+            del self.queues[topic]
+        if self._sender.is_ended:
+            self._lose(queue, self._sender.ended())
+            return
+        info = self._known_topic(topic)
+        if info is None or not self._sender.is_ready or topic in self._aside:
+            self._set_aside(queue)
+            self._sender.tasks.once(("posted", topic), partial(self._find, topic))
+        else:
+            self._batch(queue, info)
+
+    # ---- topics that are not known yet
+
+    def _set_aside(self, queue: Queue) -> None:
+        """Keep the messages of a queue until their topic is found. The unused room is given back,
+        because a program may fill only a small part of a queue in each turn of the event loop."""
+        waiting = self._aside.setdefault(queue.topic, [])
+        if queue in waiting:
+            return  # another thread has added messages since
+        unused = min(max(queue.left, 0), queue.reserved)
+        queue.reserved -= unused
+        queue.left = 0
+        self._buffer.give_back(unused)
+        last = waiting[-1] if waiting else queue
+        fits = last.reserved + queue.reserved <= QUEUE_BYTES
+        if last is queue or not fits or queue.deadline > last.deadline + TOGETHER_S:
+            waiting.append(queue)
+            return
+        last.settings = None  # add rows: with columns, one large message would make batches small
+        items, times = queue.pop_all()
+        last.times += [(len(last.items) + first, time_ms) for first, time_ms in times]
+        last.items += items
+        last.reserved += queue.reserved
+        queue.reserved = 0
+
+    async def _find(self, topic: str) -> None:
+        while waiting := self._aside.get(topic):
+            deadline = waiting[0].deadline
+            try:
+                info = await self._sender.find_topic(topic, deadline)
+            except AegisError as error:
+                now = self.loop.time()
+                self._sender.excuse_stall(now)
+                for queue in self._aside.pop(topic, ()):
+                    if deadline <= now < queue.deadline:  # later messages have more time
+                        self._aside.setdefault(topic, []).append(queue)
+                    else:
+                        self._lose(queue, error)
+            else:
+                if self._sender.is_ended:
+                    return  # `end` counts the messages
+                self._batch_waiting(topic, info)
+        self._settle()
+
+    def _batch_waiting(self, topic: str, info: TopicInfo) -> None:
+        self._sender.excuse_stall(self.loop.time())
+        for queue in self._aside.pop(topic, ()):
+            self._batch(queue, info)
+
+    # ---- into batches
+
+    def _batch(self, queue: Queue, info: TopicInfo) -> None:
+        self._free(queue)
+        items, times = queue.pop_all()
+        if not items:
+            return
+        at_ms = times[0][1]
+        each_ms = None if len(times) == 1 else _for_each(times, len(items))
+        if queue.settings == info.settings:  # which `post` has checked
+            columns = _as_columns(items, at_ms, each_ms)
+            if columns is not None:
+                self._put_columns(info, columns, queue.deadline)
+                return
+        for row in map(_as_row, items, each_ms or repeat(at_ms)):
+            try:
+                self._put_row(info, row, queue.deadline)
+            except AegisError as error:  # `post` did not know the present limits of the topic
+                self._buffer.lose(1, error)
+
+
+def _for_each(times: list[tuple[int, int]], count: int) -> list[int]:
+    """Turn the `times` of a queue into one for each of its items."""
+    each_ms: list[int] = []
+    for (_, time_ms), (end, _) in pairwise([*times, (count, 0)]):
+        each_ms += [time_ms] * (min(end, count) - len(each_ms))
+    return each_ms
+
+
+def _as_columns(items: list[Any], at_ms: int, each_ms: list[int] | None) -> Columns | None:
+    """Turn the items of a queue into columns; None if their headers differ, or only some have keys.
+    each_ms: their times; None: all have `at_ms`."""
+    kinds = set(map(type, items))
+    if kinds == {bytes}:
+        return Columns(at_ms, None, items, [], each_ms, are_checked=True)
+    if kinds == {tuple} and set(map(len, items)) == {2}:
+        keys, values = zip(*items, strict=True)
+        return Columns(at_ms, keys, values, [], each_ms, are_checked=True)
+    rows = map(_as_row, items, each_ms or repeat(at_ms))
+    times, keys, values, headers = zip(*rows, strict=True)
+    without_key = keys.count(None)
+    if without_key not in (0, len(items)) or headers.count(headers[0]) < len(items):
+        return None
+    return Columns(
+        at_ms, None if without_key else keys, values, headers[0], times, are_checked=True
+    )
+
+
+def _as_row(item: Any, at_ms: int) -> Row:
+    if type(item) is bytes:
+        return at_ms, None, item, []
+    if len(item) == 2:
+        return at_ms, item[0], item[1], []
+    row: Row = item
+    return row
+
+
+def _close_queues() -> None:
+    """Refuse messages in a forked process, where nobody would take them from the queues."""
+    for posts in Posts.everywhere:
+        posts.queues.clear()
+
+
+system.after_fork(_close_queues)
