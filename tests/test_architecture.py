@@ -26,7 +26,7 @@ BOTH_SIDES = ("errors", "ids", "basics", "limits", "versions", "config", "wire",
 MACHINE = (
     "raft", "cluster",
     "storage.types", "storage.files", "storage.log", "storage.journal", "storage.layout",
-    "storage.compaction", "storage.recovery", "storage.inspect", "storage",
+    "storage.compaction", "storage.recovery", "storage.inspect", "storage.shard", "storage",
     "broker.context", "broker.machine_clock", "broker.network", "broker.replica",
     "broker.environment", "broker.majority", "broker.command_log", "broker.records",
     "broker.reconcile", "broker.metadata", "broker.groups", "broker.subscriptions", "broker.feeds",

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.transport import PeerKey
     from aegis_cluster.broker.network.workers import Workers
     from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult
-    from aegis_cluster.storage.journal.rounds import Round
+    from aegis_cluster.storage.journal.tickets import Round
     from aegis_cluster.storage.store import ShardStore
 
 T = TypeVar("T")
@@ -104,7 +104,7 @@ class ShardLoop:
             supervisor=supervisor,
             note_release=note_release,
         )
-        sockets.count_in(store.descriptors)
+        sockets.count_in(store.disk.count)
         self._workers_fd = workers.fd
         sockets.register(self._workers_fd)
         self._supervisor_fd = -1 if supervisor is None else supervisor.fileno()
@@ -123,7 +123,7 @@ class ShardLoop:
         if self._stopping:
             self.shard.violations.flush()
         if self._stopping and self._unsynced is not None and not self._syncing_behind:
-            self._store.sync(self._unsynced)
+            self._store.rounds.sync(self._unsynced)
 
     def _turn(self) -> None:
         shard, sockets = self.shard, self._sockets
@@ -148,7 +148,7 @@ class ShardLoop:
         shard.turn(now_ms)
         self._write()
         self._sync_behind()
-        if self._store.blocked:
+        if self._store.rounds.blocked:
             self._checkpoint(now_ms)
 
     def _look_around(self, now_ms: int) -> None:
@@ -157,7 +157,7 @@ class ShardLoop:
         self._sockets.look_around(now_ms)
         for said in self._sockets.cut_off():
             self.shard.violations.say("%s", said)
-        self._store.leave_descriptors()
+        self._store.disk.trim()
         self._checkpoint(now_ms)
 
     def _drain(self, listener: Listener) -> None:
@@ -246,14 +246,14 @@ class ShardLoop:
     def _timed_sync(self, written: Round) -> float:
         """Sync a round, in whichever thread calls this. Returns the time taken in milliseconds."""
         begun = time.perf_counter()
-        self._store.sync(written)
+        self._store.rounds.sync(written)
         return (time.perf_counter() - begun) * 1_000
 
     def _synced(self, number: int, written: Round, took_ms: float) -> None:
         self.shard.manager.end_round(number, written)
         self.shard.links.flush()  # writers wait for these acknowledgements
         self._pace.note(took_ms)
-        self._store.syncs_at_once = self._pace.is_quick and not self.shard.manager.in_memory
+        self._store.rounds.syncs_at_once = self._pace.is_quick and not self.shard.manager.in_memory
         self.shard.disks.note_sync(round(took_ms))
 
     def _sync_behind(self) -> None:
@@ -261,29 +261,29 @@ class ShardLoop:
         unsynced, store = self._unsynced, self._store
         if unsynced is None or self._syncing_behind:
             return
-        if monotonic_ms() < self._sync_behind_ms and len(store.open_rounds) < ROUNDS_BEHIND_MAX:
+        if monotonic_ms() < self._sync_behind_ms and len(store.rounds.open) < ROUNDS_BEHIND_MAX:
             return
         self._unsynced = None
         self._syncing_behind = True
 
         def done(_: object) -> None:
-            store.end_round(unsynced)
+            store.rounds.end(unsynced)
             self._syncing_behind = False
             self._sync_behind_ms = monotonic_ms() + SYNC_BEHIND_MS
 
-        self._workers.submit(SYNC, lambda: store.sync(unsynced), done)
+        self._workers.submit(SYNC, lambda: store.rounds.sync(unsynced), done)
 
     def _checkpoint(self, now_ms: int) -> None:
-        if self._checkpointing or not self._store.checkpoint_due(now_ms):
+        if self._checkpointing or not self._store.checkpoints.is_due(now_ms):
             return
         self._checkpointing = True
-        store, begun = self._store, self._store.begin_checkpoint()
+        store, begun = self._store, self._store.checkpoints.begin()
 
         def done(_: object) -> None:
-            store.end_checkpoint(begun)
+            store.checkpoints.end(begun)
             self._checkpointing = False
 
-        self._workers.submit(CHECKPOINT, lambda: store.sync_checkpoint(begun), done)
+        self._workers.submit(CHECKPOINT, lambda: store.checkpoints.sync(begun), done)
 
     # ---- Transport
 

@@ -51,6 +51,6 @@ def _prepare(disk: Disk, node_dir: str, shards: int, limits: StoreLimits | None)
     for shard in range(old or 0):
         store = ShardStore(disk, node_dir, shard, clock_ms=lambda: 0, limits=limits)
         store.recover()
-        states += store.log_states()
+        states += [stored.state() for stored in store.logs.all.values()]
         store.close()
     write_layout(disk, node_dir, shards, states)

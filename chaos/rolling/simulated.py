@@ -18,6 +18,7 @@ import random
 from dataclasses import asdict, fields, replace
 from functools import cache
 from operator import attrgetter
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
@@ -222,6 +223,16 @@ def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
 def _give_todays_names() -> None:
     """Let the simulator read the older program's objects by the names that today's have."""
     module(OLD, "wire.descriptions").PartitionInfo.log_id = property(attrgetter("group"))
+    store = module(OLD, "storage.store").ShardStore
+    store.rounds = property(lambda old: old)
+    store.checkpoints = property(
+        lambda old: SimpleNamespace(
+            is_due=old.checkpoint_due,
+            begin=old.begin_checkpoint,
+            sync=old.sync_checkpoint,
+            end=old.end_checkpoint,
+        )
+    )
 
 
 def _old_config(plan: Plan) -> Any:

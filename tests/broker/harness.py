@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.errors import AegisError
     from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult
-    from aegis_cluster.storage.journal.rounds import Round
+    from aegis_cluster.storage.journal.tickets import Round
     from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo
     from aegis_cluster.wire.records import Record
 
@@ -252,13 +252,13 @@ class Host:
         if not self.hold_syncs:
             self.release()
         if self.behind is not None and not self.cluster.sync_nothing_behind:
-            store.sync(self.behind)
-            store.end_round(self.behind)
+            store.rounds.sync(self.behind)
+            store.rounds.end(self.behind)
             self.behind = None
-        if store.checkpoint_due(self.cluster.now_ms):
-            ticket = store.begin_checkpoint()
-            store.sync_checkpoint(ticket)
-            store.end_checkpoint(ticket)
+        if store.checkpoints.is_due(self.cluster.now_ms):
+            ticket = store.checkpoints.begin()
+            store.checkpoints.sync(ticket)
+            store.checkpoints.end(ticket)
         return busy
 
     def _begin_round(self) -> bool:
@@ -281,7 +281,7 @@ class Host:
         (number, written), self.under_way = self.under_way, None
         assert self.store is not None
         if written is not None:
-            self.store.sync(written)
+            self.store.rounds.sync(written)
         self.alive.manager.end_round(number, written)
         self.alive.turn(self.cluster.now_ms)
 

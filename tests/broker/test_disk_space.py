@@ -33,7 +33,7 @@ def fill_up(cluster: Cluster, host: Host, left: int) -> None:
     host.disk.capacity = host.disk.used() + left
     store = host.store
     assert store is not None
-    cluster.until(lambda: store.disk_full, "the store notices")
+    cluster.until(lambda: store.space.is_full, "the store notices")
 
 
 def refusal(cluster: Cluster, host: Host, log_id: int) -> AegisError:
@@ -116,14 +116,14 @@ def test_a_full_cluster_can_still_delete_a_topic_and_then_continues() -> None:
     )
     for host in cluster.alive:
         assert host.store is not None
-        assert not host.store.is_exhausted, "the reserve is kept until it is needed"
+        assert not host.store.space.is_exhausted, "the reserve is kept until it is needed"
     for host in list(cluster.alive):  # a start needs space as well
         cluster.kill(host)
         host.start()
     assert Client(cluster, cluster.elect(0)).ask(Api.DELETE_TOPIC, ["old"]).code == 0
 
     def has_room() -> bool:
-        return not any(host.store is None or host.store.disk_full for host in cluster.alive)
+        return not any(host.store is None or host.store.space.is_full for host in cluster.alive)
 
     cluster.until(has_room, "the topic's files are gone", 2_000)
     cluster.until(

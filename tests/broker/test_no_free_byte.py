@@ -107,8 +107,8 @@ def test_room_is_made_behind_messages_that_full_followers_have_not_taken():
     client.produce(log_id, batch(b"accepted in the last moment"))
     for host in followers:
         host.disk.capacity = host.disk.used()
-        host.store.checkpoint_due(cluster.now_ms + LIMITS.checkpoint_interval_ms)
-        assert host.store.disk_full
+        host.store.checkpoints.is_due(cluster.now_ms + LIMITS.checkpoint_interval_ms)
+        assert host.store.space.is_full
     cluster.settle()
     cluster.heal()
     starve(cluster, followers, 100)
@@ -132,7 +132,7 @@ def test_a_node_starts_and_makes_room_without_a_reserve(way):
     way(cluster, log_id)
     assert is_freed(cluster, [host])
     host.disk.capacity = None
-    cluster.until(lambda: not host.store.disk_full, "it has room again")
+    cluster.until(lambda: not host.store.space.is_full, "it has room again")
     other = cluster.topic("new", replicas=1).partitions[0].log_id
     assert Client(cluster, host).stored(other, batch(bytes(5 * KIB))) == 0
 
@@ -160,7 +160,7 @@ def test_offsets_and_new_partitions_leave_half_of_the_reserve():
     cluster.elect(placed[partition_for(b"g", len(placed))].log_id)
     starve(cluster, [host])
     commits = 0
-    while not host.store.is_exhausted:
+    while not host.store.space.is_exhausted:
         commits += 1
         rows = [["old", number, commits, log_id] for number in range(50)]
         assert client.ask(Api.GROUP_COMMIT, ["g", "", "", 0, 0, rows]).code == 0

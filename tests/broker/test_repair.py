@@ -269,7 +269,7 @@ def test_a_snapshot_offered_before_the_damage_does_not_end_the_repair() -> None:
     host.transport.reads.clear()
     for done, result in written:
         done(result)
-    found = host.store.load_snapshot(LogId(log_id))
+    found = host.store.snapshots.load(LogId(log_id))
     assert found is not None
     assert body_from_values(found.body).rebuilding
     cluster.until(lambda: holds_all(host, cluster, log_id), "it is rebuilt")

@@ -55,5 +55,5 @@ def test_large_writes_begin_early_only_while_the_loop_waits_for_each_sync(in_mem
     seen = []
     for took_ms in [1.0] * QUICK_IN_A_ROW + [QUICK_MS + 1]:
         ShardLoop._synced(loop, 1, Mock(), took_ms)
-        seen.append(loop._store.syncs_at_once)
+        seen.append(loop._store.rounds.syncs_at_once)
     assert seen == [False] * (QUICK_IN_A_ROW - 1) + [not in_memory, False]

@@ -30,6 +30,7 @@ from aegis_cluster.raft.voters import MembershipHistory
 from aegis_cluster.storage.log import scan
 from aegis_cluster.storage.recovery.judge import LogFiles
 from aegis_cluster.storage.recovery.log import LogRecovery
+from aegis_cluster.storage.shard.rounds import Rounds
 from aegis_cluster.storage.store import ShardStore
 from aegis_cluster.storage.types import HardState, Snapshot
 from aegis_cluster.testing.simulator.node import SimulatedNode
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, Member
     from aegis_cluster.raft.messages import Entry, Message, VoteRequest
     from aegis_cluster.storage.compaction.job import Hidden
-    from aegis_cluster.storage.journal.rounds import Round
+    from aegis_cluster.storage.journal.tickets import Round
     from aegis_cluster.wire.descriptions import TopicSettings
 
 # ---- durability
@@ -61,7 +62,7 @@ def term_is_not_persisted(patch: pytest.MonkeyPatch) -> None:
     """A node stores neither its term nor its vote, so a restart loses both."""
 
     def set_hard_state(self: ShardStore, log_id: LogId, state: HardState) -> None:
-        self._touch(self._get(log_id))
+        self.logs.note_staged(self.logs.get(log_id))
 
     patch.setattr(ShardStore, "set_hard_state", set_hard_state)
 
@@ -91,17 +92,17 @@ def promises_leave_before_the_round(patch: pytest.MonkeyPatch) -> None:
 def sync_does_nothing(patch: pytest.MonkeyPatch) -> None:
     """Every round counts as durable without an fsync (NATS, etcd #14370)."""
 
-    def sync(self: ShardStore, ticket: Round) -> None:
+    def sync(self: Rounds, ticket: Round) -> None:
         ticket.started = ticket.synced = True
 
-    patch.setattr(ShardStore, "sync", sync)
+    patch.setattr(Rounds, "sync", sync)
 
 
 def failed_fsync_is_retried(patch: pytest.MonkeyPatch) -> None:
     """The second fsync succeeds although the kernel has dropped the data of the first one."""
-    right = ShardStore.sync
+    right = Rounds.sync
 
-    def sync(self: ShardStore, ticket: Round) -> None:
+    def sync(self: Rounds, ticket: Round) -> None:
         try:
             for file in ticket.files.values():
                 file.fdatasync()
@@ -109,7 +110,7 @@ def failed_fsync_is_retried(patch: pytest.MonkeyPatch) -> None:
             pass
         right(self, ticket)
 
-    patch.setattr(ShardStore, "sync", sync)
+    patch.setattr(Rounds, "sync", sync)
 
 
 # ---- Raft
@@ -487,15 +488,14 @@ def readers_see_what_is_not_committed(patch: pytest.MonkeyPatch) -> None:
 
 def failed_recovery_leaves_a_marker(patch: pytest.MonkeyPatch) -> None:
     """The marker says that nothing was ever durable."""
-    right = ShardStore._leave_marker
+    right = ShardStore._failed
 
-    def leave(self: ShardStore, reason: str) -> None:
-        before = self._journal_files
-        self._journal_files = before or object()  # type: ignore[assignment]
-        right(self, reason)
-        self._journal_files = before
+    def failed(self: ShardStore, error: OSError, reason: str) -> None:
+        right(self, error, reason)
+        if self.rounds.opened_journal is None:
+            self._leave_marker(reason)
 
-    patch.setattr(ShardStore, "_leave_marker", leave)
+    patch.setattr(ShardStore, "_failed", failed)
 
 
 def deleted_replicas_stay(patch: pytest.MonkeyPatch) -> None:

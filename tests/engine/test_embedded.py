@@ -36,7 +36,7 @@ from aegis_cluster.node import in_process
 from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.node.identity import format_nodes
 from aegis_cluster.storage.files.disk import RealDisk
-from aegis_cluster.storage.store import ShardStore
+from aegis_cluster.storage.shard.rounds import Rounds
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -375,7 +375,7 @@ def test_every_call_ends_when_the_shard_fails(
             await engine.publish("t", Message(payload=1))
             async with engine.subscribe("t") as subscriber:
                 reading = asyncio.create_task(subscriber.poll(timeout=30))
-                monkeypatch.setattr(ShardStore, "begin_round", fail)
+                monkeypatch.setattr(Rounds, "begin", fail)
                 with pytest.raises((OutcomeUnknown, Refused, StorageFailed)):
                     await engine.publish("t", Message(payload=2), timeout=1)
                 with pytest.raises((raised, OutcomeUnknown)):

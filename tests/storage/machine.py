@@ -35,7 +35,7 @@ from tests.storage.support import (
 if TYPE_CHECKING:
     import random
 
-    from aegis_cluster.storage.journal.rounds import Checkpoint, Round
+    from aegis_cluster.storage.journal.tickets import Checkpoint, Round
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.recovery.shard import RecoveredLog
 
@@ -225,10 +225,10 @@ class Machine:
 
     def after_failure(self) -> None:
         """Check that a failed store refuses all further work, then crash."""
-        assert any(store.failed for store in self.stores), "no store reports the failure"
+        assert any(store.health.failure for store in self.stores), "no store reports the failure"
         for store in self.stores:
-            if store.failed:
-                for call in (store.begin_round, store.begin_checkpoint):
+            if store.health.failure:
+                for call in (store.rounds.begin, store.checkpoints.begin):
                     try:
                         call()
                     except StorageFailed:
@@ -298,7 +298,7 @@ class Machine:
         self.store_of(log_id).truncate(log_id, LogIndex(from_index))
 
     def log_begin(self, log_id: LogId) -> int:
-        return self.store_of(log_id).log(log_id).begin.index
+        return self.store_of(log_id).logs.get(log_id).log.begin.index
 
     def replace(self, model: ModelLog, version: Version) -> None:
         self.staging += 1
@@ -350,7 +350,7 @@ class Machine:
         if commit >= max(1, self.log_begin(log_id)):
             store = self.store_of(log_id)
             save_snapshot(store, log_id, LogIndex(commit), {"upto": commit})
-            loaded = store.load_snapshot(log_id)
+            loaded = store.snapshots.load(log_id)
             assert loaded is not None
             assert (loaded.at, loaded.body) == (commit, {"upto": commit})
 
@@ -372,28 +372,28 @@ class Machine:
 
     def step_begin(self) -> None:
         store = self.rng.choice(self.stores)
-        current = store.begin_round()
+        current = store.rounds.begin()
         if current is not None:
-            self.rounds.append((current, self.staging, store.staged_logs))
+            self.rounds.append((current, self.staging, frozenset(store.logs.staged)))
 
     def step_sync(self) -> None:
         waiting = [one for one in self.rounds if not one[0].started]
         if waiting:
             current = self.rng.choice(waiting)[0]
-            self.store_with(current).sync(current)
+            self.store_with(current).rounds.sync(current)
 
     def store_with(self, current: Round) -> ShardStore:
-        return next(store for store in self.stores if current in store.open_rounds)
+        return next(store for store in self.stores if current in store.rounds.open)
 
     def step_end(self) -> None:
         if self.rng.random() < 0.5:
             self.step_sync()
         for store in self.stores:
             proved: set[int] = set()
-            for current in store.open_rounds:
+            for current in list(store.rounds.open):
                 proved.update(range(current.durable_from, current.number + 1))
             ready = None
-            for current in store.open_rounds:
+            for current in list(store.rounds.open):
                 if current.number not in proved:
                     break
                 ready = current
@@ -401,9 +401,9 @@ class Machine:
                 self.end(store, ready)
 
     def end(self, store: ShardStore, current: Round) -> None:
-        mine = [one for one in self.rounds if one[0] in store.open_rounds]
+        mine = [one for one in self.rounds if one[0] in store.rounds.open]
         ended = [one for one in mine if one[0].number <= current.number]
-        durable = store.end_round(current)
+        durable = store.rounds.end(current)
         self.rounds = [one for one in self.rounds if one not in ended]
         for log_id, index in durable.items():
             model = self.logs[log_id]
@@ -426,13 +426,13 @@ class Machine:
         store = self.rng.choice(self.stores)
         self.now_ms += 400
         if self.checkpoint is None:
-            if store.checkpoint_due(self.now_ms):
-                self.checkpoint = store.begin_checkpoint()
+            if store.checkpoints.is_due(self.now_ms):
+                self.checkpoint = store.checkpoints.begin()
                 self.checkpoint_store = store
         elif not self.checkpoint.synced:
-            self.checkpoint_store.sync_checkpoint(self.checkpoint)
+            self.checkpoint_store.checkpoints.sync(self.checkpoint)
         else:
-            self.checkpoint_store.end_checkpoint(self.checkpoint)
+            self.checkpoint_store.checkpoints.end(self.checkpoint)
             self.checkpoint = None
 
     def step_fail(self) -> None:
@@ -446,7 +446,7 @@ class Machine:
             self.check_reads(log_id, model.now)
 
     def check_reads(self, log_id: LogId, version: Version) -> None:
-        log = self.store_of(log_id).log(log_id)
+        log = self.store_of(log_id).logs.get(log_id).log
         assert log.last_index == version.last
         frames = version.frames[log.begin.index - version.begin.index :]
         if not frames:

@@ -152,9 +152,9 @@ def create_log(
 
 def save_snapshot(store: ShardStore, log_id: LogId, index: LogIndex, body: Any) -> None:
     """Write a snapshot at this index, put it in place and sync it."""
-    ticket = store.begin_snapshot(log_id, index, body)
-    if store.write_snapshot(ticket, ()) and store.put_snapshot(ticket):
-        store.sync_snapshot(ticket)
+    ticket = store.snapshots.begin(log_id, index, body)
+    if store.snapshots.write(ticket, ()) and store.snapshots.put(ticket):
+        store.snapshots.sync(ticket)
 
 
 def open_store(
@@ -167,17 +167,17 @@ def open_store(
 
 def commit_round(store: ShardStore) -> dict[LogId, LogIndex]:
     """Write, sync and end one round."""
-    current = store.begin_round()
+    current = store.rounds.begin()
     assert current is not None
-    store.sync(current)
-    return store.end_round(current)
+    store.rounds.sync(current)
+    return store.rounds.end(current)
 
 
 def run_checkpoint(store: ShardStore) -> None:
     """Begin, sync and end a checkpoint."""
-    checkpoint = store.begin_checkpoint()
-    store.sync_checkpoint(checkpoint)
-    store.end_checkpoint(checkpoint)
+    checkpoint = store.checkpoints.begin()
+    store.checkpoints.sync(checkpoint)
+    store.checkpoints.end(checkpoint)
 
 
 def read_all(log: PartitionLog) -> list[bytes]:
@@ -208,6 +208,6 @@ def joined(frames: Sequence[bytes]) -> bytes:
 
 def install(store: ShardStore, log_id: LogId, begin: LogPoint, body: Any) -> None:
     """Replace a log with a snapshot of one slice."""
-    ticket = store.begin_install(log_id, begin, body)
-    assert store.write_snapshot(ticket, slices_of(log_id, [b"a slice"]))
-    store.install(ticket)
+    ticket = store.snapshots.begin_install(log_id, begin, body)
+    assert store.snapshots.write(ticket, slices_of(log_id, [b"a slice"]))
+    store.snapshots.install(ticket)

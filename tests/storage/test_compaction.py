@@ -83,7 +83,7 @@ class Writer:
     def __init__(self, store: ShardStore, rng: random.Random) -> None:
         self.store = store
         self.rng = rng
-        self.log = store.log(LOG_ID)
+        self.log = store.logs.get(LOG_ID).log
         self.open: set[int] = set()
         self.aborted: set[int] = set()
         """Offsets that readers never see."""
@@ -150,12 +150,12 @@ def written(seed: int, steps: int = 120) -> tuple[SimulatedDisk, ShardStore, Wri
     disk = new_disk()
     store, _ = open_store(disk, limits=LIMITS)
     create_log(store, LOG_ID, "t", 0, VOTERS)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     log.roll_bytes = 1_500
     writer = Writer(store, random.Random(seed))
     for _ in range(steps):
         writer.step()
-    if store.staged_logs:
+    if store.logs.staged:
         commit_round(store)
     run_checkpoint(store)
     return disk, store, writer
@@ -202,13 +202,13 @@ def job_of(
 
 def one_pass(store: ShardStore, job: CompactionJob) -> RecordOffset:
     """Compact as a shard does: write new files, then put them in place one by one."""
-    segments = {one.base_index: one for one in store.log(LOG_ID).segments}
+    segments = {one.base_index: one for one in store.logs.get(LOG_ID).log.segments}
     assert decode_job(encode(job)) == job
-    result = store.compact(job)
+    result = store.compactions.run(job)
     assert decode_result(encode(result)) == result
     for found in result.rewritten:
-        assert store.put_compacted(job, [segments[base] for base in found.replaces], found)
-        store.sync_compacted(job)
+        assert store.compactions.put(job, [segments[base] for base in found.replaces], found)
+        store.compactions.sync(job)
     return result.clean_to
 
 
@@ -264,7 +264,7 @@ def check_kept(before: dict[int, Seen], now: dict[int, Seen], *, all_tombstones:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_compaction_keeps_the_records_that_a_reader_needs_at_their_offsets(seed: int) -> None:
     disk, store, writer = written(seed)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     before, old_markers, end = visible(log, writer.aborted), markers(log), log.end
     old_bytes = sum(one.end for one in log.segments)
     keys_max = writer.rng.choice([5, 1_000])
@@ -302,7 +302,7 @@ def test_compaction_keeps_the_records_that_a_reader_needs_at_their_offsets(seed:
 def test_compaction_waits_for_the_end_of_an_open_transaction() -> None:
     """The transaction may still abort, and then readers need the values that it would replace."""
     _, store, writer = written(5, steps=20)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     for producer in sorted(writer.open):
         writer.end(producer, commit=True)
     for _ in range(40):
@@ -323,7 +323,7 @@ def test_compaction_waits_for_the_end_of_an_open_transaction() -> None:
 
 def test_look_ups_by_offset_and_time_work_across_compacted_gaps() -> None:
     _, store, writer = written(3)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     one_pass(store, job_of(log))
     now = visible(log, writer.aborted)
     for offset in range(log.end_offset):
@@ -343,11 +343,11 @@ def test_look_ups_by_offset_and_time_work_across_compacted_gaps() -> None:
 def test_a_follower_can_copy_a_compacted_log_frame_by_frame() -> None:
     """A lagging follower receives the rewritten frames and ends with the same log."""
     _, store, writer = written(4)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     one_pass(store, job_of(log))
     behind, _ = open_store(new_disk(), limits=LIMITS)
     create_log(behind, LOG_ID, "t", 0, VOTERS)
-    copy = behind.log(LOG_ID)
+    copy = behind.logs.get(LOG_ID).log
     for frame in read_all(log):
         check_frame(LOG_ID, frame, previous_chain=copy.last_chain)
         behind.append(LOG_ID, [frame])
@@ -358,7 +358,7 @@ def test_a_follower_can_copy_a_compacted_log_frame_by_frame() -> None:
 
 def test_inspection_reports_describe_compacted_segments(tmp_path: Path) -> None:
     disk, store, _ = written(3)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     one_pass(store, job_of(log))
     seen = 0
     for name in disk.list_dir(DIRECTORY):
@@ -398,7 +398,7 @@ def test_a_crash_at_any_step_leaves_each_segment_old_or_new(*, power_loss: bool)
     while not done:
         step += 1
         disk, store, writer = written(step % 5, steps=24)
-        log = store.log(LOG_ID)
+        log = store.logs.get(LOG_ID).log
         before = visible(log, writer.aborted)
         crash_at(disk, step)
         try:
@@ -415,16 +415,18 @@ def test_a_crash_at_any_step_leaves_each_segment_old_or_new(*, power_loss: bool)
         assert found[LOG_ID].log.damage is None, f"step {step}"
         check_kept(before, visible(found[LOG_ID].log, writer.aborted), all_tombstones=False)
         assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(".compact")]
-        one_pass(again, job_of(again.log(LOG_ID), tombstones_to=10_000))
-        check_kept(before, visible(again.log(LOG_ID), writer.aborted), all_tombstones=False)
+        one_pass(again, job_of(again.logs.get(LOG_ID).log, tombstones_to=10_000))
+        check_kept(
+            before, visible(again.logs.get(LOG_ID).log, writer.aborted), all_tombstones=False
+        )
 
 
 def test_compaction_on_a_full_disk_leaves_the_log_unchanged() -> None:
     disk, store, writer = written(1)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     before = visible(log, writer.aborted)
     disk.fail_next("write", ".compact", errno.ENOSPC)
-    result = store.compact(job_of(log))
+    result = store.compactions.run(job_of(log))
     assert not result.has_room
     assert not result.rewritten
     assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(".compact")]
@@ -436,8 +438,8 @@ def test_compaction_with_little_space_takes_several_passes() -> None:
     """After the last pass the log equals one that was compacted in a single pass."""
     _, store, writer = written(1)
     _, other, _ = written(1)
-    log, whole = store.log(LOG_ID), other.log(LOG_ID)
-    assert not store.compact(job_of(log, room_bytes=100)).has_room
+    log, whole = store.logs.get(LOG_ID).log, other.logs.get(LOG_ID).log
+    assert not store.compactions.run(job_of(log, room_bytes=100)).has_room
     before = visible(log, writer.aborted)
     clean_to, passes = RecordOffset(0), 0
     while clean_to < log.segments[-1].header.before.offset:
@@ -452,16 +454,16 @@ def test_compaction_with_little_space_takes_several_passes() -> None:
 
 def test_a_dropped_or_already_replaced_segment_is_not_replaced() -> None:
     disk, store, _ = written(2)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     job = job_of(log)
     segments = {one.base_index: one for one in log.segments}
-    result = store.compact(job)
+    result = store.compactions.run(job)
     first, second = result.rewritten[:2]
     store.drop_before(LOG_ID, second.header.base_index)
-    assert not store.put_compacted(job, [segments[first.header.base_index]], first)
-    assert store.put_compacted(job, [segments[second.header.base_index]], second)
-    assert not store.put_compacted(job, [segments[second.header.base_index]], second)
-    store.discard_compacted(job)
+    assert not store.compactions.put(job, [segments[first.header.base_index]], first)
+    assert store.compactions.put(job, [segments[second.header.base_index]], second)
+    assert not store.compactions.put(job, [segments[second.header.base_index]], second)
+    store.compactions.discard(job)
     assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(".compact")]
 
 

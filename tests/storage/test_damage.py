@@ -50,7 +50,7 @@ def a_store(disk: SimulatedDisk) -> ShardStore:
 
 
 def append(store: ShardStore, count: int, *, size: int = 20) -> None:
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     store.append(LOG_ID, frames_after(log, count, size=size, term=max(1, log.last_term)))
 
 
@@ -109,7 +109,7 @@ def test_a_corrupt_frame_above_the_watermark_is_cut_with_its_successors() -> Non
     disk = synced_by_checkpoint()
     store, _ = open_store(disk)
     append(store, 5, size=3_000)  # bypasses the journal and is never reported as durable
-    current = store.begin_round()
+    current = store.rounds.begin()
     assert current is not None
     assert current.direct == {LOG_ID}
     disk.restart()
@@ -179,7 +179,7 @@ def test_a_shortened_segment_is_damage_even_if_its_index_is_complete(left: int) 
     end = disk.open(FIRST).size()
     store, _ = open_store(disk)
     append(store, 10, size=900)  # bypasses the journal and is never reported as durable
-    assert store.begin_round() is not None
+    assert store.rounds.begin() is not None
     disk.restart()
     assert len([name for name in disk.list_dir(LOG_DIR) if name.endswith(".log")]) > 1
     disk.open(FIRST).truncate(left if left >= 0 else end + left)
@@ -202,8 +202,8 @@ def test_a_corrupt_segment_header_above_the_checkpoint_is_restored(
     before = set(disk.list_dir(LOG_DIR))
     append(store, 40, size=900)
     commit_round(store)
-    last = store.log(LOG_ID).last_index
-    frames = read_all(store.log(LOG_ID))
+    last = store.logs.get(LOG_ID).log.last_index
+    frames = read_all(store.logs.get(LOG_ID).log)
     disk.restart()
     new = sorted(name for name in set(disk.list_dir(LOG_DIR)) - before if name.endswith(".log"))
     for name in new or [FIRST.rpartition("/")[2]]:
@@ -238,7 +238,7 @@ def test_a_segment_with_older_content_is_damage() -> None:
     run_checkpoint(store)
     old = disk.files()[FIRST]
     store.truncate(LOG_ID, LogIndex(4))
-    store.append(LOG_ID, frames_after(store.log(LOG_ID), 2, term=2))
+    store.append(LOG_ID, frames_after(store.logs.get(LOG_ID).log, 2, term=2))
     commit_round(store)
     run_checkpoint(store)
     disk.restart()
@@ -307,7 +307,7 @@ def test_a_torn_last_journal_round_is_not_damage() -> None:
     append(store, 5)
     commit_round(store)
     append(store, 1)
-    assert store.begin_round() is not None
+    assert store.rounds.begin() is not None
     journal = next(path for path in disk.files() if "journal" in path and any(disk.files()[path]))
     disk.restart()
     end = len(disk.files()[journal].rstrip(b"\0"))
@@ -326,12 +326,12 @@ def test_one_corrupt_checkpoint_slot_loses_nothing(slot: str) -> None:
     store, _ = open_store(disk)
     for _ in range(2):  # one checkpoint for each slot
         append(store, 3)
-        store.set_hard_state(LOG_ID, HardState(Term(store.log(LOG_ID).last_index), None))
+        store.set_hard_state(LOG_ID, HardState(Term(store.logs.get(LOG_ID).log.last_index), None))
         commit_round(store)
         run_checkpoint(store)
     append(store, 2)
     commit_round(store)
-    frames = read_all(store.log(LOG_ID))
+    frames = read_all(store.logs.get(LOG_ID).log)
     disk.crash(random.Random(0))
     path = f"{NODE}/shards/0/{slot}"
     decode_checkpoint(disk.files()[path])  # the slot was valid
@@ -419,11 +419,11 @@ def test_a_corrupt_disk_failure_marker_is_damage() -> None:
     disk = synced_by_checkpoint()
     store, _ = open_store(disk)
     append(store, 1)
-    ticket = store.begin_round()
+    ticket = store.rounds.begin()
     assert ticket is not None
     disk.fail_next("sync")
     with pytest.raises(StorageFailed):
-        store.sync(ticket)
+        store.rounds.sync(ticket)
     marker = marker_path(f"{NODE}/shards/0")
     disk.flip_bit(marker, 50)
     disk.restart()
@@ -456,7 +456,7 @@ def test_an_unreadable_page_damages_only_the_log_that_contains_it(
 
     monkeypatch.setattr(os, "pread", pread)
     with pytest.raises(CorruptLog, match="damaged"):
-        store.log(LOG_ID).plan_read(LogIndex(1), LogIndex(6), 10_000).read()
+        store.logs.get(LOG_ID).log.plan_read(LogIndex(1), LogIndex(6), 10_000).read()
     store.close()
     _, found = open_store(disk, node_dir=node)
     assert found[LOG_ID].log.damage is not None

@@ -45,7 +45,7 @@ SHRINKING = Shrinking(LogIndex(0), 6_000)
 
 
 def shrink(store, shrinking=SHRINKING, **options):
-    return one_pass(store, job_of(store.log(LOG_ID), shrinking=shrinking, **options))
+    return one_pass(store, job_of(store.logs.get(LOG_ID).log, shrinking=shrinking, **options))
 
 
 def kinds(log):
@@ -57,7 +57,7 @@ def one_key(terms, times=None):
     disk = new_disk()
     store, _ = open_store(disk, limits=LIMITS)
     create_log(store, LOG_ID, "t", 0, VOTERS)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     log.roll_bytes = 450
     for term, time_ms in zip(terms, times or [1] * len(terms), strict=True):
         batch = encode_batch([(1, b"key", b"value", [])])
@@ -65,7 +65,7 @@ def one_key(terms, times=None):
             LOG_ID, [data_frame(LOG_ID, log.end, term=term, payload=batch, time_ms=time_ms)]
         )
         commit_round(store)
-    store.roll(LOG_ID)
+    store.compactions.roll(LOG_ID)
     run_checkpoint(store)
     return disk, store, log
 
@@ -73,7 +73,7 @@ def one_key(terms, times=None):
 @pytest.mark.parametrize("seed", range(5))
 def test_only_records_and_their_markers_are_left_in_few_files(seed):
     disk, store, writer = written(seed)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     before, count, end = visible(log, writer.aborted), len(log.segments), log.end
     clean_to, keys_max = 0, writer.rng.choice([5, 1_000])
     while (reached := shrink(store, clean_to=clean_to, keys_max=keys_max)) > clean_to:
@@ -94,7 +94,7 @@ def test_only_records_and_their_markers_are_left_in_few_files(seed):
                 (with_records.discard if batch.is_control else with_records.add)(batch.producer_id)
     assert log.end == end
     assert len(log.segments) < count
-    assert not store.compact(job_of(log, shrinking=SHRINKING)).rewritten
+    assert not store.compactions.run(job_of(log, shrinking=SHRINKING)).rewritten
     run_checkpoint(store)
     names = disk.list_dir(DIRECTORY)
     assert len([name for name in names if name.endswith(".log")]) == len(log.segments)
@@ -109,7 +109,7 @@ def test_only_records_and_their_markers_are_left_in_few_files(seed):
 
 def test_every_index_offset_and_time_is_found():
     _, store, writer = written(3)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     shrink(store)
     now, frames = visible(log, writer.aborted), read_all(log)
     for index in range(1, log.last_index + 1):
@@ -132,7 +132,7 @@ def test_a_crash_at_any_step_of_joining_leaves_a_whole_log(power_loss):
     while not is_done:
         step += 1
         disk, store, writer = written(2, steps=30)
-        before = visible(store.log(LOG_ID), writer.aborted)
+        before = visible(store.logs.get(LOG_ID).log, writer.aborted)
         crash_at(disk, step)
         try:
             shrink(store, replace(SHRINKING, segment_bytes=2_000), tombstones_to=10_000)
@@ -156,13 +156,13 @@ def test_a_crash_at_any_step_of_joining_leaves_a_whole_log(power_loss):
 def test_a_log_that_ends_inside_a_gap_gets_the_rest_of_it(has):
     """From memory, from the journal after a loss of power, and from its segments."""
     _, store, writer = written(4, steps=80)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     old = read_all(log)[:has]
     shrink(store)
     disk = new_disk()
     behind, _ = open_store(disk, limits=SMALL)
     create_log(behind, LOG_ID, "t", 0, VOTERS)
-    copy = behind.log(LOG_ID)
+    copy = behind.logs.get(LOG_ID).log
     behind.append(LOG_ID, old)
     while copy.last_index < log.last_index:
         index = LogIndex(copy.last_index + 1)
@@ -201,7 +201,7 @@ def test_a_pass_whose_segment_was_deleted_is_void():
     job = job_of(log, shrinking=SHRINKING)
     store.drop_before(LOG_ID, log.segments[1].base_index)
     run_checkpoint(store)
-    assert store.compact(job).is_void
+    assert store.compactions.run(job).is_void
     assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(".compact")]
 
 

@@ -435,10 +435,10 @@ def test_the_disk_starts_early_with_several_large_writes_and_each_is_still_synce
     monkeypatch.setattr(ShardFile, "start_sync", lambda file: files.append(file))
     store, _ = open_store(new_disk())
     logs = [create_log(store, LogId(number), "t", number, VOTERS) for number in range(3)]
-    store.syncs_at_once = syncs_at_once
+    store.rounds.syncs_at_once = syncs_at_once
     for log, size in zip(logs, sizes, strict=True):
         store.append(log.log_id, frames_after(log, 1, size=size))
-    written = store.begin_round()
+    written = store.rounds.begin()
     assert files == [logs[number].segments[-1].file for number in started]
     assert all(file in written.files.values() for file in files)
     assert [log.durable_index for log in logs] == [0, 0, 0]

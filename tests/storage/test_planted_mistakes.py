@@ -10,12 +10,17 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.errors import InvariantBroken, StorageFailed
+from aegis_cluster.storage.files.shard_disk import ShardDisk
 from aegis_cluster.storage.journal import checkpoint
-from aegis_cluster.storage.journal.rounds import Checkpoint, Round
 from aegis_cluster.storage.journal.sync_plan import LogWork
-from aegis_cluster.storage.log.partition_log import FramesOp, PartitionLog
+from aegis_cluster.storage.journal.tickets import Checkpoint, Round
+from aegis_cluster.storage.log.partition_log import FramesOp
 from aegis_cluster.storage.recovery import shard as recovery
 from aegis_cluster.storage.recovery.log import LogRecovery
+from aegis_cluster.storage.shard import checkpoints, rounds
+from aegis_cluster.storage.shard.checkpoints import Checkpoints
+from aegis_cluster.storage.shard.health import Health
+from aegis_cluster.storage.shard.rounds import Rounds
 from aegis_cluster.storage.store import ShardStore
 from tests.planted import find
 from tests.storage.test_store_property import run
@@ -24,22 +29,22 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from aegis_cluster.ids import LogId
-    from aegis_cluster.storage import store
     from aegis_cluster.storage.log.partition_log import LogOp
+    from aegis_cluster.storage.shard.logs import StoredLog
 
 SEEDS = 1_000
 STEPS = 120
 
 
 def says_synced_without_syncing(patch: pytest.MonkeyPatch) -> None:
-    def sync(self: ShardStore, ticket: Round) -> None:
+    def sync(self: Rounds, ticket: Round) -> None:
         ticket.started = ticket.synced = True
 
-    patch.setattr(ShardStore, "sync", sync)
+    patch.setattr(Rounds, "sync", sync)
 
 
 def forgets_directories(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ShardStore, "_sync_dirs", lambda self, directories: None)
+    patch.setattr(ShardDisk, "sync_dirs", lambda self, directories: None)
 
 
 def covers_no_earlier_round(patch: pytest.MonkeyPatch) -> None:
@@ -53,33 +58,33 @@ def covers_no_earlier_round(patch: pytest.MonkeyPatch) -> None:
 
 
 def cuts_segments_before_the_journal_is_durable(patch: pytest.MonkeyPatch) -> None:
-    def write(self: ShardStore, found: store._Log, ops: Sequence[LogOp], current: Round) -> None:
+    def write(self: Rounds, found: StoredLog, ops: Sequence[LogOp], current: Round) -> None:
         for op in ops:
             found.log.write(op)
         if found.entry.log_id in current.direct:
-            self._take_files(found.log, current)
+            rounds._take_files(found, current)
 
-    patch.setattr(ShardStore, "_write_segments", write)
+    patch.setattr(Rounds, "_write_segments", write)
 
 
 def skips_the_journal_after_a_truncation(patch: pytest.MonkeyPatch) -> None:
-    def work(self: ShardStore, found: store._Log) -> LogWork:
+    def work(found: StoredLog) -> LogWork:
         size = sum(op.size for op in found.staged if isinstance(op, FramesOp))
         cut = any(not isinstance(op, FramesOp) for op in found.staged)
         return LogWork(found.entry.log_id, size, cut or bool(found.held))
 
-    patch.setattr(ShardStore, "_work", work)
+    patch.setattr(rounds, "_work_of", work)
 
 
 def writes_the_checkpoint_before_its_segments(patch: pytest.MonkeyPatch) -> None:
-    right = ShardStore._sync_captured
+    right = Checkpoints._sync
 
-    def sync(self: ShardStore, ticket: Checkpoint) -> None:
+    def sync(self: Checkpoints, ticket: Checkpoint) -> None:
         ticket.slot.pwrite(ticket.data, 0)
         ticket.slot.fdatasync()
         right(self, ticket)
 
-    patch.setattr(ShardStore, "_sync_captured", sync)
+    patch.setattr(Checkpoints, "_sync", sync)
 
 
 def writes_checkpoints_into_one_slot(patch: pytest.MonkeyPatch) -> None:
@@ -87,10 +92,10 @@ def writes_checkpoints_into_one_slot(patch: pytest.MonkeyPatch) -> None:
 
 
 def lets_no_checkpoint_sync(patch: pytest.MonkeyPatch) -> None:
-    def capture(self: ShardStore, log: PartitionLog, ticket: Checkpoint) -> None:
-        ticket.taken[log.log_id] = log.take_everything()
+    def capture(stored: StoredLog, ticket: Checkpoint) -> None:
+        stored.checkpointing = stored.log.take_everything()
 
-    patch.setattr(ShardStore, "_capture_log", capture)
+    patch.setattr(checkpoints, "_take_files", capture)
 
 
 def recovers_without_syncing(patch: pytest.MonkeyPatch) -> None:
@@ -105,26 +110,25 @@ def believes_the_cache_after_a_failed_sync(patch: pytest.MonkeyPatch) -> None:
 
 
 def goes_on_after_a_failed_sync(patch: pytest.MonkeyPatch) -> None:
-    def fail(self: ShardStore, doing: str, error: OSError) -> StorageFailed:
+    def fail(self: Health, doing: str, error: OSError) -> StorageFailed:
         return StorageFailed(doing)
 
-    patch.setattr(ShardStore, "_fail", fail)
+    patch.setattr(Health, "fail", fail)
 
 
 def forgets_what_it_voted(patch: pytest.MonkeyPatch) -> None:
-    def take(self: ShardStore, found: store._Log, builder: object, current: Round) -> None:
-        state = found.staged_hard_state
-        found.hard_state, found.staged_hard_state = state or found.hard_state, None
+    def take(found: StoredLog, state, builder: object, current: Round) -> None:
+        found.hard_state, found.staged_hard_state = state, None
         current.hard_states.add(found.entry.log_id)
 
-    patch.setattr(ShardStore, "_take_hard_state", take)
+    patch.setattr(rounds, "_take_hard_state", take)
 
 
 def ignores_truncations_in_rounds_under_way(patch: pytest.MonkeyPatch) -> None:
-    def lower(self: ShardStore, log_id: LogId, index: int) -> None:
+    def lower(self: Rounds, log_id: LogId, index: int) -> None:
         return None
 
-    patch.setattr(ShardStore, "_lower", lower)
+    patch.setattr(Rounds, "truncated", lower)
 
 
 MISTAKES: list[Callable[[pytest.MonkeyPatch], None]] = [

@@ -66,7 +66,7 @@ class Writer:
         self._time_ms = 1_000
 
     def add(self, batch: bytes, annotation: bytes = b"") -> int:
-        begin = self.store.log(LOG_ID).end
+        begin = self.store.logs.get(LOG_ID).log.end
         self._time_ms += 1
         frame = data_frame(
             LOG_ID, begin, payload=batch, time_ms=self._time_ms, annotation=annotation
@@ -105,7 +105,7 @@ def written(seed: int, steps: int = 150) -> tuple[ShardStore, Writer]:
     """A log of many small segments, all of it covered by a checkpoint."""
     store, _ = open_store(new_disk(), limits=LIMITS)
     create_log(store, LOG_ID, "t", 0, VOTERS)
-    store.log(LOG_ID).roll_bytes = 1_500
+    store.logs.get(LOG_ID).log.roll_bytes = 1_500
     writer = Writer(store, random.Random(seed))
     for number in range(steps):
         writer.step()
@@ -134,7 +134,7 @@ def stands(log: PartitionLog) -> tuple[set[int], list[bytes]]:
 @pytest.mark.parametrize("seed", range(6))
 def test_scavenging_removes_hidden_events_and_nothing_else(seed: int) -> None:
     store, writer = written(seed)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     before, annotations = stands(log)
     assert before == writer.events.keys()
     closed = log.segments[-1].header.before.offset
@@ -155,7 +155,7 @@ def test_scavenging_removes_hidden_events_and_nothing_else(seed: int) -> None:
     assert {writer.events[offset].stream for offset in before - wanted} >= {"a", "b", "c"}
     # A second pass removes nothing; a pass that hides more events removes just those.
     again = replace(job_of(log), hidden=hidden, token="again")
-    assert not store.compact(again).rewritten
+    assert not store.compactions.run(again).rewritten
     more = replace(job_of(log), hidden=Hidden({"a": 45, "b": 10_000}, {}), token="more")
     one_pass(store, more)
     left = stands(log)[0]
@@ -166,7 +166,7 @@ def test_scavenging_keeps_records_with_an_unusable_annotation() -> None:
     """The annotation is corrupt, or it does not describe the records of its frame."""
     store, _ = open_store(new_disk(), limits=LIMITS)
     create_log(store, LOG_ID, "t", 0, VOTERS)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     log.roll_bytes = 1_500
     writer = Writer(store, random.Random(0))
     batch = encode_batch([(1_000, b"k", bytes(40), [])] * 2)
@@ -176,25 +176,25 @@ def test_scavenging_keeps_records_with_an_unusable_annotation() -> None:
         commit_round(store)
         run_checkpoint(store)
     job = replace(job_of(log), hidden=Hidden({"a": 1_000}, {"a": 10_000}))
-    assert not store.compact(job).rewritten
+    assert not store.compactions.run(job).rewritten
 
 
 def test_scavenging_with_little_space_continues_in_the_next_pass() -> None:
     store, _ = written(1)
-    log = store.log(LOG_ID)
+    log = store.logs.get(LOG_ID).log
     hidden = Hidden({"a": 10_000, "b": 10_000}, {})
     whole = replace(job_of(log), hidden=hidden)
-    left = len(store.compact(whole).rewritten)
-    store.discard_compacted(whole)
+    left = len(store.compactions.run(whole).rewritten)
+    store.compactions.discard(whole)
     for number in range(100):
         job = replace(job_of(log, room_bytes=4_000), hidden=hidden, token=f"pass-{number}")
-        result = store.compact(job)
-        store.discard_compacted(job)
+        result = store.compactions.run(job)
+        store.compactions.discard(job)
         if not result.rewritten:
             break
         assert len(result.rewritten) < left
         one_pass(store, replace(job, token=f"put-{number}"))
-    assert not store.compact(replace(whole, token="last", segments=job.segments)).rewritten
+    assert not store.compactions.run(replace(whole, token="last", segments=job.segments)).rewritten
     assert result.clean_to == log.segments[-1].header.before.offset
 
 

@@ -42,7 +42,7 @@ from tests.storage.support import (
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aegis_cluster.storage.journal.rounds import Round
+    from aegis_cluster.storage.journal.tickets import Round
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.store import ShardStore
 
@@ -58,7 +58,7 @@ def a_store(disk: SimulatedDisk | None = None) -> tuple[SimulatedDisk, ShardStor
 
 
 def add(store: ShardStore, count: int, *, size: int = 20, term: int = 1) -> list[bytes]:
-    frames = frames_after(store.log(LOG_ID), count, size=size, term=term)
+    frames = frames_after(store.logs.get(LOG_ID).log, count, size=size, term=term)
     store.append(LOG_ID, frames)
     return frames
 
@@ -71,33 +71,33 @@ def test_staged_frames_are_read_at_once_and_durable_after_the_round() -> None:
     frames = add(store, 3)
     assert (log.last_index, log.durable_index, log.end_offset) == (3, 0, 3)
     assert log.read(LogIndex(1), LogIndex(3), 1 << 20).data == joined(frames)
-    current = store.begin_round()
+    current = store.rounds.begin()
     assert current is not None
-    store.sync(current)
+    store.rounds.sync(current)
     assert log.durable_index == 0
-    assert store.end_round(current) == {LOG_ID: 3}
+    assert store.rounds.end(current) == {LOG_ID: 3}
     assert log.durable_index == 3
-    assert store.begin_round() is None
+    assert store.rounds.begin() is None
 
 
 def test_a_round_does_not_end_before_its_sync() -> None:
     _, store, _ = a_store()
     add(store, 1)
-    current = store.begin_round()
+    current = store.rounds.begin()
     assert current is not None
     with pytest.raises(InvariantBroken):
-        store.end_round(current)
+        store.rounds.end(current)
 
 
 def test_one_sync_covers_the_rounds_before_it() -> None:
     _, store, log = a_store()
     for _ in range(3):
         add(store, 2)
-        current = store.begin_round()
+        current = store.rounds.begin()
     assert current is not None
     assert current.covers == 2
-    store.sync(current)
-    assert store.end_round(current) == {LOG_ID: 6}
+    store.rounds.sync(current)
+    assert store.rounds.end(current) == {LOG_ID: 6}
     assert log.durable_index == 6
 
 
@@ -107,45 +107,45 @@ def test_a_round_does_not_take_over_what_a_running_sync_covers() -> None:
 
     def a_round():
         add(store, 1)
-        return store.begin_round()
+        return store.rounds.begin()
 
     first = a_round()
     first.files[0] = old = next(iter(first.files.values()))
     syncing = a_round()
     assert syncing.files[0] is old
-    store.sync(syncing)
+    store.rounds.sync(syncing)
     later = a_round()
     assert 0 not in later.files
-    store.sync(later)
-    assert store.end_round(later) == {LOG_ID: 3}
+    store.rounds.sync(later)
+    assert store.rounds.end(later) == {LOG_ID: 3}
 
 
 def test_a_round_written_during_a_sync_needs_its_own_sync() -> None:
     _, store, log = a_store()
     add(store, 2)
-    first = store.begin_round()
+    first = store.rounds.begin()
     assert first is not None
-    store.sync(first)
+    store.rounds.sync(first)
     add(store, 2)
-    second = store.begin_round()
+    second = store.rounds.begin()
     assert second is not None
     assert second.covers == 0
-    assert store.end_round(first) == {LOG_ID: 2}
+    assert store.rounds.end(first) == {LOG_ID: 2}
     assert log.durable_index == 2
-    store.sync(second)
-    assert store.end_round(second) == {LOG_ID: 4}
+    store.rounds.sync(second)
+    assert store.rounds.end(second) == {LOG_ID: 4}
 
 
 def test_large_writes_to_few_logs_bypass_the_journal() -> None:
     disk, store, _ = a_store()
     journals = {path: data for path, data in disk.files().items() if "journal" in path}
     add(store, 1, size=3_000)
-    current = store.begin_round()
+    current = store.rounds.begin()
     assert current is not None
     assert (current.direct, current.journal_round) == ({LOG_ID}, 0)
     assert {path: disk.files()[path] for path in journals} == journals
-    store.sync(current)
-    store.end_round(current)
+    store.rounds.sync(current)
+    store.rounds.end(current)
     disk.crash(random.Random(1))
     _, found = open_store(disk)
     assert found[LOG_ID].log.last_index == 1
@@ -157,12 +157,12 @@ def test_a_round_past_the_journal_syncs_new_files_that_an_open_checkpoint_captur
 ) -> None:
     disk, store, _ = a_store()
     add(store, 3, size=2_500)
-    checkpoint = store.begin_checkpoint()  # captures the new file and its directory, syncs nothing
-    current = store.begin_round()
+    checkpoint = store.checkpoints.begin()  # captures the new file and its directory, syncs nothing
+    current = store.rounds.begin()
     assert current is not None
     assert current.direct == {LOG_ID}
-    store.sync(current)
-    store.end_round(current)
+    store.rounds.sync(current)
+    store.rounds.end(current)
     assert not checkpoint.synced
     disk.crash(random.Random(seed))
     _, found = open_store(disk)
@@ -234,13 +234,13 @@ def test_a_truncation_changes_the_segment_only_after_the_journal_is_synced() -> 
     before = disk.files()[path]
     store.truncate(LOG_ID, LogIndex(3))
     added = add(store, 1, term=2)
-    current = store.begin_round()
+    current = store.rounds.begin()
     assert current is not None
     assert disk.files()[path] == before
     assert log.read(LogIndex(3), LogIndex(3), 1 << 20).data == added[0]
-    assert not store.checkpoint_due(1 << 40)
-    store.sync(current)
-    assert store.end_round(current) == {LOG_ID: 3}
+    assert not store.checkpoints.is_due(1 << 40)
+    store.rounds.sync(current)
+    assert store.rounds.end(current) == {LOG_ID: 3}
     assert disk.files()[path] != before
     assert log.term_runs() == [(1, 1), (3, 2)]
 
@@ -248,11 +248,11 @@ def test_a_truncation_changes_the_segment_only_after_the_journal_is_synced() -> 
 def test_a_truncation_lowers_the_durable_index_of_rounds_in_progress() -> None:
     _, store, log = a_store()
     add(store, 5)
-    current = store.begin_round()
+    current = store.rounds.begin()
     assert current is not None
     store.truncate(LOG_ID, LogIndex(2))
-    store.sync(current)
-    assert store.end_round(current) == {LOG_ID: 1}
+    store.rounds.sync(current)
+    assert store.rounds.end(current) == {LOG_ID: 1}
     assert (log.last_index, log.durable_index) == (1, 1)
 
 
@@ -263,11 +263,11 @@ def test_a_truncated_log_uses_the_journal_until_the_next_checkpoint() -> None:
     commit_round(store)
     for direct in (set(), {LOG_ID}):
         add(store, 1, size=3_000)
-        current = store.begin_round()
+        current = store.rounds.begin()
         assert current is not None
         assert current.direct == direct
-        store.sync(current)
-        store.end_round(current)
+        store.rounds.sync(current)
+        store.rounds.end(current)
         run_checkpoint(store)
 
 
@@ -280,23 +280,23 @@ def test_a_full_journal_waits_for_a_checkpoint() -> None:
     store.truncate(LOG_ID, LogIndex(1))  # from here on the log must use the journal
     commit_round(store)
     while (current := _grow(store)) is not None:
-        store.sync(current)
-        store.end_round(current)
-    assert store.staged_logs == {LOG_ID}
-    assert store.checkpoint_due(0)
-    checkpoint = store.begin_checkpoint()
-    current = store.begin_round()
+        store.rounds.sync(current)
+        store.rounds.end(current)
+    assert store.logs.staged.keys() == {LOG_ID}
+    assert store.checkpoints.is_due(0)
+    checkpoint = store.checkpoints.begin()
+    current = store.rounds.begin()
     assert current is not None
-    store.sync_checkpoint(checkpoint)
-    store.end_checkpoint(checkpoint)
-    store.sync(current)
-    store.end_round(current)
+    store.checkpoints.sync(checkpoint)
+    store.checkpoints.end(checkpoint)
+    store.rounds.sync(current)
+    store.rounds.end(current)
     assert log.durable_index == log.last_index
 
 
 def _grow(store: ShardStore) -> Round | None:
     add(store, 3, size=900)
-    return store.begin_round()
+    return store.rounds.begin()
 
 
 def test_frames_that_exceed_the_journal_take_several_rounds() -> None:
@@ -304,11 +304,11 @@ def test_frames_that_exceed_the_journal_take_several_rounds() -> None:
     add(store, 1)
     store.truncate(LOG_ID, LogIndex(1))
     frames = add(store, 60, size=900)
-    while store.staged_logs:
-        if (current := store.begin_round()) is not None:
-            store.sync(current)
-            store.end_round(current)
-        if store.checkpoint_due(0):
+    while store.logs.staged:
+        if (current := store.rounds.begin()) is not None:
+            store.rounds.sync(current)
+            store.rounds.end(current)
+        if store.checkpoints.is_due(0):
             run_checkpoint(store)
     assert log.durable_index == 60
     disk.crash(random.Random(3))
@@ -327,11 +327,11 @@ def write_a_lot(store: ShardStore) -> list[bytes]:
     frames = []
     for _ in range(14):
         frames += add(store, 2, size=900)
-        while store.staged_logs:
-            if (current := store.begin_round()) is not None:
-                store.sync(current)
-                store.end_round(current)
-            if store.blocked:
+        while store.logs.staged:
+            if (current := store.rounds.begin()) is not None:
+                store.rounds.sync(current)
+                store.rounds.end(current)
+            if store.rounds.blocked:
                 run_checkpoint(store)
     return frames
 
@@ -358,7 +358,7 @@ def test_a_journal_that_cannot_grow_is_used_as_it_is(
     if quota:
         monkeypatch.setattr(SimulatedFile, "allocate", _refuse)
     else:
-        store.free_bytes = SMALL.reserve_bytes + 2 * SMALL.new_journal_bytes - 1
+        store.space.free_bytes = SMALL.reserve_bytes + 2 * SMALL.new_journal_bytes - 1
     frames = write_a_lot(store)
     assert journal_sizes(disk) == [SMALL.new_journal_bytes] * 2
     monkeypatch.undo()
@@ -401,9 +401,9 @@ def fill_a_new_journal(store: ShardStore) -> None:
 
 def test_a_journal_that_cannot_grow_gets_a_checkpoint_once_it_is_full() -> None:
     _, store, _ = a_store()
-    store.free_bytes = SMALL.reserve_bytes
+    store.space.free_bytes = SMALL.reserve_bytes
     fill_a_new_journal(store)
-    assert store.checkpoint_due(0)
+    assert store.checkpoints.is_due(0)
 
 
 def test_a_journal_leaves_space_that_others_took_since_the_last_look() -> None:
@@ -412,7 +412,7 @@ def test_a_journal_leaves_space_that_others_took_since_the_last_look() -> None:
     fill_a_new_journal(store)
     assert journal_sizes(disk) == [SMALL.new_journal_bytes] * 2
     disk.capacity = None
-    store.checkpoint_due(SMALL.checkpoint_interval_ms)
+    store.checkpoints.is_due(SMALL.checkpoint_interval_ms)
     run_checkpoint(store)
     fill_a_new_journal(store)
     assert journal_sizes(disk) == [SMALL.new_journal_bytes, 2 * SMALL.new_journal_bytes]
@@ -423,18 +423,18 @@ def test_a_journal_leaves_space_that_others_took_since_the_last_look() -> None:
 
 def test_a_checkpoint_is_due_by_time_and_only_if_something_changed() -> None:
     _, store, _ = a_store()
-    assert not store.checkpoint_due(SMALL.checkpoint_interval_ms - 1)
-    assert store.checkpoint_due(SMALL.checkpoint_interval_ms)
+    assert not store.checkpoints.is_due(SMALL.checkpoint_interval_ms - 1)
+    assert store.checkpoints.is_due(SMALL.checkpoint_interval_ms)
     run_checkpoint(store)
-    assert not store.checkpoint_due(1 << 40)
+    assert not store.checkpoints.is_due(1 << 40)
     store.note_commit(LOG_ID, LogIndex(0))
-    assert store.checkpoint_due(1 << 40)
-    checkpoint = store.begin_checkpoint()
-    assert not store.checkpoint_due(1 << 40)
+    assert store.checkpoints.is_due(1 << 40)
+    checkpoint = store.checkpoints.begin()
+    assert not store.checkpoints.is_due(1 << 40)
     with pytest.raises(Misuse):
-        store.begin_checkpoint()
+        store.checkpoints.begin()
     with pytest.raises(InvariantBroken):
-        store.end_checkpoint(checkpoint)
+        store.checkpoints.end(checkpoint)
 
 
 def test_the_commit_hint_survives_in_a_checkpoint() -> None:
@@ -460,11 +460,11 @@ def test_a_store_refuses_all_work_after_a_disk_failure(operation: str) -> None:
     disk.fail_next(operation)
     with pytest.raises(StorageFailed):
         commit_round(store)
-    assert store.failed
+    assert store.health.failure
     calls = (
         lambda: store.append(LOG_ID, []),
-        store.begin_round,
-        store.begin_checkpoint,
+        store.rounds.begin,
+        store.checkpoints.begin,
         lambda: store.set_hard_state(LOG_ID, HardState(Term(9), None)),
         lambda: create_log(store, OTHER, "t", 1, ()),
         lambda: store.note_commit(LOG_ID, LogIndex(1)),
@@ -500,12 +500,12 @@ def test_a_checkpoint_cannot_end_after_a_failed_sync() -> None:
     disk, store, _ = a_store()
     add(store, 1)
     commit_round(store)
-    checkpoint = store.begin_checkpoint()
+    checkpoint = store.checkpoints.begin()
     disk.fail_next("sync")
     with pytest.raises(StorageFailed):
-        store.sync_checkpoint(checkpoint)
+        store.checkpoints.sync(checkpoint)
     with pytest.raises(StorageFailed):
-        store.end_checkpoint(checkpoint)
+        store.checkpoints.end(checkpoint)
 
 
 def test_durable_frames_survive_a_disk_that_cannot_store_the_failure_marker() -> None:
@@ -513,12 +513,12 @@ def test_durable_frames_survive_a_disk_that_cannot_store_the_failure_marker() ->
     add(store, 2)
     commit_round(store)
     add(store, 1)
-    current = store.begin_round()
+    current = store.rounds.begin()
     assert current is not None
     disk.fail_next("sync")
     disk.fail_next("open", "failed")
     with pytest.raises(StorageFailed):
-        store.sync(current)
+        store.rounds.sync(current)
     disk.restart()
     _, found = open_store(disk)
     last = found[LOG_ID].log.last_index
@@ -530,13 +530,13 @@ def test_durable_frames_survive_a_disk_that_cannot_store_the_failure_marker() ->
 
 def test_a_full_disk_is_reported_until_space_returns() -> None:
     disk, store, _ = a_store()
-    assert not store.disk_full
+    assert not store.space.is_full
     disk.capacity = disk.used() + 100
-    store.checkpoint_due(10_000)
-    assert store.disk_full
+    store.checkpoints.is_due(10_000)
+    assert store.space.is_full
     disk.capacity = None
-    store.checkpoint_due(20_000)
-    assert not store.disk_full
+    store.checkpoints.is_due(20_000)
+    assert not store.space.is_full
 
 
 def test_a_quota_that_free_space_does_not_show_counts_as_a_full_disk() -> None:
@@ -552,16 +552,16 @@ def test_a_quota_that_free_space_does_not_show_counts_as_a_full_disk() -> None:
     disk.restart()
     store, found = open_store(disk)
     assert found[LOG_ID].log.last_index == 2
-    assert store.disk_full
+    assert store.space.is_full
     add(store, 1, term=2)
     commit_round(store)
     for now_ms in range(1_000, 100_000, 1_000):
-        store.checkpoint_due(now_ms)
-        assert store.disk_full
+        store.checkpoints.is_due(now_ms)
+        assert store.space.is_full
     disk.capacity = None
     for now_ms in range(100_000, 140_000, 1_000):
-        store.checkpoint_due(now_ms)
-    assert not store.disk_full
+        store.checkpoints.is_due(now_ms)
+    assert not store.space.is_full
 
 
 # Logs
@@ -593,11 +593,11 @@ def test_a_log_can_be_created_only_once_and_only_in_its_shard() -> None:
 def test_a_removed_log_does_not_return_after_a_crash() -> None:
     disk, store, _ = a_store()
     add(store, 3)
-    current = store.begin_round()
+    current = store.rounds.begin()
     assert current is not None
     store.remove_log(LOG_ID)
-    store.sync(current)
-    assert store.end_round(current) == {}
+    store.rounds.sync(current)
+    assert store.rounds.end(current) == {}
     disk.crash(random.Random(5))
     store, found = open_store(disk)
     assert found == {}
@@ -608,7 +608,7 @@ def test_the_next_checkpoint_deletes_the_files_of_a_removed_log() -> None:
     disk, store, _ = a_store()
     store.remove_log(LOG_ID)
     assert disk.list_dir(f"{NODE}/removed") == ["t-0-g0"]
-    assert store.checkpoint_due(1 << 40)
+    assert store.checkpoints.is_due(1 << 40)
     run_checkpoint(store)
     assert disk.list_dir(f"{NODE}/removed") == []
     assert disk.list_dir(f"{NODE}/manifest") == []
@@ -630,10 +630,10 @@ def test_a_new_snapshot_replaces_the_old_one_and_survives_a_crash() -> None:
     disk, store, _ = a_store()
     add(store, 5)
     commit_round(store)
-    assert store.load_snapshot(LOG_ID) is None
+    assert store.snapshots.load(LOG_ID) is None
     save_snapshot(store, LOG_ID, LogIndex(2), {"folded": [1, b"2"]})
     save_snapshot(store, LOG_ID, LogIndex(4), {"folded": [3]})
-    loaded = store.load_snapshot(LOG_ID)
+    loaded = store.snapshots.load(LOG_ID)
     assert loaded is not None
     assert (loaded.at, loaded.body, loaded.slices) == (4, {"folded": [3]}, ())
     disk.crash(random.Random(0))
@@ -723,15 +723,15 @@ def test_a_checkpoint_keeps_a_new_segment_that_reuses_the_name_of_a_dropped_one(
     run_checkpoint(store)
     second = log.segments[1].header.before
     assert store.drop_before(LOG_ID, LogIndex(25)) > second.index + 1
-    checkpoint = store.begin_checkpoint() if captured else None
-    ticket = store.begin_install(LOG_ID, second, "fold")
-    assert store.write_snapshot(ticket, slices_of(LOG_ID, [b"a slice"]))
-    store.install(ticket, rebuild=True)
+    checkpoint = store.checkpoints.begin() if captured else None
+    ticket = store.snapshots.begin_install(LOG_ID, second, "fold")
+    assert store.snapshots.write(ticket, slices_of(LOG_ID, [b"a slice"]))
+    store.snapshots.install(ticket, rebuild=True)
     frames = add(store, 20, size=900)
     commit_round(store)
     if checkpoint is not None:
-        store.sync_checkpoint(checkpoint)
-        store.end_checkpoint(checkpoint)
+        store.checkpoints.sync(checkpoint)
+        store.checkpoints.end(checkpoint)
     run_checkpoint(store)
     assert read_all(log) == frames
     disk.crash(random.Random(0))
@@ -752,21 +752,21 @@ def test_a_store_takes_appends_and_reads_while_a_thread_syncs(tmp_path: Path) ->
     written: list[bytes] = []
     for _ in range(60):
         written += add(store, 5, size=300)
-        current = store.begin_round()
+        current = store.rounds.begin()
         assert current is not None
-        helper = threading.Thread(target=store.sync, args=(current,))
+        helper = threading.Thread(target=store.rounds.sync, args=(current,))
         helper.start()
         written += add(store, 2, size=300)
         middle = log.durable_index // 2 + 1
         assert log.read(LogIndex(middle), log.last_index, 5_000).first == middle
         helper.join()
-        store.end_round(current)
-        if store.checkpoint_due(1 << 40):
-            checkpoint = store.begin_checkpoint()
-            helper = threading.Thread(target=store.sync_checkpoint, args=(checkpoint,))
+        store.rounds.end(current)
+        if store.checkpoints.is_due(1 << 40):
+            checkpoint = store.checkpoints.begin()
+            helper = threading.Thread(target=store.checkpoints.sync, args=(checkpoint,))
             helper.start()
             helper.join()
-            store.end_checkpoint(checkpoint)
+            store.checkpoints.end(checkpoint)
     commit_round(store)
     assert read_all(log) == written
     store.close()
@@ -825,22 +825,22 @@ def test_a_round_that_ends_during_a_disk_failure_is_not_reported_as_durable() ->
     disk, store, log = a_store()
     add(store, 3)
     commit_round(store)
-    checkpoint = store.begin_checkpoint()
+    checkpoint = store.checkpoints.begin()
     disk.fail_next("sync", "checkpoint")
     add(store, 1)
-    ticket = store.begin_round()
+    ticket = store.rounds.begin()
     assert ticket is not None
-    store.sync(ticket)
+    store.rounds.sync(ticket)
 
     class Ends(dict[LogId, LogIndex]):
         def items(self) -> Any:
             with pytest.raises(StorageFailed):
-                store.sync_checkpoint(checkpoint)
+                store.checkpoints.sync(checkpoint)
             return super().items()
 
     ticket.ends = Ends(ticket.ends)
     with pytest.raises(StorageFailed):
-        store.end_round(ticket)
+        store.rounds.end(ticket)
     disk.restart()
     _, found = open_store(disk)
     assert found[LOG_ID].log.last_index == 3 < log.last_index
@@ -854,11 +854,11 @@ def test_a_sliced_snapshot_is_visible_only_when_complete_and_survives_a_crash() 
     add(store, 5)
     commit_round(store)
     slices = slices_of(LOG_ID, [b"first", b"", b"third" * 100])
-    ticket = store.begin_snapshot(LOG_ID, LogIndex(4), ["head"])
-    assert store.write_snapshot(ticket, slices)
-    assert store.load_snapshot(LOG_ID) is None, "the snapshot is visible before it is put in place"
-    assert store.put_snapshot(ticket)
-    store.sync_snapshot(ticket)
+    ticket = store.snapshots.begin(LOG_ID, LogIndex(4), ["head"])
+    assert store.snapshots.write(ticket, slices)
+    assert store.snapshots.load(LOG_ID) is None, "the snapshot is visible before it is put in place"
+    assert store.snapshots.put(ticket)
+    store.snapshots.sync(ticket)
     disk.crash(random.Random(0))
     _, found = open_store(disk)
     assert (found[LOG_ID].snapshot.at, found[LOG_ID].snapshot.body) == (4, ["head"])
@@ -869,11 +869,11 @@ def test_a_snapshot_is_discarded_if_its_log_was_replaced_meanwhile() -> None:
     _, store, _ = a_store()
     add(store, 5)
     commit_round(store)
-    ticket = store.begin_snapshot(LOG_ID, LogIndex(4), "ours")
-    assert store.write_snapshot(ticket, [])
+    ticket = store.snapshots.begin(LOG_ID, LogIndex(4), "ours")
+    assert store.snapshots.write(ticket, [])
     install(store, LOG_ID, LogPoint(LogIndex(9), Term(1), b"abcdefgh", RecordOffset(9)), "theirs")
-    assert not store.put_snapshot(ticket)
-    loaded = store.load_snapshot(LOG_ID)
+    assert not store.snapshots.put(ticket)
+    loaded = store.snapshots.load(LOG_ID)
     assert loaded is not None
     assert loaded.body == "theirs"
 
@@ -883,12 +883,12 @@ def test_a_snapshot_that_does_not_fit_on_the_disk_leaves_the_old_one() -> None:
     add(store, 5)
     commit_round(store)
     save_snapshot(store, LOG_ID, LogIndex(2), "kept")
-    ticket = store.begin_snapshot(LOG_ID, LogIndex(4), "large")
+    ticket = store.snapshots.begin(LOG_ID, LogIndex(4), "large")
     disk.capacity = disk.used() + 4_000
-    assert not store.write_snapshot(ticket, slices_of(LOG_ID, [bytes(3_000), bytes(3_000)]))
+    assert not store.snapshots.write(ticket, slices_of(LOG_ID, [bytes(3_000), bytes(3_000)]))
     add(store, 10)  # the failed snapshot has left its space free
     commit_round(store)
-    loaded = store.load_snapshot(LOG_ID)
+    loaded = store.snapshots.load(LOG_ID)
     assert loaded is not None
     assert loaded.body == "kept"
 
@@ -898,21 +898,21 @@ def test_a_snapshot_leaves_free_space_for_the_logs() -> None:
     add(store, 5)
     commit_round(store)
     disk.capacity = disk.used() + 20_000
-    store.checkpoint_due(SMALL.checkpoint_interval_ms)  # measures the free space
-    ticket = store.begin_snapshot(LOG_ID, LogIndex(4), "large")
-    assert not store.write_snapshot(ticket, slices_of(LOG_ID, [bytes(12_000)]))
-    assert store.write_snapshot(ticket, slices_of(LOG_ID, [bytes(8_000)]))
+    store.checkpoints.is_due(SMALL.checkpoint_interval_ms)  # measures the free space
+    ticket = store.snapshots.begin(LOG_ID, LogIndex(4), "large")
+    assert not store.snapshots.write(ticket, slices_of(LOG_ID, [bytes(12_000)]))
+    assert store.snapshots.write(ticket, slices_of(LOG_ID, [bytes(8_000)]))
 
 
 def test_no_snapshot_of_a_removed_log_is_written() -> None:
     _, store, _ = a_store()
     add(store, 5)
     commit_round(store)
-    ticket = store.begin_snapshot(LOG_ID, LogIndex(4), "ours")
+    ticket = store.snapshots.begin(LOG_ID, LogIndex(4), "ours")
     store.remove_log(LOG_ID)
-    assert not store.write_snapshot(ticket, [])
-    assert not store.put_snapshot(ticket)
-    store.sync_snapshot(ticket)
+    assert not store.snapshots.write(ticket, [])
+    assert not store.snapshots.put(ticket)
+    store.snapshots.sync(ticket)
 
 
 @pytest.mark.parametrize("change", ["flip", "cut", "repeat", "swap"])

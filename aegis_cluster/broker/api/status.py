@@ -51,7 +51,7 @@ class Status:
             "release": self.finalizing.release,
             "metadata_index": env.table.index,
             "violations": self.violations.count,
-            "syncs": env.store.syncs,
+            "syncs": env.store.rounds.syncs,
             "scrub": self.scrub.report(),
             "no_majority": missing_majority(env),
         }

@@ -215,7 +215,7 @@ class MetadataRequests:
         factor = min(nodes, controller.DEFAULT_REPLICATION if replicas is None else replicas)
         count = -(-partitions * factor // (nodes * self._env.context.shards))
         waiting = self._waiting_replicas()
-        if count > 0 and not self._env.store.descriptors.has_room_for_logs(waiting + count):
+        if count > 0 and not self._env.store.disk.count.has_room_for_logs(waiting + count):
             raise InvalidTopic(
                 f"Topic {topic!r} asks for {partitions} partitions more, each of which keeps a file"
                 " open, and the process may not open that many. Raise its limit (`ulimit -n`, or"

@@ -208,7 +208,7 @@ class Repairs:
         if partition.log.last_index >= repair.target and not partition.log.resetting:
             self._finish(log_id, partition, repair)
             return
-        if self._env.store.disk_full and not partition.is_internal:
+        if self._env.store.space.is_full and not partition.is_internal:
             return  # like a healthy follower, it continues when there is space
         first = LogIndex(partition.log.last_index + 1)
         self._ask(log_id, first, lambda reply: self._copied(log_id, reply))
@@ -252,18 +252,20 @@ class Repairs:
         """Write the start of the log, marked as *rebuilding*."""
         store, package = self._env.store, copied.package
         body = package.body(rebuilding=True).to_values()
-        ticket = store.begin_install(log_id, package.point, body)
+        ticket = store.snapshots.begin_install(log_id, package.point, body)
 
         def written(has_room: bool) -> None:
             repair.busy = False
             if not has_room:
                 self._copies.found_no_room(log_id, copied)
             elif self._is_current(log_id, repair):
-                store.install(ticket, rebuild=True)
+                store.snapshots.install(ticket, rebuild=True)
                 self._started(log_id, repair, copied)
 
         repair.busy = True
-        self._env.transport.read_later(lambda: store.write_snapshot(ticket, copied.blocks), written)
+        self._env.transport.read_later(
+            lambda: store.snapshots.write(ticket, copied.blocks), written
+        )
 
     def _started(self, log_id: LogId, repair: Repair, copied: Copied) -> None:
         partition = self._env.partitions[log_id]
@@ -317,7 +319,7 @@ class Repairs:
         # With the clock's marks, the frames that the state includes need not be read again.
         reads_all = package.marks is None or partition.is_internal
         try:
-            ticket = store.begin_snapshot(
+            ticket = store.snapshots.begin(
                 log_id, package.index if reads_all else package.folded, body
             )
         except Corruption as error:
@@ -329,9 +331,9 @@ class Repairs:
             repair.busy = False
             if not has_room:
                 self._copies.found_no_room(log_id, copied)
-            elif self._is_current(log_id, repair) and store.put_snapshot(ticket):
+            elif self._is_current(log_id, repair) and store.snapshots.put(ticket):
                 repair.busy = True
-                self._env.transport.read_later(lambda: store.sync_snapshot(ticket), synced)
+                self._env.transport.read_later(lambda: store.snapshots.sync(ticket), synced)
 
         def synced(_: None) -> None:
             if self._is_current(log_id, repair):
@@ -343,7 +345,9 @@ class Repairs:
                 self._replicas.reopen(log_id)
 
         repair.busy = True
-        self._env.transport.read_later(lambda: store.write_snapshot(ticket, copied.blocks), written)
+        self._env.transport.read_later(
+            lambda: store.snapshots.write(ticket, copied.blocks), written
+        )
 
 
 def _checked(partition: Partition, data: Part) -> list[bytes]:

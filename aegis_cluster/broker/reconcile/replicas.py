@@ -147,7 +147,7 @@ class ReplicaReconciler:
 
     def _prepare(self) -> None:
         """Prepare the directories of the next replicas in a helper thread."""
-        if self._preparing or not self._to_open or self._env.store.is_exhausted:
+        if self._preparing or not self._to_open or self._env.store.space.is_exhausted:
             return
         self._preparing = True
         store = self._env.store

@@ -293,7 +293,7 @@ class SnapshotCopies:
 
     def _still_waits(self, log_id: LogId) -> bool:
         env = self._env
-        return log_id in env.partitions and not env.store.has_room_for(self._sizes[log_id])
+        return log_id in env.partitions and not env.store.space.has_room_for(self._sizes[log_id])
 
     # ---- removed replicas
 
@@ -308,7 +308,7 @@ class SnapshotCopies:
             return
         self._installing.add(log_id)
         body = Body(end.index, 0, members, rebuilding=True).to_values()
-        ticket = env.store.begin_install(log_id, end, body)
+        ticket = env.store.snapshots.begin_install(log_id, end, body)
 
         def written(has_room: bool) -> None:
             self._installing.discard(log_id)
@@ -321,10 +321,10 @@ class SnapshotCopies:
                 and has_left(env, partition, members)
             ):
                 log.info("%s has moved to other nodes; its log here goes.", partition.name)
-                env.store.install(ticket)
+                env.store.snapshots.install(ticket)
                 self._replicas.wait_for_round(self._replicas.reopen(log_id))
 
-        env.transport.read_later(lambda: env.store.write_snapshot(ticket, ()), written)
+        env.transport.read_later(lambda: env.store.snapshots.write(ticket, ()), written)
 
     # ---- states for the gaps that a leader sends
 
@@ -376,7 +376,7 @@ class SnapshotCopies:
     ) -> None:
         store, package = self._env.store, copied.package
         body = package.body(rebuilding=False).to_values()
-        ticket = store.begin_install(partition.log_id, package.point, body)
+        ticket = store.snapshots.begin_install(partition.log_id, package.point, body)
 
         def written(has_room: bool) -> None:
             self._installing.discard(partition.log_id)
@@ -386,4 +386,6 @@ class SnapshotCopies:
                 partition.install_copied(leader, offer.term, copied, ticket)
                 partition.due()
 
-        self._env.transport.read_later(lambda: store.write_snapshot(ticket, copied.blocks), written)
+        self._env.transport.read_later(
+            lambda: store.snapshots.write(ticket, copied.blocks), written
+        )

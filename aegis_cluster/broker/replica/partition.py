@@ -88,7 +88,7 @@ if TYPE_CHECKING:
     from aegis_cluster.raft.progress import Progress
     from aegis_cluster.raft.replica import Replica
     from aegis_cluster.raft.voters import Membership
-    from aegis_cluster.storage.journal.rounds import SnapshotTicket
+    from aegis_cluster.storage.journal.tickets import SnapshotTicket
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.wire.frame import FrameHeader
@@ -447,9 +447,11 @@ class Partition:
     def lacks_room(self) -> bool:
         """Whether the disk is too full for this log's data. Offsets and acknowledgements may use
         half of the reserve, and the cluster's metadata all of it."""
-        if not self._store.disk_full:
+        if not self._store.space.is_full:
             return False
-        return not self.is_internal or (self._store.is_exhausted and self.log_id != METADATA_LOG)
+        return not self.is_internal or (
+            self._store.space.is_exhausted and self.log_id != METADATA_LOG
+        )
 
     def _lacks_room_for(self, request: AppendRequest) -> bool:
         """Whether a request has writes that the full disk can't take."""
@@ -459,7 +461,7 @@ class Partition:
         if not size:
             return False
         is_needed = not self.is_internal and request.entries[0].index > request.commit_index
-        return not (is_needed and self._store.takes_last_frames(size))
+        return not (is_needed and self._store.space.takes_last_frames(size))
 
     def _lacks_state_for(self, leader: Member, request: AppendRequest) -> bool:
         """Whether a request has a gap that no snapshot here covers, and get one if so.
@@ -835,7 +837,7 @@ class Partition:
             return
         copied, ticket = found
         package = copied.package
-        self._store.install(ticket)
+        self._store.snapshots.install(ticket)
         copied.loader.finish()
         self._state_loaded(package.index, package.body(rebuilding=False))
         self.high_watermark = self.snapshot_offset = package.next_offset

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import ReadLater, Sender
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.raft.messages import InstallSnapshot
-    from aegis_cluster.storage.journal.rounds import Round
+    from aegis_cluster.storage.journal.tickets import Round
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.recovery.shard import RecoveredLog
     from aegis_cluster.storage.store import ShardStore
@@ -288,8 +288,8 @@ class ReplicaManager:
         """
         if not self._waiting:
             return None
-        written = self.store.begin_round()
-        left = self.store.staged_logs
+        written = self.store.rounds.begin()
+        left = self.store.logs.staged
         if written is None and left:
             return None
         number = self._round_number
@@ -302,13 +302,13 @@ class ReplicaManager:
     def end_round(self, number: int, written: Round | None) -> None:
         """Finish a round that is on disk, so that its promises are sent."""
         if written is not None:
-            self.store.end_round(written)
+            self.store.rounds.end(written)
         self._promise(number)
 
     def end_in_memory(self, number: int, written: Round) -> bool:
         """Send a round's promises before it is on disk, for `durability = "memory"`.
 
-        The caller then syncs the round later and calls `store.end_round`. Returns false if it has
+        The caller then syncs the round later and calls `rounds.end`. Returns false if it has
         to be synced first. That is so if it contains a term, a vote, or data of the cluster's own
         logs, or if a snapshot is due, because a snapshot must not be ahead of the disk.
         """

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.replica.partition import Partition, ReadLater
     from aegis_cluster.ids import LogId, LogIndex
-    from aegis_cluster.storage.journal.rounds import SnapshotTicket
+    from aegis_cluster.storage.journal.tickets import SnapshotTicket
     from aegis_cluster.storage.store import ShardStore
 
 AGAIN_MS: Final = 5_000
@@ -73,7 +73,7 @@ class SnapshotMaker:
         package, slices = partition.capture()
         body = package.body(rebuilding=False).to_values()
         try:
-            ticket = self._store.begin_snapshot(partition.log_id, partition.applied, body)
+            ticket = self._store.snapshots.begin(partition.log_id, partition.applied, body)
         except Corruption as error:
             partition.damage_met(error)
             return
@@ -88,7 +88,7 @@ class SnapshotMaker:
         making.is_written = True
         store, ticket, blocks = self._store, making.ticket, making.blocks
         self._read_later(
-            lambda: store.write_snapshot(ticket, blocks),
+            lambda: store.snapshots.write(ticket, blocks),
             lambda has_room: self._written(making, now_ms, has_room=has_room),
         )
 
@@ -96,10 +96,10 @@ class SnapshotMaker:
         store, ticket = self._store, making.ticket
         if not has_room:
             self._not_before_ms = now_ms + AGAIN_MS
-        if not has_room or not store.put_snapshot(ticket):
+        if not has_room or not store.snapshots.put(ticket):
             self._making = None
             return
-        self._read_later(lambda: store.sync_snapshot(ticket), lambda _: self._saved(making))
+        self._read_later(lambda: store.snapshots.sync(ticket), lambda _: self._saved(making))
 
     def _saved(self, making: _Making) -> None:
         self._making = None

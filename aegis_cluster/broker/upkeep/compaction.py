@@ -70,7 +70,7 @@ log = logging.getLogger(__name__)
 def compact_here(store: ShardStore, job: CompactionJob) -> CompactionResult | None:
     """Run one pass in this thread. Returns None if the files no longer match the job."""
     try:
-        return store.compact(job)
+        return store.compactions.run(job)
     except (CorruptRecord, OffsetOutOfRange) as error:
         # The scrub job decides whether this is damage, because it reads with the current log.
         log.warning("Compaction of log %s gave up: %s", job.log_id, error)
@@ -164,7 +164,7 @@ class Compaction:
     def last_pass(self, partition: Partition) -> Passed | None:
         """Return the last pass of this process over the log that the replica has now."""
         state = self._states.get(partition.log_id)
-        if state is None or state.installs != self._env.store.installs(partition.log_id):
+        if state is None or state.installs != self._env.store.logs.get(partition.log_id).installs:
             return None
         return state.last
 
@@ -181,7 +181,7 @@ class Compaction:
         if not log_.resetting and offset <= partition.high_watermark:
             self._state(partition).wanted_to = offset
             if log_.segments[-1].header.before.offset < offset:
-                self._env.store.roll(partition.log_id)
+                self._env.store.compactions.roll(partition.log_id)
         return RecordOffset(0) if last is None else last.clean_to
 
     def report(self, partition: Partition) -> dict[str, Any] | None:
@@ -218,7 +218,7 @@ class Compaction:
         return versions.may_write(versions.GAPS, self._env.table.release)
 
     def _state(self, partition: Partition) -> _State:
-        installs = self._env.store.installs(partition.log_id)
+        installs = self._env.store.logs.get(partition.log_id).installs
         state = self._states.get(partition.log_id)
         if state is None or state.installs != installs:
             state = _State(installs, _clean_to(partition), self._env.now_ms, self._shrinks)
@@ -340,12 +340,12 @@ class Compaction:
             return
         is_quiet = now_ms - max(state.quiet[1], state.last.at_ms) >= QUIET_MS
         if is_quiet and growing.end >= max(QUIET_BYTES, sum(one.end for one in closed)):
-            self._env.store.roll(partition.log_id)
+            self._env.store.compactions.roll(partition.log_id)
 
     def _room(self) -> int:
         """Return the number of bytes that a pass may write without filling the disk."""
         store = self._env.store
-        return store.free_bytes - 2 * store.limits.reserve_bytes
+        return store.space.free_bytes - 2 * store.limits.reserve_bytes
 
     # ---- installing the result
 
@@ -367,14 +367,14 @@ class Compaction:
             self._end(under_way, result)
             return
         olds = [under_way.segments[base] for base in found.replaces]
-        if not self._still_stands(under_way) or not store.put_compacted(job, olds, found):
+        if not self._still_stands(under_way) or not store.compactions.put(job, olds, found):
             # The log has changed. The next pass starts with its current segments.
-            self._env.transport.read_later(lambda: store.discard_compacted(job), self._idle)
+            self._env.transport.read_later(lambda: store.compactions.discard(job), self._idle)
             return
         under_way.state.saved_bytes += found.bytes_before - found.end
         under_way.state.dropped += found.records_dropped
         self._env.transport.read_later(
-            lambda: store.sync_compacted(job), lambda _: self._put(under_way, result, left)
+            lambda: store.compactions.sync(job), lambda _: self._put(under_way, result, left)
         )
 
     def _still_stands(self, under_way: _Pass) -> bool:

@@ -95,11 +95,11 @@ class Disks:
 
     def _why_full(self) -> str:
         store = self._env.store
-        has_free = store.free_bytes >= 2 * store.limits.reserve_bytes
+        has_free = store.space.free_bytes >= 2 * store.limits.reserve_bytes
         left = "free, and refused: a quota?" if has_free else "left"
         return (
             f"The disk of node {self._env.here.node} is full"
-            f" ({max(store.free_bytes, 0) // MIB} MiB {left}): it takes no messages until there is"
+            f" ({max(store.space.free_bytes, 0) // MIB} MiB {left}): it takes no messages until there is"
             " room. Delete topics, shorten their retention, or make the disk larger."
         )
 
@@ -135,7 +135,7 @@ class Disks:
 
     def tick(self) -> None:
         """Report our disk's state to other shards, and hold back followers with full disks."""
-        env, is_full = self._env, self._env.store.disk_full
+        env, is_full = self._env, self._env.store.space.is_full
         if is_full != self._was_full:
             if is_full:
                 log.error("%s", self._why_full())
@@ -180,7 +180,7 @@ class Disks:
             for member, progress in partition.replica.progress.items():
                 if progress.held or (partition.others_are_full and self.is_full(member, partition)):
                     lacking.setdefault(member.node, []).append(str(partition.name))
-        found = [("disk", self._why_full())] if self._env.store.disk_full else []
+        found = [("disk", self._why_full())] if self._env.store.space.is_full else []
         found += [
             (
                 "other disk",

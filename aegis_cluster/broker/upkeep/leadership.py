@@ -51,7 +51,7 @@ class Leadership:
 
     def look(self) -> None:
         """Move partitions that other nodes should lead."""
-        is_full, is_slow = self._env.store.disk_full, self._is_slow()
+        is_full, is_slow = self._env.store.space.is_full, self._is_slow()
         left = HANDOVERS_MAX
         for partition in self._patrol.due(everyone=is_full or is_slow, also=self._steady_since_ms):
             if not partition.serving:

@@ -63,7 +63,7 @@ class Retention:
         """On a full disk, the number of such starts."""
 
     def tick(self) -> None:
-        is_full = self._env.store.disk_full
+        is_full = self._env.store.space.is_full
         self._starts = sum(map(_is_cutting, self._env.partitions.values())) if is_full else 0
         seen_index, self._seen_index = self._seen_index, self._env.table.index
         has_changed = seen_index != self._seen_index
@@ -112,7 +112,7 @@ class Retention:
 
     def _set_start(self, partition: Partition, start: RecordOffset) -> None:
         decided = [offset for _, offset in partition.log.log_starts]
-        may_start = self._starts < STARTS_ON_FULL_DISK or not self._env.store.disk_full
+        may_start = self._starts < STARTS_ON_FULL_DISK or not self._env.store.space.is_full
         if may_start and start > max([partition.log_start_offset, *decided]):
             self._starts += 1
             with suppress(Refused):  # the next check tries again

@@ -256,6 +256,12 @@ class ShardDisk:
     def sync_dir(self, path: str) -> None:
         self._with_descriptor(lambda: self._disk.sync_dir(path))
 
+    def sync_dirs(self, paths: set[str]) -> None:
+        """Sync the directories of logs, except those of logs that were removed meanwhile."""
+        for path in sorted(paths):
+            with suppress(FileNotFoundError):
+                self.sync_dir(path)
+
     def free_bytes(self, path: str) -> int:
         return self._disk.free_bytes(path)
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.network.transport import PeerKey
     from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult
-    from aegis_cluster.storage.journal.rounds import Checkpoint, Round
+    from aegis_cluster.storage.journal.tickets import Checkpoint, Round
     from aegis_cluster.testing.simulator.machine import Machine
     from aegis_cluster.testing.simulator.network import Connection
     from aegis_cluster.wire.protocol import Part
@@ -236,7 +236,7 @@ class SimulatedProcess:
         )
 
     def _sync(self, number: int, written: Round) -> None:
-        self._opened.sync(written)
+        self._opened.rounds.sync(written)
         self._later(self._synced, number, written)
 
     def _synced(self, number: int, written: Round) -> None:
@@ -249,10 +249,10 @@ class SimulatedProcess:
         return self._store
 
     def _checkpoint(self, now_ms: int) -> None:
-        if self._checkpointing or not self._opened.checkpoint_due(now_ms):
+        if self._checkpointing or not self._opened.checkpoints.is_due(now_ms):
             return
         self._checkpointing = True
-        begun = self._opened.begin_checkpoint()
+        begun = self._opened.checkpoints.begin()
         stored: dict[str, bytes] | None = None
         if self.node.keeps_settled:
             stored = self.node.disk.stored(".log")
@@ -262,11 +262,11 @@ class SimulatedProcess:
         )
 
     def _sync_checkpoint(self, begun: Checkpoint, stored: dict[str, bytes] | None) -> None:
-        self._opened.sync_checkpoint(begun)
+        self._opened.checkpoints.sync(begun)
         self._later(self._checkpointed, begun, stored)
 
     def _checkpointed(self, begun: Checkpoint, stored: dict[str, bytes] | None) -> None:
-        self._opened.end_checkpoint(begun)
+        self._opened.checkpoints.end(begun)
         self._checkpointing = False
         if stored is not None:
             self.node.checkpointed(self.number, stored)

@@ -154,7 +154,7 @@ def test_removed_events_leave_neither_frames_nor_entries_of_the_index() -> None:
     cluster.now_ms += 31_000
     store.append([SETTINGS_PREFIX + "old", ANY, ids(901), {DELETED: True}])
     store.append([SETTINGS_PREFIX + "short", ANY, ids(902), {MAX_COUNT: 2}])
-    host.store.roll(log_id)
+    host.store.compactions.roll(log_id)
     cluster.until(lambda: has_scavenged(store, host), "it scavenges")
     cluster.settle()
     assert sum(one.end for one in host.partition(log_id).log.segments) < 2_000

@@ -106,7 +106,7 @@ def a_compacted_topic_grows_with_every_write(patch):
 
 
 def the_files_of_deleted_topics_stay(patch):
-    _after(patch, ShardStore, "remove_log", lambda self, _: self._removed.pop())
+    _after(patch, ShardStore, "remove_log", lambda self, _: self.logs.removed.pop())
 
 
 def making_room_needs_room(patch):

@@ -16,14 +16,13 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.storage.files.disk import File
     from aegis_cluster.storage.files.manifest import ManifestEntry
-    from aegis_cluster.storage.log.partition_log import DirtyFiles
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.storage.types import Snapshot
 
 
 @dataclass(slots=True, eq=False)
 class Round:
-    """The work that one `begin_round` wrote and one `sync` makes durable."""
+    """The work that one `Rounds.begin` wrote and one `sync` makes durable."""
 
     number: int
     journal_round: int = 0
@@ -59,7 +58,7 @@ class Round:
 
 @dataclass(slots=True, eq=False)
 class Checkpoint:
-    """The work that one `begin_checkpoint` collected."""
+    """The work that one `Checkpoints.begin` collected."""
 
     sequence: int
     round: int
@@ -71,8 +70,6 @@ class Checkpoint:
     """The bytes of the slot."""
     files: list[File] = field(default_factory=list)
     directories: set[str] = field(default_factory=set)
-    taken: dict[LogId, DirtyFiles] = field(default_factory=dict)
-    """The same files by log, for rounds that are synced directly before this is durable."""
     doomed: list[Segment] = field(default_factory=list)
     """Segments to delete once the slot is durable."""
     synced: bool = False

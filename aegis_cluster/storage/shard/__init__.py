@@ -1,0 +1,1 @@
+"""The parts of a running `ShardStore`, each with its own state."""

@@ -1,0 +1,142 @@
+"""Syncs the segments from time to time, so that the journal's space can be used again.
+
+The rule it protects: a checkpoint is written after the files that it describes are synced, and
+dropped segments are deleted after that.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from aegis_cluster.errors import Misuse, invariant
+from aegis_cluster.storage.journal.checkpoint import join_checkpoint, pack_log
+from aegis_cluster.storage.journal.tickets import Checkpoint
+from aegis_cluster.storage.recovery.shard import finish_removal
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from aegis_cluster.storage.files.shard_disk import ShardDisk
+    from aegis_cluster.storage.journal.checkpoint import CheckpointSlots
+    from aegis_cluster.storage.shard.health import Health
+    from aegis_cluster.storage.shard.logs import StoredLog, StoredLogs
+    from aegis_cluster.storage.shard.rounds import Rounds
+    from aegis_cluster.storage.shard.space import Space
+
+
+@dataclass(slots=True, eq=False)
+class Checkpoints:
+    """The checkpoints of one shard, one at a time: `begin`, `sync`, `end`."""
+
+    _disk: ShardDisk
+    _node_dir: str
+    _health: Health
+    _logs: StoredLogs
+    _space: Space
+    _rounds: Rounds
+    _clock_ms: Callable[[], int]
+    _interval_ms: int
+    _slots: CheckpointSlots | None = None
+    _layout: tuple[int, int] = (0, 0)
+    """The number of this shard, and the number of shards."""
+    _sequence: int = 0
+    _ended_ms: int = 0
+    _current: Checkpoint | None = None
+
+    def start(self, slots: CheckpointSlots, sequence: int, layout: tuple[int, int]) -> None:
+        """Write a checkpoint after recovery, so that only the journal's new generation counts."""
+        self._slots, self._sequence, self._layout = slots, sequence, layout
+        first = self._current = self._capture()
+        self._sync(first)
+        self.end(first)
+
+    def close(self) -> None:
+        self._slots = None
+
+    def is_due(self, now_ms: int) -> bool:
+        """Whether to begin a checkpoint, because the journal is half full or the last one is old.
+
+        Call this often, because it also checks the free space from time to time.
+        """
+        if self._health.failure is not None:
+            return False
+        if self._space.is_due(now_ms):
+            with self._health.guard("look at the free space"):
+                self._space.look(now_ms)
+        rounds, logs = self._rounds, self._logs
+        if self._current is not None or rounds.held:  # only the journal has what is held
+            return False
+        if rounds.blocked or rounds.journal.is_half_full:
+            return True
+        is_old = now_ms - self._ended_ms >= self._interval_ms
+        return is_old and bool(logs.changed or rounds.claims or logs.removed)
+
+    def begin(self) -> Checkpoint:
+        """Collect what the segments contain, and continue in the other journal file."""
+        self._health.check()
+        if self._current is not None or self._rounds.held:
+            raise Misuse("a checkpoint begins when it is due")
+        with self._health.guard("begin a checkpoint"):
+            journal = self._rounds.journal
+            journal.start_generation(journal.generation + 1)
+            self._current = self._capture()
+        self._rounds.blocked = False
+        return self._current
+
+    def _capture(self) -> Checkpoint:
+        sequence, journal, logs = self._sequence + 1, self._rounds.journal, self._logs
+        assert self._slots is not None, "they are opened with the journal"
+        ticket = Checkpoint(sequence, journal.last_round, self._slots.file(sequence), logs.removed)
+        for stored in logs.changed.values():
+            _take_files(stored, ticket)
+        for written in self._rounds.open:  # their files are no longer dirty, but not synced yet
+            ticket.files += written.files.values()
+            ticket.directories |= written.directories
+        for stored in logs.all.values():
+            stored.packed = stored.packed or pack_log(stored.state())
+        heading = (self._layout[0], self._layout[1], journal.generation, journal.last_round)
+        packed = [stored.packed for stored in logs.all.values()]
+        ticket.data = join_checkpoint(sequence, heading, packed)
+        logs.removed, logs.changed = [], {}
+        return ticket
+
+    def sync(self, ticket: Checkpoint) -> None:
+        """Make a checkpoint durable, then delete the files that it no longer needs. Blocks."""
+        with self._health.guard("sync a checkpoint"):
+            self._sync(ticket)
+
+    def _sync(self, ticket: Checkpoint) -> None:
+        for entry in ticket.removed:  # first, because the rest may need their space
+            finish_removal(self._disk, self._node_dir, entry)
+            self._space.fill_reserve()
+        for file in {id(file): file for file in ticket.files}.values():
+            file.fdatasync()
+        self._disk.sync_dirs(ticket.directories)
+        ticket.slot.pwrite(ticket.data, 0)
+        ticket.slot.fdatasync()
+        for segment in ticket.doomed:  # last, because the checkpoint before still names them
+            segment.remove()
+            self._space.fill_reserve()
+        ticket.synced = True
+
+    def end(self, ticket: Checkpoint) -> None:
+        """End a durable checkpoint, which frees the other journal file."""
+        self._health.check()
+        invariant(ticket is self._current and ticket.synced, "a checkpoint ends after its sync")
+        self._current, self._sequence, self._ended_ms = None, ticket.sequence, self._clock_ms()
+        for stored in self._logs.all.values():
+            if stored.cut_round <= ticket.round:
+                stored.cut_round = 0
+            if stored.checkpointing is not None:
+                stored.log.checkpointed(stored.checkpointing)
+                stored.checkpointing = None
+
+
+def _take_files(stored: StoredLog, ticket: Checkpoint) -> None:
+    taken = stored.checkpointing = stored.log.take_everything()
+    ticket.files += taken.files.values()
+    ticket.files += taken.indexes
+    ticket.doomed += taken.doomed
+    if taken.directory:
+        ticket.directories.add(stored.log.directory)

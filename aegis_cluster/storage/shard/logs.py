@@ -1,0 +1,82 @@
+"""The logs of a running store, and which of them the next round and checkpoint have to take."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from aegis_cluster.errors import Misuse
+from aegis_cluster.storage.recovery.shard import log_state
+
+if TYPE_CHECKING:
+    from aegis_cluster.ids import HardState, LogId
+    from aegis_cluster.storage.files.manifest import ManifestEntry
+    from aegis_cluster.storage.journal.checkpoint import LogState
+    from aegis_cluster.storage.log.partition_log import DirtyFiles, LogOp, PartitionLog
+    from aegis_cluster.storage.shard.health import Health
+
+
+@dataclass(slots=True, eq=False)
+class StoredLog:
+    """One log, with the work that is on its way to the disk."""
+
+    entry: ManifestEntry
+    log: PartitionLog
+    hard_state: HardState
+    """The newest hard state in the journal."""
+    packed: bytes = b""
+    """Its encoded state for the next checkpoint; b"" if it has changed since it was encoded."""
+    frozen: LogState | None = None
+    """Its state in checkpoints while it is damaged, or about to be replaced."""
+    staged: list[LogOp] = field(default_factory=list)
+    staged_hard_state: HardState | None = None
+    held: deque[tuple[int, LogOp]] = field(default_factory=deque)
+    """Operations with their round, which wait until a truncation is durable in the journal."""
+    installs: int = 0
+    """The number of times the log was replaced since the start."""
+    cut_round: int = 0
+    """The journal round of the newest truncation that no checkpoint covers; 0 for none."""
+    checkpointing: DirtyFiles | None = None
+    """Its files in the checkpoint that is being synced."""
+
+    def state(self) -> LogState:
+        """Return what a checkpoint says about the log."""
+        is_settled = self.log.damage is None and not self.log.resetting
+        if is_settled or self.frozen is None:
+            return log_state(self.log, self.hard_state)
+        return self.frozen._replace(hard_state=self.hard_state)
+
+
+class StoredLogs:
+    """The logs by their ids."""
+
+    def __init__(self, health: Health) -> None:
+        self._health = health
+        self.all: dict[LogId, StoredLog] = {}
+        self.staged: dict[LogId, StoredLog] = {}
+        """Those with work that no round has taken yet."""
+        self.changed: dict[LogId, StoredLog] = {}
+        """Those that have changed since the last checkpoint began."""
+        self.removed: list[ManifestEntry] = []
+        """Those whose files the next checkpoint deletes."""
+
+    def get(self, log_id: LogId) -> StoredLog:
+        """Raises `Misuse` for an unknown log, and `StorageFailed`."""
+        self._health.check()
+        stored = self.all.get(log_id)
+        if stored is None:
+            raise Misuse(f"log {log_id} is not in this shard", group=log_id)
+        return stored
+
+    def note_staged(self, stored: StoredLog) -> None:
+        self.staged[stored.entry.log_id] = stored
+        self.note_changed(stored)
+
+    def note_changed(self, stored: StoredLog) -> None:
+        self.changed[stored.entry.log_id] = stored
+        stored.packed = b""
+
+    def drop(self, log_id: LogId) -> None:
+        for table in (self.all, self.staged, self.changed):
+            table.pop(log_id, None)
