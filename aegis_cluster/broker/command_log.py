@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.broker.replica.partition import Partition, Placed
+    from aegis_cluster.broker.replica.frames import Stamp
+    from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.wire.batch import BatchHeader, Row
     from aegis_cluster.wire.descriptions import PartitionInfo
     from aegis_cluster.wire.frame import FrameHeader
@@ -169,7 +170,7 @@ class Coordinator(Generic[F]):
     def close(self) -> None:
         """Called when leadership is lost; refers waiting clients to the next coordinator."""
 
-    def write(self, commands: Sequence[Any], compression: str = "none") -> Placed:
+    def write(self, commands: Sequence[Any], compression: str = "none") -> Stamp:
         """Append one decision to the log. Raises `NotLeader`, `Throttled`."""
         now_ms = self.partition.time.now()
         rows: list[Row] = [(now_ms, None, self.fold.encode(one), []) for one in commands]

@@ -49,10 +49,10 @@ class RaftMessages:
         self._routes.clear()
 
     def send(
-        self, partition: Partition, recipient: Member, message: RaftMessage, frames: bytes | None
+        self, log_id: LogId, recipient: Member, message: RaftMessage, frames: bytes | None
     ) -> None:
         """Queue a message for the shard that holds the recipient."""
-        env, log_id = self.env, partition.log_id
+        env = self.env
         key = self._routes.get((recipient.node, log_id))
         if key is None:
             key = self._routes[recipient.node, log_id] = env.shard_of(recipient.node, log_id)

@@ -20,8 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker import machine_clock
 from aegis_cluster.broker.events import table
 from aegis_cluster.broker.groups import table as group_table
-from aegis_cluster.broker.replica import partition as partition_module
-from aegis_cluster.broker.replica import producers, replicas
+from aegis_cluster.broker.replica import last_snapshot, producers, replicas
 from aegis_cluster.broker.subscriptions import table as subscription_table
 from aegis_cluster.broker.transactions import table as transaction_table
 from aegis_cluster.broker.upkeep import compaction, scavenging
@@ -697,7 +696,7 @@ def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
     """
     wanted: list[tuple[ModuleType, str, object]] = [
         (machine_clock, "PATIENCE_MS", plan.wall_patience_ms),
-        (partition_module, "SNAPSHOT_FRAMES", plan.snapshot_frames),
+        (last_snapshot, "SNAPSHOT_FRAMES", plan.snapshot_frames),
         (controller, "INTERNAL_PARTITIONS", INTERNAL_PARTITIONS),
         (replicas, "new_config", lambda **chosen: replace(plan.raft, **chosen)),
     ]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster import limits
 from aegis_cluster.broker.api import listeners
 from aegis_cluster.broker.events.table import EventFold
-from aegis_cluster.broker.replica import partition, producers
+from aegis_cluster.broker.replica import last_snapshot, producers
 from aegis_cluster.broker.subscriptions import table as subscription_table
 from aegis_cluster.broker.transactions import table as transaction_table
 from aegis_cluster.client.publish import partition_queue
@@ -115,7 +115,9 @@ def draw_plan(seed: int) -> Plan:
 
 def can_lower_limits() -> bool:
     """False with compiled modules, which have their constants built in."""
-    return all(str(module.__file__).endswith(".py") for module in (raft_log, partition, producers))
+    return all(
+        str(module.__file__).endswith(".py") for module in (raft_log, last_snapshot, producers)
+    )
 
 
 def small_limits(plan: Plan) -> AbstractContextManager[None]:
@@ -125,7 +127,7 @@ def small_limits(plan: Plan) -> AbstractContextManager[None]:
     return replaced(
         [
             (controller, "INTERNAL_PARTITIONS", 3),
-            (partition, "SNAPSHOT_FRAMES", 8),
+            (last_snapshot, "SNAPSHOT_FRAMES", 8),
             (producers, "PRODUCERS_MAX", 2),
             (producers, "PRODUCER_WINDOW_BATCHES", 5),
             (partition_queue, "PRODUCER_WINDOW_BATCHES", 5),

@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.simulation import Report
 
 OLD: Final = PREVIOUS
+KNOBS_MOVED: Final = {"broker.replica.last_snapshot": "broker.replica.partition"}
+"""Where the older program has the constants of a module that it lacks."""
 ENDS: Final = ("finalized", "finalized", "taken back", "mixed")
 ROLL_US: Final = 400 * MS
 """The mean time between two restarts with a chosen program."""
@@ -214,7 +216,8 @@ def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
     wanted: list[tuple[ModuleType, str, Any]] = [(operations, "place_replicas", _place_replicas)]
     # Those of workloads are for clients and gateways, which always run today's program here.
     for place, name, value in knobs(replace(plan, workloads=())):
-        old = module(OLD, place.__name__.removeprefix("aegis_cluster."))
+        now = place.__name__.removeprefix("aegis_cluster.")
+        old = module(OLD, KNOBS_MOVED.get(now, now))
         wanted.append((old, name, _old_config(plan) if name == "new_config" else value))
     return replaced(wanted)
 
@@ -223,6 +226,9 @@ def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
 def _give_todays_names() -> None:
     """Let the simulator read the older program's objects by the names that today's have."""
     module(OLD, "wire.descriptions").PartitionInfo.log_id = property(attrgetter("group"))
+    module(OLD, "broker.replica.partition").Partition.applier = property(
+        lambda old: SimpleNamespace(folded=max(old.applied, old._folded))
+    )
     store = module(OLD, "storage.store").ShardStore
     store.rounds = property(lambda old: old)
     store.checkpoints = property(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster.broker.reconcile import repair
-from aegis_cluster.broker.replica import partition as partition_module
+from aegis_cluster.broker.replica import last_snapshot
 from aegis_cluster.errors import AegisError, DiskFull, NotLeader, StorageFailed
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.partitioner import partition_for
@@ -160,7 +160,7 @@ def test_a_snapshot_is_fetched_only_once_there_is_space_for_it(
     damaged: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Repeated attempts without space would only keep the leader busy."""
-    monkeypatch.setattr(partition_module, "SNAPSHOT_FRAMES", 4)
+    monkeypatch.setattr(last_snapshot, "SNAPSHOT_FRAMES", 4)
     cluster = Cluster(limits=replace(LIMITS, reserve_bytes=8 * KIB))
     cluster.registered()
     assert Client(cluster, cluster.elect()).ask(Api.INTERNAL_TOPIC, ["__groups"]).code == 0

@@ -314,9 +314,9 @@ def test_damaged_metadata_is_rebuilt_like_any_other_partition() -> None:
 def drop(cluster: Cluster, host: Host, log_id: int) -> None:
     """Deletes old entries by hand, as retention does."""
     partition = host.partition(log_id)
-    saved = partition.snapshot_index
+    saved = partition.snapshot.index
     host.alive.manager.want_snapshot(partition)
-    cluster.until(lambda: partition.snapshot_index > saved, "the snapshot is durable")
+    cluster.until(lambda: partition.snapshot.index > saved, "the snapshot is durable")
     assert host.store is not None
     first = host.store.drop_before(partition.log_id, LogIndex(120))
     partition.replica.compact(LogIndex(first - 1))

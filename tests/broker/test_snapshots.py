@@ -11,7 +11,7 @@ import pytest
 
 from aegis_cluster.broker.metadata.fold import MetadataFold
 from aegis_cluster.broker.reconcile import snapshot_transfer
-from aegis_cluster.broker.replica import partition as partition_module
+from aegis_cluster.broker.replica import last_snapshot
 from aegis_cluster.broker.replica.producers import SLICE_PRODUCERS, ProducerTable
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.cluster.metadata_table import SLICE_ENTRIES, MetadataTable, TableLoader
@@ -37,7 +37,7 @@ LIMITS = replace(SMALL, segment_bytes=4 * KIB, journal_bytes=64 * KIB)
 @pytest.fixture
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes a snapshot due after a few frames."""
-    monkeypatch.setattr(partition_module, "SNAPSHOT_FRAMES", FRAMES)
+    monkeypatch.setattr(last_snapshot, "SNAPSHOT_FRAMES", FRAMES)
 
 
 # ---- slices
@@ -107,14 +107,14 @@ def test_a_table_of_any_size_is_split_into_bounded_slices() -> None:
 
 
 def test_many_small_messages_make_a_snapshot_due(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(partition_module, "TOPIC_SNAPSHOT_FRAMES", 20)
+    monkeypatch.setattr(last_snapshot, "TOPIC_SNAPSHOT_FRAMES", 20)
     cluster = Cluster(1)
     log_id = cluster.topic(replicas=1).partitions[0].log_id
     host = cluster.elect(log_id)
     client = Client(cluster, host)
     for number in range(30):
         assert client.stored(log_id, batch(b"%d" % number)) == number
-    cluster.until(lambda: host.partition(log_id).snapshot_index >= 20, "a snapshot")
+    cluster.until(lambda: host.partition(log_id).snapshot.index >= 20, "a snapshot")
 
 
 def test_malformed_slices_are_refused_and_change_nothing() -> None:
@@ -150,11 +150,11 @@ def test_a_snapshot_written_between_appends_is_complete(seed: int) -> None:
     cluster.tick(20)
     expected = list(cluster.elect(log_id).partition(log_id).state.slices())
     for host in cluster.alive:
-        assert host.partition(log_id).snapshot_index > 0
+        assert host.partition(log_id).snapshot.index > 0
     for host in cluster.hosts.values():
         cluster.power_off(host, rng)
         host.start()
-        assert host.partition(log_id).snapshot_index > 0, "the replica starts from its snapshot"
+        assert host.partition(log_id).snapshot.index > 0, "the replica starts from its snapshot"
     for host in cluster.alive:
         cluster.until(lambda host=host: holds_all(host, cluster, log_id), "it is back")  # type: ignore[misc]
         assert list(host.partition(log_id).state.slices()) == expected

@@ -15,7 +15,7 @@ def gaps_are_accepted_without_their_state(patch):
 
 def frames_go_before_a_snapshot_has_them(patch):
     def pretend(self):
-        self.snapshot_index = self.applied
+        self.snapshot.index = self.applied
 
     patch.setattr(Partition, "want_snapshot", pretend)
 

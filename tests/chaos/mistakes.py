@@ -14,6 +14,7 @@ from aegis_cluster.broker.reconcile.members import MemberReconciler
 from aegis_cluster.broker.reconcile.replicas import ReplicaReconciler
 from aegis_cluster.broker.records.fetch import Fetches
 from aegis_cluster.broker.replica import producers, replicas
+from aegis_cluster.broker.replica.frames import Frames
 from aegis_cluster.broker.replica.log_time import LogTime
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.broker.replica.producers import ProducerTable
@@ -254,15 +255,15 @@ def a_whole_append_is_acknowledged_when_a_part_came(patch: pytest.MonkeyPatch) -
     def send_append(self: Partition, to: Member, message: AppendRequest) -> None:
         first = LogIndex(message.prev_index + 1)
         found = self.log.read(first, message.last_index, 1_000)
-        self._send(self, to, message, found.data)
+        self._send(self.log_id, to, message, found.data)
 
-    def with_entries(self: Partition, message: AppendRequest, frames: memoryview) -> AppendRequest:
+    def with_entries(self: Frames, message: AppendRequest, frames: memoryview) -> AppendRequest:
         return whole(self, message, frames)._replace(last_index=message.last_index)
 
-    whole = Partition._with_entries
+    whole = Frames.with_entries
     patch.setattr(Replica, "_accept", accept)
     patch.setattr(Partition, "_send_append", send_append)
-    patch.setattr(Partition, "_with_entries", with_entries)
+    patch.setattr(Frames, "with_entries", with_entries)
 
 
 def a_cut_log_keeps_its_members(patch: pytest.MonkeyPatch) -> None:
@@ -392,7 +393,7 @@ def old_frames_are_restamped_by_a_new_leader(patch: pytest.MonkeyPatch) -> None:
         first = LogIndex(message.prev_index + 1)
         found = self.log.read(first, message.last_index, RAFT_APPEND_BYTES_MAX)
         frames = _restamped(self, found.data, self.log.point_at(message.prev_index).chain)
-        self._send(self, to, message._replace(last_index=found.last), frames)
+        self._send(self.log_id, to, message._replace(last_index=found.last), frames)
 
     patch.setattr(Partition, "_send_append", send_append)
 
@@ -478,7 +479,7 @@ def readers_see_what_is_not_committed(patch: pytest.MonkeyPatch) -> None:
     def look(
         self: Fetches, partition: Partition, item: Any, bytes_max: int, *, committed: bool
     ) -> Any:
-        partition.high_watermark = partition.log.end_offset
+        partition.applier.high_watermark = partition.log.end_offset
         return right(self, partition, item, bytes_max, committed=committed)
 
     right = Fetches._find

@@ -221,7 +221,7 @@ class _Read:
         if settings.max_age_ms is not None:
             oldest = self.partition.time.ago(settings.max_age_ms)
         hides = fold.stream(SETTINGS_PREFIX + asked.stream) is not None
-        gaps_to = self.partition.saved_index if hides else 0
+        gaps_to = self.partition.snapshot.folded if hides else 0
         wanted = Wanted(
             asked.stream, low, high, asked.backwards, asked.bytes_max, max(0, oldest), gaps_to
         )

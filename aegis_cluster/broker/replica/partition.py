@@ -6,6 +6,9 @@ disk. It keeps the order that the core requires. `durable` values are written be
 depend on them are sent, promises (`reply`) are sent after their round is synced, and effects are
 finished in order.
 
+Its parts are `frames` (the bytes of entries), `applier` (the state), `waiters`, `offers` (snapshots
+for other members) and `last_snapshot`.
+
 The rule it protects: a producer gets an acknowledgement only once its index is committed and
 applied here. If this replica stops leading before that, the producer is told that the outcome is
 unknown.
@@ -16,12 +19,16 @@ from __future__ import annotations
 import logging
 from collections import deque
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
+from aegis_cluster.broker.replica.applier import Applier
+from aegis_cluster.broker.replica.frames import Framed, Frames, Stamp
+from aegis_cluster.broker.replica.last_snapshot import LastSnapshot
 from aegis_cluster.broker.replica.log_time import LogTime
+from aegis_cluster.broker.replica.offers import Offers, Sender
 from aegis_cluster.broker.replica.snapshots import Package
+from aegis_cluster.broker.replica.waiters import Waiter, Waiters
 from aegis_cluster.errors import (
     AegisError,
     Corruption,
@@ -47,8 +54,8 @@ from aegis_cluster.ids import (
     TopicPartition,
     is_internal_topic,
 )
-from aegis_cluster.limits import MIB, RAFT_APPEND_BYTES_MAX
-from aegis_cluster.raft.codec import membership_from_fields, membership_to_fields
+from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX
+from aegis_cluster.raft.codec import membership_to_fields
 from aegis_cluster.raft.core import Role
 from aegis_cluster.raft.messages import (
     AppendRequest,
@@ -57,23 +64,14 @@ from aegis_cluster.raft.messages import (
     PreVoteRequest,
     TimeoutNow,
 )
-from aegis_cluster.raft.progress import Following
-from aegis_cluster.storage.files.checked_file import pack_body, unpack_body
+from aegis_cluster.storage.files.checked_file import pack_body
 from aegis_cluster.storage.files.snapshot import decode_slice
 from aegis_cluster.storage.types import HardState, ReadResult
-from aegis_cluster.wire.batch import BatchHeader, batch_header
 from aegis_cluster.wire.frame import (
     FRAME_HEADER_BYTES,
     FrameKind,
-    decode_header,
-    encode_data_frame,
-    encode_frame,
-    frame_annotation,
-    frame_payload,
-    iter_frames,
 )
-from aegis_cluster.wire.gap import check_received, decode_gap, first_index
-from aegis_cluster.wire.protocol import decode_fields, encode_fields
+from aegis_cluster.wire.protocol import encode_fields
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -85,45 +83,21 @@ if TYPE_CHECKING:
     from aegis_cluster.raft.effects import Effects, SnapshotInstall
     from aegis_cluster.raft.messages import Envelope
     from aegis_cluster.raft.messages import Message as RaftMessage
-    from aegis_cluster.raft.progress import Progress
     from aegis_cluster.raft.replica import Replica
     from aegis_cluster.raft.voters import Membership
     from aegis_cluster.storage.journal.tickets import SnapshotTicket
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.store import ShardStore
-    from aegis_cluster.wire.frame import FrameHeader
+    from aegis_cluster.wire.batch import BatchHeader
 
-SNAPSHOT_FRAMES = 100_000
-SNAPSHOT_BYTES: Final = 64 * MIB
-OWN_SNAPSHOT_FRAMES: Final = 2_500
-OWN_SNAPSHOT_BYTES: Final = MIB // 2
-"""The limits for the cluster's own logs, whose many small frames are all applied again after a
-restart. As their state may be large, the new data must also reach half its size."""
-TOPIC_SNAPSHOT_FRAMES: Final = 10_000
-"""The limit for users' topics. Applying this number of frames again takes a third of a second, and
-no partition is served until all have done so."""
-APPLY_READ_BYTES: Final = 1 * MIB
 FOLLOWER_APPLIES_FRAMES: Final = 16
 _NEED_ROOM: Final = frozenset({FrameKind.DATA, FrameKind.POSITION})
 """The frames of users' writes, which are not accepted while the disk is full."""
-SNAPSHOT_TICKS: Final = 100
-"""A snapshot is offered again if its receiver has made no progress for this number of ticks."""
 JOINING: Final = "it joins a partition that was compacted without it"
 """The damage text of a replica that copies its log anew, although nothing is wrong with it."""
 
 log_ = logging.getLogger(__name__)
-
-
 T = TypeVar("T")
-
-
-@dataclass(slots=True)
-class _Waiting:
-    """Called once an index is committed or lost; see `Partition.on_commit`."""
-
-    then: Callable[[], None]
-    otherwise: Callable[[AegisError], None]
-    own: bool = True
 
 
 class Rounds(Protocol):
@@ -136,7 +110,7 @@ class Rounds(Protocol):
         """Call the replica's `step` in this turn."""
 
     def want_snapshot(self, partition: Partition) -> None:
-        """Request a snapshot. `snapshot_saved` follows once it is durable."""
+        """Request a snapshot. `Partition.snapshot` shows when it is durable."""
 
     def offered(self, partition: Partition, leader: Member, offer: InstallSnapshot, /) -> bool:
         """Return whether the shard handles the offer. If not, the core answers it."""
@@ -151,51 +125,8 @@ class ReadLater(Protocol):
     def __call__(self, job: Callable[[], T], done: Callable[[T], None]) -> None: ...
 
 
-class Sender(Protocol):
-    """Sends a Raft message to another replica."""
-
-    def __call__(
-        self, partition: Partition, recipient: Member, message: RaftMessage, frames: bytes | None
-    ) -> None: ...
-
-
-@dataclass(slots=True)
-class _Proposal:
-    """A proposed batch whose frame is not encoded yet."""
-
-    batch: bytes
-    base_offset: RecordOffset
-    time_ms: int
-    annotation: bytes
-
-
-@dataclass(slots=True)
-class _Framed:
-    """A frame with its decoded header."""
-
-    header: FrameHeader
-    data: bytes
-
-    @property
-    def first(self) -> LogIndex:
-        return first_index(self.data, self.header)
-
-
-@dataclass(slots=True)
-class Placed:
-    """The place that an appended batch will have once its index is committed."""
-
-    index: LogIndex
-    base_offset: RecordOffset
-    time_ms: int
-
-
 class Partition:
-    """One replica, which belongs to one shard. `step` processes its pending events.
-
-    applied: the last index that was applied here.
-    high_watermark: the offset after the last applied record.
-    """
+    """One replica, which belongs to one shard. `step` processes its pending events."""
 
     def __init__(
         self,
@@ -210,6 +141,7 @@ class Partition:
         clock: MachineClock,
         send: Sender,
         read_later: ReadLater,
+        on_advance: Callable[[Partition], None],
     ) -> None:
         self.log_id = log_id
         self.name = name
@@ -221,51 +153,37 @@ class Partition:
         self.log = log
         self.state = state
         self.time = LogTime(clock)
-        self.applied = LogIndex(0)
-        self.high_watermark = RecordOffset(0)
+        self.applier = Applier(log, state, self.time)
+        self.snapshot = LastSnapshot(is_internal=self.is_internal)
         self.rounds_done = 0
         """The newest round on disk that has writes of this replica."""
         self.damage: str | None = None
         """A description of the damage; None while the replica is intact."""
-        self.on_advance: Callable[[Partition], None] = _ignore
+        self._frames = Frames(log, self.time)
+        self._waiters = Waiters()
+        self._offers = Offers(replica, log, send)
         self._store = store
         self._rounds = rounds
         self._send = send
         self._read_later = read_later
-        self._proposals: dict[tuple[LogIndex, Term], _Proposal | bytes] = {}
-        """The content of frames that the next step encodes: a batch, or another payload."""
-        self._received: dict[tuple[LogIndex, Term], _Framed] = {}
-        self._unapplied: deque[_Framed] = deque()
-        self._waiters: dict[LogIndex, list[_Waiting]] = {}
-        self._disk_waiters: deque[tuple[LogIndex, _Waiting]] = deque()
-        """Callbacks that only wait for our own disk, ordered by index."""
-        self._read_waiters: dict[int, _Waiting] = {}
-        self._next_read = 0
+        self._on_advance = on_advance
         self._unfinished: deque[tuple[Effects, int | None]] = deque()
-        self._chain = log.last_chain
-        self._chain_is_unproved = False
-        self._next_offset = log.end_offset
-        self._applied_ms = 0
-        """The append time of the newest applied frame."""
+        """Effects in their order, each with the round that it waits for."""
         self._led_term: Term | None = None
         self._closed = False
-        self.snapshot_offset = RecordOffset(0)
-        """The next offset after the durable snapshot."""
-        self.snapshot_index = LogIndex(0)
-        """The index of the durable snapshot."""
-        self.saved_index = LogIndex(0)
-        """The last index that the state in that snapshot includes. No gap ends after it."""
-        self._snapshot_bytes = 0
-        """The size of the state in that snapshot."""
-        self._bytes_since_snapshot = 0
-        self._folded = LogIndex(0)
-        """The last index that the state includes. Only another replica's state sets it above
-        `applied`."""
         self._copied: tuple[Copied, SnapshotTicket] | None = None
-        self._ticks = 0
-        self._snapshots_sent: dict[Member, int] = {}
 
     # ---- queries
+
+    @property
+    def applied(self) -> LogIndex:
+        """The last index that was applied here."""
+        return self.applier.applied
+
+    @property
+    def high_watermark(self) -> RecordOffset:
+        """The offset after the last applied record."""
+        return self.applier.high_watermark
 
     @property
     def leads(self) -> bool:
@@ -355,23 +273,21 @@ class Partition:
 
     def load_snapshot(self, index: LogIndex, body: Body, slices: Sequence[bytes]) -> None:
         """Load the state from a snapshot. Raises `Corruption`."""
-        self.high_watermark = self.snapshot_offset = self.log.end_offset_at(index)
+        offset = self.log.end_offset_at(index)
         loader = self.state.loader()
-        self._snapshot_bytes = sum(map(len, slices))
+        self.snapshot.size_bytes = sum(map(len, slices))
         for number, block in enumerate(slices):
             loader.add(decode_slice(block, self.log_id, number))
         loader.finish()
-        self._state_loaded(index, body)
+        self._begin_after(index, offset, body)
         self.replica.applied(index)
         self._forget_terms()
 
-    def _state_loaded(self, index: LogIndex, body: Body) -> None:
-        self.applied = self.snapshot_index = index
-        self._folded = body.folded
-        self.saved_index = max(index, body.folded)
-        self._applied_ms = body.time_ms
-        self.time.begin(body.time_ms, body.marks or ())
-        self._bytes_since_snapshot = 0
+    def _begin_after(self, index: LogIndex, offset: RecordOffset, body: Body) -> None:
+        """Continue behind a durable snapshot, whose state is loaded."""
+        self.applier.begin_after(index, offset)
+        self.applier.state_loaded(body)
+        self.snapshot.move_to(index, offset, body.folded)
 
     def damage_met(self, error: Corruption) -> None:
         """Record damage in stored data. From now on this replica waits to be rebuilt."""
@@ -406,14 +322,18 @@ class Partition:
 
         Raises `PeerViolation` if the frames are damaged or do not belong to the request.
         """
-        if self._proposals:
+        if self._frames.proposed:
             self.step()  # first encode our own frames, in the term of their proposal
         if self.replica.damaged:
             frames = None  # the log is rebuilt in another way; see `repair`
         elif isinstance(message, AppendRequest) and frames is not None:
-            message = self._with_entries(message, frames)
+            try:
+                message = self._frames.with_entries(message, frames)
+            except CorruptRecord as error:
+                said = f"A leader sent damaged frames for {self.name}: {error}"
+                raise PeerViolation(said) from error
             if self._lacks_room_for(message) or self._lacks_state_for(sender, message):
-                self._received.clear()
+                self._frames.received.clear()
                 return
         elif isinstance(message, InstallSnapshot) and self._rounds.offered(self, sender, message):
             return
@@ -422,10 +342,10 @@ class Partition:
         if isinstance(message, PreVoteRequest) and self.leads:
             members = self.replica.membership_at(self.applied)
             if sender not in members.members:
-                self._tell_removed(sender, members)
+                self._offers.tell_removed(sender, members)
         self.replica.receive(sender, message)
         self.step()
-        self._received.clear()
+        self._frames.received.clear()
 
     def is_news(self, offer: InstallSnapshot) -> bool:
         """Whether a snapshot is worth fetching."""
@@ -470,12 +390,12 @@ class Partition:
         so their state must be on its disk before. The leader sends the request again.
         """
         for entry in request.entries:
-            if entry.kind != FrameKind.GAP or entry.index <= self.saved_index:
+            if entry.kind != FrameKind.GAP or entry.index <= self.snapshot.folded:
                 continue
             has_it = entry.index <= self.replica.commit_index
             if has_it or self.replica.log.matches(entry.index, entry.term):
                 continue
-            if entry.index > self._folded:
+            if entry.index > self.applier.loaded:
                 self._rounds.want_state(self, leader)
             else:
                 self.want_snapshot()
@@ -485,12 +405,10 @@ class Partition:
     def take_state(self, copied: Copied) -> None:
         """Replace the state by a later one. The log stays, and gets its frames as usual."""
         package, before = copied.package, self.settled
-        if self.leads or package.folded <= max(self.applied, self._folded):
+        if self.leads or package.folded <= self.applier.folded:
             return
         copied.loader.finish()
-        self._folded = package.folded
-        self._applied_ms = package.time_ms
-        self.time.begin(package.time_ms, package.marks or ())
+        self.applier.state_loaded(package.body(rebuilding=False))
         self._check_settled(before)
         self.want_snapshot()
 
@@ -506,20 +424,19 @@ class Partition:
             self.log.forget_terms(held)
 
     def want_snapshot(self) -> None:
-        """Request a snapshot of the current state; `snapshot_index` shows when it is durable."""
+        """Request a snapshot of the current state; `snapshot` shows when it is durable."""
         self._rounds.want_snapshot(self)
 
     def tick(self) -> None:
         """Run one tick of the shard's clock."""
-        if self._proposals:
+        if self._frames.proposed:
             self.step()
-        self._ticks += 1
-        if self._snapshots_sent:
-            self._look_after_snapshots()
+        if self._offers.open:
+            self._offers.tick(self.settled.held)
         self.replica.tick()
 
-    def append(self, batch: bytes, header: BatchHeader, annotation: bytes = b"") -> Placed:
-        """Append a checked client batch, and return its place before it is committed.
+    def append(self, batch: bytes, header: BatchHeader, annotation: bytes = b"") -> Stamp:
+        """Append a checked client batch, and return its index and offset before it is committed.
 
         annotation: data for the state machines, stored in the same frame.
 
@@ -528,22 +445,18 @@ class Partition:
         self._check_room()
         size = FRAME_HEADER_BYTES + len(annotation) + len(batch)
         entry = self._propose(FrameKind.DATA, size)
-        placed = Placed(entry.index, self._next_offset, self.time.now())
-        self._proposals[entry.index, entry.term] = _Proposal(
-            batch, placed.base_offset, placed.time_ms, annotation
-        )
-        self._next_offset = RecordOffset(placed.base_offset + header.last_offset_delta + 1)
+        stamp = self._frames.propose_batch(entry, batch, header.last_offset_delta + 1, annotation)
         self.state.producers.appended(
-            header, index=placed.index, offset=placed.base_offset, time_ms=placed.time_ms
+            header, index=stamp.index, offset=stamp.base_offset, time_ms=stamp.time_ms
         )
         self._rounds.due(self)
-        return placed
+        return stamp
 
     def append_position(self, payload: bytes) -> LogIndex:
         """Append a frame that changes the state without a record. Raises the errors of `append`."""
         self._check_room()
         entry = self._propose(FrameKind.POSITION, FRAME_HEADER_BYTES + len(payload))
-        self._proposals[entry.index, entry.term] = payload
+        self._frames.proposed[entry.index, entry.term] = payload
         self._rounds.due(self)
         return entry.index
 
@@ -582,10 +495,10 @@ class Partition:
         own: the caller has appended this entry, so `otherwise` gets `OutcomeUnknown`. Other callers
         have changed nothing yet, and get `NotLeader`.
         """
-        if index <= self.applied:
+        if index <= self.applier.applied:
             then()
         else:
-            self._waiters.setdefault(index, []).append(_Waiting(then, otherwise, own))
+            self._waiters.for_commit(index, Waiter(then, otherwise, own))
 
     def on_own_disk(
         self,
@@ -601,7 +514,7 @@ class Partition:
         if index <= self.replica.durable_index:
             then()
         else:
-            self._disk_waiters.append((index, _Waiting(then, otherwise)))
+            self._waiters.for_sync(index, Waiter(then, otherwise, True))
 
     def on_read(self, then: Callable[[], None], otherwise: Callable[[AegisError], None]) -> None:
         """Call `then` once this replica has confirmed that it leads after the call (Raft §8).
@@ -610,9 +523,7 @@ class Partition:
         """
         if not self.serving:
             raise self.unable()
-        self._next_read += 1
-        self._read_waiters[self._next_read] = _Waiting(then, otherwise, own=False)
-        self.replica.read_index(self._next_read)
+        self.replica.read_index(self._waiters.for_read(Waiter(then, otherwise, False)))
         self._rounds.due(self)
 
     def change_membership(self, membership: Membership) -> None:
@@ -625,7 +536,7 @@ class Partition:
         """Propose that the log starts at `offset`. Raises `NotLeader`, `Throttled`."""
         payload = pack_body(offset)
         entry = self.replica.propose(FrameKind.LOG_START, FRAME_HEADER_BYTES + len(payload))
-        self._proposals[entry.index, entry.term] = payload
+        self._frames.proposed[entry.index, entry.term] = payload
         log_.info("%s starts at offset %s from now on.", self.name, offset)
         self._rounds.due(self)
         return entry.index
@@ -639,9 +550,9 @@ class Partition:
 
     def drop_before(self, index: LogIndex) -> None:
         """Delete whole segments below `index`, as far as the durable snapshot covers them."""
-        if self.snapshot_index < index - 1:
+        if self.snapshot.index < index - 1:
             self._rounds.want_snapshot(self)
-        upto = min(index, self.snapshot_index + 1, self.replica.commit_hint)
+        upto = min(index, self.snapshot.index + 1, self.replica.commit_hint)
         first = self._store.drop_before(self.log_id, LogIndex(upto))
         if first > self.replica.log.first_index:
             self.replica.compact(LogIndex(first - 1))
@@ -686,16 +597,17 @@ class Partition:
             effects = effects._replace(truncate_from=None, append=(), send=(), reply=())
         if effects.append:
             self._append(effects.append)
-        if effects.durable is None:
+        if effects.durable is None:  # otherwise they would show a term that a crash can undo
             self._send_all(effects.send)
         if effects.needs_disk:
             self._unfinished.append((effects, self._rounds.wait_for_round(self)))
-        elif self._unfinished:
+        elif self._unfinished:  # its replies may promise what earlier effects are still writing
             self._unfinished.append((effects, None))
         else:
             self._finish(effects)
         for need in effects.snapshots:
-            self._offer_snapshot(need.to)
+            log_.info("Offering the snapshot of %s to node %s.", self.name, need.to.node)
+            self._offers.offer(need.to, self.applied)
         self._advance(effects)
 
     def _finish(self, effects: Effects) -> None:
@@ -706,8 +618,7 @@ class Partition:
         self.replica.effects_done(effects)
         if self.log.commit_index < self.replica.commit_hint:
             self._store.note_commit(self.log_id, self.replica.commit_hint)
-        while self._disk_waiters and self._disk_waiters[0][0] <= self.replica.durable_index:
-            self._disk_waiters.popleft()[1].then()
+        self._waiters.synced(self.replica.durable_index)
 
     def _note_role(self) -> None:
         """Start or end a term of our own leadership."""
@@ -716,30 +627,18 @@ class Partition:
             return
         self._led_term = term
         if term is not None:
-            self._find_time()
+            try:
+                self.applier.read_last_time()
+            except Corruption as error:
+                self.damage_met(error)
         self.state.leadership_lost()
-        self._proposals.clear()
-        self._next_offset = self.log.end_offset
+        self._frames.begin_term()
         self._fail_waiters()
-        self.on_advance(self)
-
-    def _find_time(self) -> None:
-        """Make sure that new frames are not dated before the last one, which may not be applied."""
-        last = self.log.last_index
-        if last <= self.applied or (self._unapplied and self._unapplied[-1].header.index == last):
-            return
-        try:
-            self.time.found(decode_header(self.log.read(last, last, 1).data).time_ms)
-        except Corruption as error:
-            self.damage_met(error)
+        self._on_advance(self)
 
     def _fail_waiters(self) -> None:
-        waiting, self._waiters = self._waiters, {}
-        own, self._disk_waiters = self._disk_waiters, deque()
-        reads, self._read_waiters = self._read_waiters, {}
-        by_index = [one for index in sorted(waiting) for one in waiting[index]]
-        for one in (*(waiter for _, waiter in own), *by_index, *reads.values()):
-            one.otherwise(self._unknown() if one.own else self.not_leader())
+        for waiter in self._waiters.take_all():
+            waiter.otherwise(self._unknown() if waiter.own else self.not_leader())
 
     def _unknown(self) -> OutcomeUnknown:
         return OutcomeUnknown(
@@ -747,18 +646,16 @@ class Partition:
             " a later leader may still commit it."
         )
 
-    # ---- snapshots to and from other replicas
-
     def capture(self) -> tuple[Package, Iterator[bytes]]:
         """Return the start of this log and its current state, which later frames do not change."""
-        begin, folded = self.log.begin, LogIndex(max(self.applied, self._folded))
+        begin, folded = self.log.begin, self.applier.folded
         package = Package(
             begin.index,
             begin.term,
             begin.chain,
             begin.offset,
             folded,
-            self._applied_ms,
+            self.applier.time_ms,
             self.high_watermark,
             # The current membership is committed, but the one at the start of the log may be a
             # guess.
@@ -767,84 +664,16 @@ class Partition:
         )
         return package, self.state.slices()
 
-    @property
-    def may_snapshot(self) -> bool:
-        """Whether the current state can be saved: the log on our own disk must reach as far."""
-        return (
-            max(self.applied, self._folded) > 0
-            and self.applied <= min(self.replica.durable_index, self.log.durable_index)
-            and self.applied >= self.log.begin.index
-            and self.stands
-            and not self.log.resetting
-        )
-
-    def snapshot_saved(self, index: LogIndex, folded: LogIndex, size_bytes: int) -> None:
-        """Record that a snapshot at `index`, of the state after `folded`, is durable."""
-        if not self.stands:
-            return  # its log was removed or replaced in the meantime
-        self._snapshot_bytes = size_bytes
-        self.saved_index = max(self.saved_index, folded)
-        if index > self.snapshot_index:
-            self.snapshot_offset = max(self.snapshot_offset, self.log.end_offset_at(index))
-            self.snapshot_index = index
-            self._bytes_since_snapshot = 0
-
-    def _offer_snapshot(self, to: Member) -> None:
-        """Offer a snapshot to a member that needs frames that were deleted here (Raft §7).
-
-        It then gets the remaining frames as usual. If Raft's log starts later than the stored one,
-        the member is new to a compacted partition, and copies the frames before that by itself.
-        """
-        log_.info("Offering the snapshot of %s to node %s.", self.name, to.node)
-        terms = self.replica.log
-        before = LogIndex(terms.first_index - 1)
-        membership = self.replica.membership_at(max(self.applied, before))
-        message = InstallSnapshot(self.replica.term, before, terms.previous_term, membership)
-        self._snapshots_sent[to] = self._ticks
-        self._send(self, to, message, None)
-
-    def _tell_removed(self, member: Member, members: Membership) -> None:
-        """Tell a removed member that it is no longer a member.
-
-        Raft sends nothing to removed members, so they would request votes for ever. An offer whose
-        membership does not include them tells them.
-        """
-        begin = self.log.begin
-        message = InstallSnapshot(self.replica.term, begin.index, begin.term, members)
-        self._send(self, member, message, None)
-
-    def _look_after_snapshots(self) -> None:
-        """Offer a snapshot again if its receiver has made no progress for a long time."""
-        for member, sent_at in list(self._snapshots_sent.items()):
-            progress = self.replica.progress.get(member)
-            if progress is None or progress.state is not Following.SNAPSHOT:
-                del self._snapshots_sent[member]
-            elif self._ticks - sent_at >= SNAPSHOT_TICKS or self._has_copied(progress):
-                del self._snapshots_sent[member]
-                self.replica.snapshot_failed(member)
-
-    def _has_copied(self, progress: Progress) -> bool:
-        """Whether a member that was offered a snapshot has since copied the compacted frames."""
-        held = self.settled.held
-        return self.log.begin.index < held <= progress.commit_known
-
     def _install(self, install: SnapshotInstall) -> None:
         """Replace the log and the state with a received snapshot."""
-        found, self._copied = self._copied, None
-        fits = found is not None and found[0].package.index == install.index
-        invariant(fits, "a snapshot is installed with its state", at=install.index)
-        if found is None:
-            return
-        copied, ticket = found
-        package = copied.package
+        if self._copied is None or self._copied[0].package.index != install.index:
+            raise InvariantBroken("a snapshot is installed with its state", at=install.index)
+        copied, ticket = self._copied
+        package, self._copied = copied.package, None
         self._store.snapshots.install(ticket)
         copied.loader.finish()
-        self._state_loaded(package.index, package.body(rebuilding=False))
-        self.high_watermark = self.snapshot_offset = package.next_offset
-        self._unapplied.clear()
-        self._chain = self.log.last_chain
-        self._chain_is_unproved = False
-        self._next_offset = self.log.end_offset
+        self._begin_after(package.index, package.next_offset, package.body(rebuilding=False))
+        self._frames.follow_log(was_cut=False)
 
     def _truncate(self, from_index: LogIndex) -> bool:
         """Truncate the log, and return whether that succeeded.
@@ -859,111 +688,16 @@ class Partition:
             self.damage_met(error)
             self.replica.mark_damaged()
             return False
-        while self._unapplied and self._unapplied[-1].header.index >= from_index:
-            self._unapplied.pop()
-        self.time.cut(LogIndex(max(from_index, self._folded + 1)))
-        self._chain = self.log.last_chain
-        self._chain_is_unproved = True
-        self._next_offset = self.log.end_offset
+        self.applier.truncated(from_index)
+        self._frames.follow_log(was_cut=True)
         return True
 
     def _append(self, entries: tuple[Entry, ...]) -> None:
-        framed = [self._frame_of(entry) for entry in entries]
-        self._store.append(
-            self.log_id, [one.data for one in framed], [one.header for one in framed]
-        )
-        if self.log.last_chain != self._chain:
-            invariant(False, "the log left its chain", log_id=self.log_id)
-        self._unapplied.extend(framed)
-        if not self.leads:
-            self._next_offset = self.log.end_offset
-            self._read_marks(framed)
-            self.time.received(framed[-1].header.time_ms)
-
-    def _read_marks(self, framed: list[_Framed]) -> None:
-        """Read the clock settings that other leaders have written to this log."""
-        for one in framed:
-            header, frame = one.header, one.data
-            if header.kind is FrameKind.NOOP:
-                self.time.read(header.index, header.time_ms, bytes(frame_payload(frame, header)))
-
-    def _frame_of(self, entry: Entry) -> _Framed:
-        """Return the frame of an entry: the received one, or a new one for our own proposal."""
-        place = (entry.index, entry.term)
-        framed = self._received.get(place)
-        if framed is None:
-            frame = self._make_frame(entry, self._proposals.pop(place, None))
-            framed = _Framed(decode_header(frame), frame)
-        elif self._chain_is_unproved:
-            self._prove_chain(framed.data)
-        self._chain = framed.header.chain
-        return framed
-
-    def _prove_chain(self, frame: bytes) -> None:
-        """Check that the first new frame after a truncation continues the log's chain."""
-        self._chain_is_unproved = False
-        try:
-            check_received(self.log_id, frame, 0, self.log.last_index + 1, self._chain)
-        except CorruptRecord as error:
-            raise InvariantBroken("a leader's log left the chain of ours", why=str(error)) from None
-
-    def _make_frame(self, entry: Entry, proposal: _Proposal | bytes | None) -> bytes:
-        invariant(entry.term == self.replica.term, "only frames of our own term are made")
-        if isinstance(proposal, _Proposal):
-            return encode_data_frame(
-                log_id=self.log_id,
-                index=entry.index,
-                term=entry.term,
-                time_ms=proposal.time_ms,
-                previous_chain=self._chain,
-                batch=proposal.batch,
-                base_offset=proposal.base_offset,
-                annotation=proposal.annotation,
-            )
-        kind = FrameKind(entry.kind)
-        own = kind in (FrameKind.NOOP, FrameKind.MEMBERSHIP) or proposal is not None
-        invariant(own, "a proposal was lost", kind=kind)
-        payload = proposal or b""
-        time_ms = self.time.now()
-        if kind is FrameKind.NOOP:
-            time_ms, payload = self.time.set(entry.index)
-        if entry.membership is not None:
-            payload = encode_fields(membership_to_fields(entry.membership))
-        return encode_frame(
-            log_id=self.log_id,
-            index=entry.index,
-            term=entry.term,
-            kind=kind,
-            time_ms=time_ms,
-            previous_chain=self._chain,
-            payload=payload,
-        )
-
-    def _with_entries(self, message: AppendRequest, frames: memoryview) -> AppendRequest:
-        """Check and keep the frames of a request, and add their entries for the core."""
-        # The chain is only known if our log ends with the frame before these. If it has another
-        # frame at that index, the core refuses the request, and the log is corrected.
-        ends = (self.log.last_index, self.log.last_term)
-        chain = self._chain if (message.prev_index, message.prev_term) == ends else None
-        entries = []
-        reached = message.prev_index
-        try:
-            position = 0
-            while position < len(frames):
-                header = check_received(self.log_id, frames, position, reached + 1, chain)
-                chain = header.chain
-                frame = _as_bytes(frames[position : position + header.size])
-                entry = entry_of(header, frame, header.index - reached - 1)
-                self._received[entry.index, entry.term] = _Framed(header, frame)
-                entries.append(entry)
-                position += header.size
-                reached = header.index
-        except CorruptRecord as error:
-            raise PeerViolation(f"A leader sent damaged frames for {self.name}: {error}") from error
-        term, before, its_term, commit_index, acknowledged, _, _ = message
-        return AppendRequest(
-            term, before, its_term, commit_index, acknowledged, reached, tuple(entries)
-        )
+        frames = [self._frames.take(entry, self.replica.term) for entry in entries]
+        headers = [framed.header for framed in frames]
+        self._store.append(self.log_id, [framed.data for framed in frames], headers)
+        self._frames.check_appended()
+        self.applier.appended(frames, are_own=self.leads)
 
     # ---- messages
 
@@ -972,7 +706,7 @@ class Partition:
             if isinstance(message, AppendRequest) and message.last_index > message.prev_index:
                 self._send_append(to, message)
             else:
-                self._send(self, to, message, None)
+                self._send(self.log_id, to, message, None)
 
     def _send_append(self, to: Member, message: AppendRequest) -> None:
         """Send an append request with its frames, from memory or, later, from disk."""
@@ -983,12 +717,12 @@ class Partition:
         if found is not None:
             if found.last != last:
                 message = message._replace(last_index=found.last)
-            self._send(self, to, message, found.data)
+            self._send(self.log_id, to, message, found.data)
             return
 
         def done(result: ReadResult | None) -> None:
             if result is not None and self.leads and self.replica.term == message.term:
-                self._send(self, to, message._replace(last_index=result.last), result.data)
+                self._send(self.log_id, to, message._replace(last_index=result.last), result.data)
 
         self.read_later(partial(self.log.read_range, first, last, RAFT_APPEND_BYTES_MAX), done)
 
@@ -1016,13 +750,13 @@ class Partition:
         if self._should_apply(effects):
             self._apply_to(effects.commit_index)
         elif effects.install is not None:
-            self.on_advance(self)
+            self._on_advance(self)
         for context, index in effects.read_ready:
-            waiter = self._read_waiters.pop(context, None)
+            waiter = self._waiters.take_read(context)
             if waiter is not None:
                 self.on_commit(index, waiter.then, waiter.otherwise, own=False)
         for context in effects.read_failed:
-            waiter = self._read_waiters.pop(context, None)
+            waiter = self._waiters.take_read(context)
             if waiter is not None:
                 waiter.otherwise(self.not_leader())
 
@@ -1034,117 +768,39 @@ class Partition:
         """
         may_wait = bool(effects.append) and not self.leads and not self.is_internal
         least = FOLLOWER_APPLIES_FRAMES if may_wait else 1
-        return effects.commit_index - self.applied >= least and not self.replica.damaged
+        return effects.commit_index - self.applier.applied >= least and not self.replica.damaged
 
     def _apply_to(self, commit_index: LogIndex) -> None:
-        while self.applied < commit_index:
+        applier = self.applier
+        while applier.applied < commit_index:
             try:
-                framed = self._next_unapplied(commit_index)
+                framed = applier.take_next(commit_index)
             except Corruption as error:
                 self.damage_met(error)
                 break
-            index = framed.header.index
-            if index > commit_index:  # a gap, of which only a part is known to be committed
-                self._unapplied.appendleft(framed)
+            if framed is None or not self._apply(framed):
                 break
-            if index != self.applied + 1 and framed.header.kind is not FrameKind.GAP:
-                invariant(False, "apply left a frame out", at=index, have=self.applied)
-            try:
-                self._apply(framed)
-            except Exception as error:  # noqa: BLE001 - one bad log must not end the shard
-                self._cannot_apply(index, error)
-                break
-            self.applied = index
-            if index in self._waiters:
-                for waiter in self._waiters.pop(index):
-                    waiter.then()
-        self.replica.applied(self.applied)
+            self._waiters.applied(applier.applied)
+        self.replica.applied(applier.applied)
         self._store.note_commit(self.log_id, self.replica.commit_hint)
         self._forget_terms()
-        if self.snapshot_is_due:
+        if self.snapshot.is_due(applier.applied):
             self._rounds.want_snapshot(self)
-        self.on_advance(self)
+        self._on_advance(self)
 
-    def _cannot_apply(self, index: LogIndex, error: Exception) -> None:
-        """Stop this partition, because it has a committed frame that can't be applied."""
-        why = f"its frame {index} cannot be applied: {type(error).__name__}: {error}"
-        self.damage_met(CorruptLog(why, index=index))
-        self.replica.mark_damaged()  # the frame may be partly applied
-
-    def _next_unapplied(self, commit_index: LogIndex) -> _Framed:
-        """Return the next frame to apply. After a restart it is read from the log."""
-        unapplied = self._unapplied
-        while unapplied and unapplied[0].header.index <= self.applied:
-            unapplied.popleft()
-        first = LogIndex(self.applied + 1)
-        known = unapplied[0].first if unapplied else LogIndex(commit_index + 1)
-        if known > first:
-            last = known - 1
-            data = self.log.read(first, LogIndex(last), APPLY_READ_BYTES).data
-            found = [
-                _Framed(header, data[position : position + header.size])
-                for position, header in iter_frames(data)
-            ]
-            unapplied.extendleft(reversed(found))
-            self._read_marks(found)
-            self.time.found(found[-1].header.time_ms)
-        return unapplied.popleft()
-
-    def _apply(self, framed: _Framed) -> None:
-        header, frame = framed.header, framed.data
-        self._applied_ms = max(self._applied_ms, header.time_ms)
-        self._bytes_since_snapshot += header.size
-        if header.kind is FrameKind.POSITION and header.index > self._folded:
-            settled = self.settled
-            self.state.apply_annotation(header, None, frame_payload(frame, header))
-            self._check_settled(settled)
-        if header.kind is not FrameKind.DATA:
-            if header.kind is FrameKind.LOG_START and header.index > self._folded:
-                start = RecordOffset(unpack_body(bytes(frame_payload(frame, header))))
-                self.state.producers.forget_below(start)
-            elif header.kind is FrameKind.GAP:
-                if header.index > self._folded:
-                    raise CorruptLog("compaction has removed it, and the snapshot is missing")
-                self.high_watermark = decode_gap(frame, header).end_offset
-            elif header.kind is FrameKind.MEMBERSHIP and self.leads:
-                before = self.replica.membership_at(LogIndex(header.index - 1))
-                now = self.replica.membership_at(header.index)
-                for member in sorted({*before.members} - {*now.members}):
-                    self._tell_removed(member, now)
-            return
-        payload = frame_payload(frame, header)
-        batch = batch_header(payload)
-        if header.index > self._folded:
-            annotation = frame_annotation(frame, header) if header.annotation_size else None
-            self.state.apply(header, batch, payload, annotation)
-        self.high_watermark = RecordOffset(batch.base_offset + batch.last_offset_delta + 1)
-
-    @property
-    def snapshot_is_due(self) -> bool:
-        """Whether there are enough new frames since the last snapshot."""
-        frames = self.applied - self.snapshot_index
-        if frames >= SNAPSHOT_FRAMES or self._bytes_since_snapshot >= SNAPSHOT_BYTES:
-            return True
-        if self._bytes_since_snapshot < self._snapshot_bytes // 2:
+    def _apply(self, framed: Framed) -> bool:
+        """Apply a frame. If that fails, stop this partition and return False."""
+        header, settled = framed.header, self.settled
+        try:
+            self.applier.apply(framed)
+        except Exception as error:  # noqa: BLE001 - one bad log must not end the shard
+            why = f"its frame {header.index} cannot be applied: {type(error).__name__}: {error}"
+            self.damage_met(CorruptLog(why, index=header.index))
+            self.replica.mark_damaged()  # the frame may be partly applied
             return False
-        if not self.is_internal:
-            return frames >= TOPIC_SNAPSHOT_FRAMES
-        return frames >= OWN_SNAPSHOT_FRAMES or self._bytes_since_snapshot >= OWN_SNAPSHOT_BYTES
-
-
-def _ignore(_: Partition) -> None:
-    """Do nothing, until the shard sets a callback."""
-
-
-def _as_bytes(view: memoryview) -> bytes:
-    """Return the bytes of a view, without a copy if it shows all of them."""
-    whole = view.obj
-    return whole if type(whole) is bytes and len(whole) == len(view) else bytes(view)
-
-
-def entry_of(header: FrameHeader, frame: bytes, skipped: int = 0) -> Entry:
-    """Return the core's description of a frame. skipped: see `Entry`."""
-    membership = None
-    if header.kind is FrameKind.MEMBERSHIP:
-        membership = membership_from_fields(decode_fields(frame_payload(frame, header)))
-    return Entry(header.index, header.term, header.kind, header.size, membership, skipped)
+        self.snapshot.bytes_since += header.size
+        if header.kind is FrameKind.POSITION:
+            self._check_settled(settled)
+        elif header.kind is FrameKind.MEMBERSHIP and self.leads:
+            self._offers.membership_applied(header.index)
+        return True

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.replica.campaigns import Campaigns
-    from aegis_cluster.broker.replica.partition import ReadLater, Sender
+    from aegis_cluster.broker.replica.offers import Sender
+    from aegis_cluster.broker.replica.partition import ReadLater
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.raft.messages import InstallSnapshot
     from aegis_cluster.storage.journal.tickets import Round
@@ -215,8 +216,8 @@ class ReplicaManager:
             clock=self.clock,
             send=self.send,
             read_later=self.read_later,
+            on_advance=self.on_advance,
         )
-        partition.on_advance = self.on_advance
         self.partitions[log_id] = partition
         self._due[log_id] = self._awake[log_id] = partition
         return partition
@@ -315,7 +316,7 @@ class ReplicaManager:
         members = self._round_members[number]
         if not self.in_memory or written.hard_states:
             return False
-        if any(one.is_internal or one.snapshot_is_due for one in members):
+        if any(one.is_internal or one.snapshot.is_due(one.applied) for one in members):
             return False
         self._promise(number)
         return True

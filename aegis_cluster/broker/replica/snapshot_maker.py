@@ -53,7 +53,7 @@ class SnapshotMaker:
         self._not_before_ms = 0
 
     def want(self, partition: Partition) -> None:
-        """Request a snapshot of this replica. `snapshot_saved` is called once it is durable."""
+        """Request a snapshot of this replica. Its `snapshot` shows when that is durable."""
         making = self._making
         if making is None or making.partition is not partition:
             self._wanted[partition.log_id] = partition
@@ -68,7 +68,7 @@ class SnapshotMaker:
 
     def _begin(self, partition: Partition) -> None:
         """Capture the state, unless the replica can't be captured now. It then asks again."""
-        if not partition.may_snapshot:
+        if not _may_snapshot(partition):
             return
         package, slices = partition.capture()
         body = package.body(rebuilding=False).to_values()
@@ -103,5 +103,21 @@ class SnapshotMaker:
 
     def _saved(self, making: _Making) -> None:
         self._making = None
-        size_bytes = sum(map(len, making.blocks))
-        making.partition.snapshot_saved(making.index, making.folded, size_bytes)
+        partition, last = making.partition, making.partition.snapshot
+        if not partition.stands:
+            return  # its log was removed or replaced in the meantime
+        last.size_bytes = sum(map(len, making.blocks))
+        last.folded = max(last.folded, making.folded)
+        if making.index > last.index:
+            last.move_to(making.index, partition.log.end_offset_at(making.index), last.folded)
+
+
+def _may_snapshot(partition: Partition) -> bool:
+    """Whether the current state can be saved: the log on our own disk must reach as far."""
+    log, durable = partition.log, partition.replica.durable_index
+    return (
+        partition.applier.folded > 0
+        and log.begin.index <= partition.applied <= min(durable, log.durable_index)
+        and partition.stands
+        and not log.resetting
+    )

@@ -239,8 +239,8 @@ class Compaction:
             return False
         if self._shrinks:
             index, settled = state.awaited = state.awaited or (partition.applied, settled)
-            specs = segments_of(partition.log, partition.snapshot_index, below)
-            if partition.snapshot_index < index:
+            specs = segments_of(partition.log, partition.snapshot.index, below)
+            if partition.snapshot.index < index:
                 partition.want_snapshot()
                 return False
             state.awaited = None

@@ -108,7 +108,7 @@ class Retention:
 
     def _cut_to_snapshot(self, partition: Partition) -> None:
         """Delete what the snapshot covers, so that the cluster's own logs stay short."""
-        self._set_start(partition, partition.snapshot_offset)
+        self._set_start(partition, partition.snapshot.offset)
 
     def _set_start(self, partition: Partition, start: RecordOffset) -> None:
         decided = [offset for _, offset in partition.log.log_starts]

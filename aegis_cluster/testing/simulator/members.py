@@ -41,7 +41,7 @@ class Members:
     def wrong(self, partition: Partition) -> Iterator[str]:
         """Sentences about a wrong membership of a replica. All changes that it has applied must be
         noted before."""
-        replica, at = partition.replica, LogIndex(max(partition.applied, partition._folded))
+        replica, at = partition.replica, partition.applier.folded
         due = next((step for index, step in reversed(self._steps) if index <= at), None)
         has_all = replica.commit_index >= at  # the state may be ahead of the log
         if due is not None and has_all and replica.membership_at(at) != due:

@@ -10,7 +10,7 @@ import pytest
 from aegis_cluster.broker import machine_clock
 from aegis_cluster.broker.events import indexer
 from aegis_cluster.broker.events.stream_index import StreamIndex
-from aegis_cluster.broker.replica import partition as partition_module
+from aegis_cluster.broker.replica import last_snapshot
 from aegis_cluster.errors import (
     AegisError,
     InvalidBatch,
@@ -158,12 +158,12 @@ def test_every_replica_has_the_stream_index_and_rebuilds_a_lost_one() -> None:
 
 
 def test_a_snapshot_keeps_streams_and_event_ids(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(partition_module, "TOPIC_SNAPSHOT_FRAMES", 20)
+    monkeypatch.setattr(last_snapshot, "TOPIC_SNAPSHOT_FRAMES", 20)
     store = Store(nodes=1)
     for number in range(30):
         store.append(["a", number - 1, ids(number)])
     host = store.client.host
-    store.cluster.until(lambda: host.partition(store.log_id).snapshot_index >= 20, "a snapshot")
+    store.cluster.until(lambda: host.partition(store.log_id).snapshot.index >= 20, "a snapshot")
     store.cluster.kill(host)
     host.start()
     store.client = store.of(store.cluster.elect(store.log_id))
@@ -176,7 +176,7 @@ def test_an_index_survives_a_restart_from_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At first the index is ahead of the applied state. Even so, a long log is not read again."""
-    monkeypatch.setattr(partition_module, "TOPIC_SNAPSHOT_FRAMES", 20)
+    monkeypatch.setattr(last_snapshot, "TOPIC_SNAPSHOT_FRAMES", 20)
     forgotten: list[LogId] = []
 
     class Index(StreamIndex):
@@ -189,7 +189,7 @@ def test_an_index_survives_a_restart_from_a_snapshot(
     host.alive.events._indexer._index = Index(str(tmp_path / "streams.sqlite"))
     for number in range(30):
         store.append(["a", number - 1, ids(number)])
-    store.cluster.until(lambda: host.partition(store.log_id).snapshot_index >= 20, "a snapshot")
+    store.cluster.until(lambda: host.partition(store.log_id).snapshot.index >= 20, "a snapshot")
     assert store.read("a")[0] == 29
     store.cluster.kill(host)
     host.start()

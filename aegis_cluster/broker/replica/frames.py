@@ -1,0 +1,168 @@
+"""The bytes of Raft's entries: a leader makes its frames here, and a follower checks them.
+
+The idea: the core knows only an entry's index, term, kind and size. What was proposed or received
+waits here under index and term, until the core says that the entry is to be appended.
+
+The rule it protects: each frame continues the chain of checksums of the frame before it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from aegis_cluster.errors import CorruptRecord, InvariantBroken, invariant
+from aegis_cluster.ids import LogIndex, RecordOffset, Term
+from aegis_cluster.raft.codec import membership_from_fields, membership_to_fields
+from aegis_cluster.raft.messages import AppendRequest, Entry
+from aegis_cluster.wire.frame import (
+    FrameHeader,
+    FrameKind,
+    decode_header,
+    encode_data_frame,
+    encode_frame,
+    frame_payload,
+)
+from aegis_cluster.wire.gap import check_received
+from aegis_cluster.wire.protocol import decode_fields, encode_fields
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.replica.log_time import LogTime
+    from aegis_cluster.storage.log.partition_log import PartitionLog
+
+
+@dataclass(slots=True)
+class Framed:
+    """A frame with its decoded header."""
+
+    header: FrameHeader
+    data: bytes
+
+
+@dataclass(slots=True)
+class Stamp:
+    """What an appended batch will have once its index is committed."""
+
+    index: LogIndex
+    base_offset: RecordOffset
+    time_ms: int
+
+
+@dataclass(slots=True)
+class _Batch:
+    stamp: Stamp
+    data: bytes
+    annotation: bytes
+
+
+class Frames:
+    """The frames that are about to be appended to one log."""
+
+    def __init__(self, log: PartitionLog, time: LogTime) -> None:
+        self._log = log
+        self._time = time
+        self.proposed: dict[tuple[LogIndex, Term], _Batch | bytes] = {}
+        """The content of our own entries: a batch, or another payload."""
+        self.received: dict[tuple[LogIndex, Term], Framed] = {}
+        self._chain = log.last_chain
+        self._chain_is_unproved = False
+        self._next_offset = log.end_offset
+
+    def begin_term(self) -> None:
+        """Drop what an earlier term has proposed, and number records from the log's end."""
+        self.proposed.clear()
+        self._next_offset = self._log.end_offset
+
+    def follow_log(self, *, was_cut: bool) -> None:
+        """Continue at the log's end, after it was truncated or replaced."""
+        self._chain, self._chain_is_unproved = self._log.last_chain, was_cut
+        self._next_offset = self._log.end_offset
+
+    def propose_batch(self, entry: Entry, batch: bytes, offsets: int, annotation: bytes) -> Stamp:
+        """Give a batch its time, and the next `offsets` offsets."""
+        stamp = Stamp(entry.index, self._next_offset, self._time.now())
+        self.proposed[entry.index, entry.term] = _Batch(stamp, batch, annotation)
+        self._next_offset = RecordOffset(stamp.base_offset + offsets)
+        return stamp
+
+    def with_entries(self, message: AppendRequest, frames: memoryview) -> AppendRequest:
+        """Check and keep the frames of a request, and add their entries for the core. Raises
+        `CorruptRecord`."""
+        # The chain is only known if our log ends with the frame before these. If it has another
+        # frame at that index, the core refuses the request, and the log is corrected.
+        ends = (self._log.last_index, self._log.last_term)
+        chain = self._chain if (message.prev_index, message.prev_term) == ends else None
+        entries = []
+        reached, position = message.prev_index, 0
+        while position < len(frames):
+            header = check_received(self._log.log_id, frames, position, reached + 1, chain)
+            frame = bytes(frames[position : position + header.size])
+            self.received[header.index, header.term] = Framed(header, frame)
+            entries.append(_entry_of(header, frame, header.index - reached - 1))
+            chain, reached, position = header.chain, header.index, position + header.size
+        term, before, its_term, commit_index, acknowledged, _, _ = message
+        return AppendRequest(
+            term, before, its_term, commit_index, acknowledged, reached, tuple(entries)
+        )
+
+    def take(self, entry: Entry, own_term: Term) -> Framed:
+        """Return the frame of the next entry: the received one, or a new one."""
+        framed = self.received.get((entry.index, entry.term))
+        if framed is None:
+            invariant(entry.term == own_term, "only frames of our own term are made")
+            frame = self._make(entry, self.proposed.pop((entry.index, entry.term), None))
+            framed = Framed(decode_header(frame), frame)
+        elif self._chain_is_unproved:
+            self._prove_chain(framed.data)
+        self._chain = framed.header.chain
+        return framed
+
+    def check_appended(self) -> None:
+        """Check that the log has got exactly the frames that were taken."""
+        invariant(self._log.last_chain == self._chain, "the log left its chain")
+
+    def _prove_chain(self, frame: bytes) -> None:
+        """Check that the first new frame after a truncation continues the log's chain."""
+        self._chain_is_unproved = False
+        try:
+            check_received(self._log.log_id, frame, 0, self._log.last_index + 1, self._chain)
+        except CorruptRecord as error:
+            raise InvariantBroken("a leader's log left the chain of ours", why=str(error)) from None
+
+    def _make(self, entry: Entry, proposal: _Batch | bytes | None) -> bytes:
+        if isinstance(proposal, _Batch):
+            return encode_data_frame(
+                log_id=self._log.log_id,
+                index=entry.index,
+                term=entry.term,
+                time_ms=proposal.stamp.time_ms,
+                previous_chain=self._chain,
+                batch=proposal.data,
+                base_offset=proposal.stamp.base_offset,
+                annotation=proposal.annotation,
+            )
+        kind = FrameKind(entry.kind)
+        is_known = kind in (FrameKind.NOOP, FrameKind.MEMBERSHIP) or proposal is not None
+        invariant(is_known, "a proposal was lost", kind=kind)
+        time_ms, payload = self._time.now(), proposal or b""
+        if kind is FrameKind.NOOP:
+            time_ms, payload = self._time.set(entry.index)
+        if entry.membership is not None:
+            payload = encode_fields(membership_to_fields(entry.membership))
+        return encode_frame(
+            log_id=self._log.log_id,
+            index=entry.index,
+            term=entry.term,
+            kind=kind,
+            time_ms=time_ms,
+            previous_chain=self._chain,
+            payload=payload,
+        )
+
+
+def _entry_of(header: FrameHeader, frame: bytes, skipped: int) -> Entry:
+    """Return the core's description of a frame. skipped: see `Entry`."""
+    membership = None
+    if header.kind is FrameKind.MEMBERSHIP:
+        membership = membership_from_fields(decode_fields(frame_payload(frame, header)))
+    return Entry(header.index, header.term, header.kind, header.size, membership, skipped)
