@@ -27,7 +27,7 @@ MACHINE = (
     "raft", "cluster",
     "storage.types", "storage.files", "storage.log", "storage.journal", "storage.layout",
     "storage.compaction", "storage.recovery", "storage.inspect", "storage.shard", "storage",
-    "broker.context", "broker.machine_clock", "broker.network", "broker.replica",
+    "broker.context", "broker.machine_clock", "broker.network", "broker.parts", "broker.replica",
     "broker.environment", "broker.majority", "broker.command_log", "broker.records",
     "broker.reconcile", "broker.metadata", "broker.groups", "broker.subscriptions", "broker.feeds",
     "broker.events", "broker.transactions", "broker.upkeep", "broker.api", "broker",

@@ -253,6 +253,7 @@ class Coordinators(Generic[C]):
         self._led: dict[LogId, C] = {}
         self._begun: set[LogId] = set()
         """Partitions that have had a coordinator here since this process started."""
+        env.parts.register(tick=self.tick, on_client_gone=self.client_gone)
 
     def make(self, partition: Partition, clients_are_gone: bool) -> C:
         """Create a coordinator. clients_are_gone: all clients that the log knows have ended."""

@@ -1,7 +1,8 @@
 """The state that all parts of a shard share: time, metadata, replicas, and calls to other shards.
 
-Every part receives this small object, and by name the few other parts that it works with. No part
-holds the whole shard: only `loop.py` knows `shard.py`, which wires the parts together.
+Every part receives this small object, and by name the few other parts that it works with. It
+registers its requests, jobs and report with `parts`. No part holds the whole shard: only `loop.py`
+knows `shard.py`, which makes the parts.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.context import ShardContext
     from aegis_cluster.broker.network.links import Links
     from aegis_cluster.broker.network.transport import Transport
+    from aegis_cluster.broker.parts import Parts
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.storage.store import ShardStore
@@ -45,6 +47,7 @@ class Environment:
     transport: Transport
     links: Links
     partitions: Mapping[LogId, Partition]
+    parts: Parts
     find_table: Callable[[], MetadataTable]
     answer_here: Callable[[Api, list[Any], Done], None]
     now_ms: int

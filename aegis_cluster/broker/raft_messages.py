@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.reconcile.members import prefers_us, succeeds
 from aegis_cluster.ids import METADATA_LOG, LogId, Member, NodeId
 from aegis_cluster.raft.codec import message_from_fields, message_to_fields
-from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.peers import SendRaft
-from aegis_cluster.wire.protocol import NUMBER_MAX, take_part
+from aegis_cluster.wire.protocol import take_part
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -45,6 +44,9 @@ class RaftMessages:
     _routes: dict[tuple[NodeId, LogId], PeerKey] = field(default_factory=dict)
     """The shards of the replicas that were sent to since the metadata has last changed."""
 
+    def __post_init__(self) -> None:
+        self.env.parts.register(peer_handlers={SendRaft: self.receive})
+
     def metadata_changed(self) -> None:
         self._routes.clear()
 
@@ -60,12 +62,13 @@ class RaftMessages:
         fields = message_to_fields(message)
         env.links.queue_raft(key, recipient, log_id=log_id, fields=fields, frames=frames)
 
-    def receive(self, exchange: Exchange) -> None:
+    def receive(self, exchange: Exchange, request: SendRaft) -> None:
         """Handle the Raft messages that another shard has sent in one turn."""
         hello = exchange.client.hello
         assert hello is not None, "a peer has greeted"
         sender = Member(NodeId(hello.node), hello.incarnation)
-        for log_id, part, fields in _items(exchange.fields):
+        for item in request.messages:
+            log_id, part = item.log, item.part
             frames = None if part < 0 else memoryview(take_part(exchange.parts, part, "frames"))
             partition = self.env.partitions.get(log_id)
             if partition is None and log_id == METADATA_LOG:
@@ -73,7 +76,7 @@ class RaftMessages:
             if partition is None:
                 continue
             if sender in partition.replica.voters or self._knows(sender, partition):
-                message = message_from_fields(fields)
+                message = message_from_fields(item.fields)
                 partition.receive(sender, message, frames)
                 partition.due()
             else:
@@ -124,22 +127,3 @@ class RaftMessages:
             if member in partition.replica.membership.members
             and self.env.shard_of(member.node, partition.log_id) == key
         ]
-
-
-def _items(fields: list[Any]) -> list[list[Any]]:
-    """Return the fields of each `RaftItem` in a request. Raises `PeerViolation`.
-
-    Only unusual requests are converted, because that takes longer than Raft's own work.
-    """
-    items = fields[0] if fields else None
-    if isinstance(items, list) and all(_is_usual(item) for item in items):
-        return items
-    return [list(item) for item in read(SendRaft, fields).messages]
-
-
-def _is_usual(item: object) -> bool:
-    if not isinstance(item, list) or len(item) != 3:
-        return False
-    log_id, part, fields = item
-    are_numbers = type(log_id) is int and type(part) is int
-    return are_numbers and 0 <= log_id <= NUMBER_MAX and part >= -1 and isinstance(fields, list)

@@ -12,9 +12,9 @@ connections to `links`.
 from __future__ import annotations
 
 import logging
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.broker.api import supervisor as supervisor_requests
 from aegis_cluster.broker.api.listeners import ClientListeners, PeerListener
 from aegis_cluster.broker.api.status import Status
 from aegis_cluster.broker.environment import Environment
@@ -31,14 +31,16 @@ from aegis_cluster.broker.metadata.known import Metadata
 from aegis_cluster.broker.metadata.requests import MetadataRequests
 from aegis_cluster.broker.metadata.users import UserRequests
 from aegis_cluster.broker.network.clients import Clients
-from aegis_cluster.broker.network.exchange import handlers as typed
 from aegis_cluster.broker.network.links import Links
 from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.broker.network.violations import ViolationLog
+from aegis_cluster.broker.parts import Parts
 from aegis_cluster.broker.raft_messages import RaftMessages
-from aegis_cluster.broker.reconcile import members, repair, replicas
+from aegis_cluster.broker.reconcile import members
+from aegis_cluster.broker.reconcile.repair import Repairs
+from aegis_cluster.broker.reconcile.replicas import ReplicaReconciler
 from aegis_cluster.broker.reconcile.snapshot_transfer import SnapshotCopies, SnapshotServer
-from aegis_cluster.broker.records import admin, elections
+from aegis_cluster.broker.records import admin
 from aegis_cluster.broker.records.elections import Elections
 from aegis_cluster.broker.records.fetch import Fetches
 from aegis_cluster.broker.records.offsets import Offsets
@@ -52,8 +54,13 @@ from aegis_cluster.broker.subscriptions.table import SubscriptionFold
 from aegis_cluster.broker.transactions.admission import Admission
 from aegis_cluster.broker.transactions.requests import TransactionRequests
 from aegis_cluster.broker.transactions.table import TransactionFold
-from aegis_cluster.broker.upkeep import compaction, disks, leadership, retention, scrub, settling
-from aegis_cluster.errors import AegisError, NotReady, StorageFailed
+from aegis_cluster.broker.upkeep.compaction import Compaction
+from aegis_cluster.broker.upkeep.disks import Disks
+from aegis_cluster.broker.upkeep.leadership import Leadership
+from aegis_cluster.broker.upkeep.retention import Retention
+from aegis_cluster.broker.upkeep.scrub import Scrub
+from aegis_cluster.broker.upkeep.settling import Settling
+from aegis_cluster.errors import AegisError, StorageFailed
 from aegis_cluster.ids import (
     GROUPS_TOPIC,
     METADATA_LOG,
@@ -67,9 +74,7 @@ from aegis_cluster.ids import (
     ShardId,
     TopicPartition,
 )
-from aegis_cluster.limits import RAFT_TICK_MS, SCRUB_EVERY_MS
-from aegis_cluster.wire.messages import peers, records
-from aegis_cluster.wire.protocol import Api
+from aegis_cluster.limits import RAFT_TICK_MS
 
 if TYPE_CHECKING:
     import random
@@ -77,7 +82,6 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.context import ShardContext
     from aegis_cluster.broker.machine_clock import MachineClock
-    from aegis_cluster.broker.network.exchange import Exchange, Handlers
     from aegis_cluster.broker.network.supervisor_line import SupervisorLine
     from aegis_cluster.broker.network.transport import Transport
     from aegis_cluster.broker.replica.fold import Fold
@@ -116,21 +120,6 @@ def state_of(name: TopicPartition) -> PartitionState:
     return PartitionState(noted={"events": EventFold(), "feed": FeedTable()})
 
 
-class Jobs:
-    """Runs jobs at fixed intervals, in a fixed order. Each is given as (interval in ms, job)."""
-
-    def __init__(self, now_ms: int, *jobs: tuple[int, Callable[[], None]]) -> None:
-        self._jobs = jobs
-        self._due_ms = [now_ms + every_ms for every_ms, _ in jobs]
-
-    def run(self, now_ms: int) -> None:
-        """Run the jobs that are due."""
-        for place, (every_ms, job) in enumerate(self._jobs):
-            if now_ms >= self._due_ms[place]:
-                self._due_ms[place] = now_ms + every_ms
-                job()
-
-
 class Shard:
     """Wires the parts of one shard together and passes every input to the part that handles it."""
 
@@ -167,6 +156,7 @@ class Shard:
             transport=transport,
             links=self.links,
             partitions=partitions,
+            parts=Parts(now_ms),
             find_table=lambda: self.metadata.table(),
             answer_here=lambda api, fields, done: self.peer_api.answer_here(api, fields, done),
             now_ms=now_ms,
@@ -187,126 +177,48 @@ class Shard:
             on_advance=self._advanced,
             on_opened=self._opened,
             offered=self._offered,
-            want_state=self._want_state,
+            want_state=lambda partition, leader: self.snapshot_copies.want_state(partition, leader),
             in_memory=context.in_memory,
         )
-        self.clients = Clients(transport)
-        self.snapshot_server = SnapshotServer(env, self.clients)
-        self.snapshot_copies = SnapshotCopies(env, self.manager)
-        self.repairs = repair.Repairs(env, self.manager, self.snapshot_copies)
+        env.parts.register(tick=self._tick)
+        self.clients = clients = Clients(transport)
+        self.client_api = ClientListeners(env, self.violations, clients)
+        self.peer_api = PeerListener(env, self.violations, lambda: self.finalizing.release)
+
+        # Each of these registers its requests, jobs and report with `env.parts`.
         self.membership = members.MemberReconciler(env)
-        self.backend = replicas.ReplicaReconciler(env, self.manager, self.snapshot_copies)
-        self.metadata = Metadata(env, self.snapshot_copies, self.metadata_changed)
-        self.controller = Controller(env)
-        self.finalizing = Finalizing(env, self.controller, note_release)
+        self.snapshot_server = SnapshotServer(env, clients)
+        self.snapshot_copies = copies = SnapshotCopies(env, self.manager)
+        self.backend = ReplicaReconciler(env, self.manager, copies)
+        self.repairs = Repairs(env, self.manager, copies, clients)
+        self.metadata = metadata = Metadata(env, copies, self.metadata_changed)
+        self.controller = controller = Controller(env)
+        self.finalizing = finalizing = Finalizing(env, controller, note_release)
         self.producer_ids = ProducerIds(env)
-        self.fetches = Fetches(env, self.clients)
+        self.admission = Admission(env)
+        self.elections = Elections(env)
+        self.fetches = Fetches(env, clients)
         self.offsets = Offsets(env)
+        Produce(env, clients, self.admission.admit, self.elections)
+        admin.register(env)
         self.topics = MetadataRequests(
-            env,
-            self.metadata,
-            self.controller,
-            self.finalizing,
-            self.fetches,
-            self.backend.waiting,
+            env, metadata, controller, finalizing, self.fetches, self.backend.waiting
         )
+        UserRequests(env, metadata, controller, finalizing)
         self.groups = GroupRequests(env)
         self.subscriptions = SubscriptionRequests(env)
         self.transactions = TransactionRequests(env, self.producer_ids)
-        self.admission = Admission(env)
-        self.elections = Elections(env)
-        self.events = EventRequests(env, self.clients, self.admission.admit)
-        self.retention = retention.Retention(env)
-        self.scrub = scrub.Scrub(env)
-        self.compaction = compaction.Compaction(env, self.events.removed)
-        self.settling = settling.Settling(env, self.compaction)
-        self.disks = disks.Disks(env)
-        self.leadership = leadership.Leadership(env, self.disks)
-        self.client_api = self._client_listeners()
-        self.peer_api = self._peer_listener()
-        self._jobs = self._all_jobs()
+        FeedRequests(env, clients)
+        self.events = EventRequests(env, clients, self.admission.admit)
+        self.retention = Retention(env)
+        self.scrub = Scrub(env)
+        self.compaction = Compaction(env, self.events.removed)
+        self.settling = Settling(env, self.compaction)
+        self.disks = Disks(env)
+        self.leadership = Leadership(env, self.disks)
+        Status(env, finalizing, self.violations, self.scrub, self.compaction)
+        supervisor_requests.register(env, supervisor)
         self._start()
-
-    def _client_listeners(self) -> ClientListeners:
-        env, clients = self.env, self.clients
-        status = Status(
-            env, self.finalizing, self.violations, self.scrub, self.compaction, lambda: self.damaged
-        )
-        handlers: Handlers = {
-            Api.INIT_PRODUCER: self.producer_ids.handle,
-            Api.STATUS: status.handle,
-            Api.STEP_DOWN: self.leadership.step_down,
-            Api.CLUSTER_VIEW: self._ask_supervisor,
-            Api.LEASE: self._ask_supervisor,
-            **typed(
-                {
-                    records.Produce: Produce(
-                        env, clients, self.admission.admit, self.elections
-                    ).handle,
-                    records.Fetch: self.fetches.handle,
-                    records.ListOffsets: self.offsets.handle,
-                    records.DeleteRecords: partial(admin.delete_records, env),
-                    records.DescribeProducers: partial(admin.describe_producers, env),
-                }
-            ),
-            **self.topics.handlers,
-            **UserRequests(self.metadata, self.controller, self.finalizing).handlers,
-            **self.groups.handlers,
-            **self.subscriptions.handlers,
-            **self.transactions.handlers,
-            **self.events.handlers,
-            **FeedRequests(env, clients).handlers,
-        }
-        return ClientListeners(env, handlers, self.violations, clients)
-
-    def _peer_listener(self) -> PeerListener:
-        handlers: Handlers = {
-            Api.RAFT: self.raft.receive,
-            **typed(
-                {
-                    peers.CopyLog: partial(repair.copy_log, self.env, self.clients),
-                    peers.CopySnapshot: self.snapshot_server.handle,
-                    peers.AskCompacted: self.settling.handle,
-                    peers.DiskState: self.disks.heard,
-                }
-            ),
-            **self.topics.peer_handlers,
-            **self.transactions.peer_handlers,
-        }
-        return PeerListener(self.env, handlers, self.violations, lambda: self.finalizing.release)
-
-    def _all_jobs(self) -> Jobs:
-        """Return the shard's jobs. Those with interval 0 run at every tick."""
-        return Jobs(
-            self.env.now_ms,
-            (0, self.manager.tick),
-            (0, lambda: self.links.expire(self.env.now_ms)),
-            (0, self.fetches.tick),
-            (0, self.topics.tick),
-            (0, self.leadership.tick),
-            (0, self._expire_questions),
-            (0, self.violations.tick),
-            (0, self.producer_ids.tick),
-            (0, self.groups.tick),
-            (0, self.events.tick),
-            (0, self.subscriptions.tick),
-            (0, self.transactions.tick),
-            (0, self.backend.tick),
-            (0, self.snapshot_server.tick),
-            (0, self.snapshot_copies.tick),
-            (0, self.repairs.tick),
-            (0, self.metadata.tick),
-            (0, self.finalizing.tick),
-            (disks.LOOK_EVERY_MS, self.disks.tick),
-            (leadership.LOOK_EVERY_MS, self.leadership.look),
-            (members.EVERY_MS, self.membership.tick),
-            (replicas.LOOK_EVERY_MS, self.backend.look_for_removed),
-            (retention.EVERY_MS, self.retention.tick),
-            (elections.EVERY_MS, self.elections.tick),
-            (SCRUB_EVERY_MS, self.scrub.tick),
-            (compaction.EVERY_MS, self.compaction.tick),
-            (compaction.EVERY_MS, self.settling.tick),
-        )
 
     # ---- startup
 
@@ -350,17 +262,8 @@ class Shard:
 
     @property
     def damaged(self) -> list[dict[str, Any]]:
-        """The problems of this shard, such as damaged replicas and full disks.
-
-        `about` names what has the problem, unless that is a replica of this shard.
-        """
-        return [
-            *self.disks.report(),
-            *self.repairs.report(),
-            *self.backend.report(),
-            *self.snapshot_copies.report(),
-            *self.membership.report(),
-        ]
+        """The problems of this shard, such as damaged replicas and full disks."""
+        return self.env.parts.report()
 
     # ---- inputs
 
@@ -369,8 +272,8 @@ class Shard:
 
         was_silent: the client had sent nothing for a long time, so its process may still be alive.
         """
-        self.groups.client_gone((listener, origin), was_silent=was_silent)
-        self.subscriptions.client_gone((listener, origin), was_silent=was_silent)
+        for client_gone in self.env.parts.on_client_gone:
+            client_gone((listener, origin), was_silent=was_silent)
 
     def link_message(self, key: PeerKey, message: Sequence[Part]) -> None:
         try:
@@ -387,15 +290,21 @@ class Shard:
             # One tick is enough after any pause. The inbox was read first, and time that this
             # process spent suspended says nothing about other nodes.
             self._ticked_ms = now_ms
-            self._jobs.run(now_ms)
+            self.env.parts.tick(now_ms)
+        # Everything that can commit comes before the readers, so that they see it in this turn.
         self.backend.turn()
         self.manager.turn(now_ms)
-        if self.elections.turn():
+        if self.elections.turn():  # the writes that it has kept are proposed now
             self.manager.turn(now_ms)
         self.manager.snapshots.turn(now_ms)
         self.offsets.turn()
         self.fetches.turn()
         self.links.flush()
+
+    def _tick(self) -> None:
+        self.manager.tick()
+        self.links.expire(self.env.now_ms)
+        self.violations.tick()
 
     @property
     def _next_tick_ms(self) -> int:
@@ -425,8 +334,8 @@ class Shard:
         self.backend.reconcile(is_fresh=self.metadata.is_fresh)
         for key in self.links.open():
             self.env.ensure_link(key)  # its address may have changed
-        self.topics.metadata_changed()
-        self.groups.metadata_changed()
+        for metadata_changed in self.env.parts.on_metadata:
+            metadata_changed()
 
     def _advanced(self, partition: Partition) -> None:
         self.fetches.wake(partition.log_id)
@@ -451,22 +360,7 @@ class Shard:
             return False
         return True
 
-    def _want_state(self, partition: Partition, leader: Member) -> None:
-        self.snapshot_copies.want_state(partition, leader)
-
     def _link_refused(self, key: PeerKey, error: AegisError) -> None:
         if self._refusals.get(key) != str(error):
             self._refusals[key] = str(error)
             log.warning("Node %s, shard %s refuses us: %s", key.node, key.shard, error)
-
-    # ---- questions to the supervisor
-
-    def _ask_supervisor(self, exchange: Exchange) -> None:
-        """Pass a question about the cluster view or a lease to `node.view_host`."""
-        if self.supervisor is None:
-            raise NotReady("This node runs without a supervisor, so it has no cluster view.")
-        self.supervisor.pass_on(exchange, self.now_ms)
-
-    def _expire_questions(self) -> None:
-        if self.supervisor is not None:
-            self.supervisor.expire(self.now_ms)

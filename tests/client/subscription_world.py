@@ -13,6 +13,7 @@ import selectors
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.broker.parts import Parts
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.read_ahead import Scout
@@ -121,7 +122,7 @@ class World:
         self.model = Model(rules)
         self.count = count
         self._report()
-        env = SimpleNamespace(now_ms=0)
+        env = SimpleNamespace(now_ms=0, parts=Parts(0))
         self._requests = SubscriptionRequests(env)  # type: ignore[arg-type]
         self._requests.of = self._coordinator  # type: ignore[assignment]
         self._env = env
@@ -188,7 +189,7 @@ class World:
         exchange.fields = decode_fields(encode_fields(request))
         exchange.client = SimpleNamespace(key=consumer)
         exchange.request = SimpleNamespace(ms_left=round(left_s * 1000))
-        self._requests.handlers[request.api](exchange)  # type: ignore[arg-type]
+        self._env.parts.handlers[request.api](exchange)  # type: ignore[arg-type]
 
     async def ask(
         self, consumer: Consumer, request: SubscriptionRequest[Any], deadline: float, ask_s: float

@@ -23,11 +23,11 @@ from aegis_cluster.wire.hello import Hello, agree
 from aegis_cluster.wire.protocol import API_VERSION, Api, Request, check_version, decode_request
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from aegis_cluster.broker.environment import Done, Environment
     from aegis_cluster.broker.network.clients import Clients
-    from aegis_cluster.broker.network.exchange import Handlers
+    from aegis_cluster.broker.network.exchange import Handler
     from aegis_cluster.broker.network.violations import ViolationLog
     from aegis_cluster.wire.protocol import Part
 
@@ -45,7 +45,9 @@ never that of an active peer, because those send heartbeats."""
 class _Listeners(ABC):
     """The shared part of the client and peer listeners."""
 
-    def __init__(self, env: Environment, handlers: Handlers, violations: ViolationLog) -> None:
+    def __init__(
+        self, env: Environment, handlers: Mapping[Api, Handler], violations: ViolationLog
+    ) -> None:
         self._env = env
         self._handlers = handlers
         self._violations = violations
@@ -100,10 +102,8 @@ class _Listeners(ABC):
 class ClientListeners(_Listeners):
     """The control and data listeners of one shard."""
 
-    def __init__(
-        self, env: Environment, handlers: Handlers, violations: ViolationLog, clients: Clients
-    ) -> None:
-        super().__init__(env, handlers, violations)
+    def __init__(self, env: Environment, violations: ViolationLog, clients: Clients) -> None:
+        super().__init__(env, env.parts.handlers, violations)
         self._clients = clients
         self.heard_ms = env.now_ms
         """The time of the last message of any client."""
@@ -138,13 +138,9 @@ class PeerListener(_Listeners):
     """
 
     def __init__(
-        self,
-        env: Environment,
-        handlers: Handlers,
-        violations: ViolationLog,
-        release: Callable[[], int],
+        self, env: Environment, violations: ViolationLog, release: Callable[[], int]
     ) -> None:
-        super().__init__(env, handlers, violations)
+        super().__init__(env, env.parts.peer_handlers, violations)
         self._release = release
         self._peers: OrderedDict[bytes, Client] = OrderedDict()
 

@@ -9,10 +9,9 @@ from aegis_cluster import versions
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.majority import missing_majority
 from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX
+from aegis_cluster.wire.protocol import Api
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.finalizing import Finalizing
     from aegis_cluster.broker.network.exchange import Exchange
@@ -24,17 +23,16 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, eq=False)
 class Status:
-    """Answers status requests.
-
-    troubles: returns the shard's problems.
-    """
+    """Answers status requests."""
 
     env: Environment
     finalizing: Finalizing
     violations: ViolationLog
     scrub: Scrub
     compaction: Compaction
-    troubles: Callable[[], list[dict[str, Any]]]
+
+    def __post_init__(self) -> None:
+        self.env.parts.register(handlers={Api.STATUS: self.handle})
 
     def handle(self, exchange: Exchange) -> None:
         """[] -> [identity, linked nodes, replicas, troubles]; see `_replica_status`."""
@@ -60,7 +58,7 @@ class Status:
             for _, partition in sorted(env.partitions.items())
         ]
         linked = sorted({key.node for key in env.links.ups()})
-        exchange.reply([identity, linked, replicas, self.troubles()])
+        exchange.reply([identity, linked, replicas, env.parts.report()])
 
 
 def _replica_status(partition: Partition) -> dict[str, Any]:

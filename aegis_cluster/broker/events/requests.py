@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.events.indexer import Found, Indexer, Wanted
 from aegis_cluster.broker.events.table import EventFold, Prepared
-from aegis_cluster.broker.network.exchange import handlers, refusal
+from aegis_cluster.broker.network.exchange import refusal
 from aegis_cluster.broker.records.produce import ProduceCall, check_batch
 from aegis_cluster.errors import (
     AegisError,
@@ -74,9 +74,10 @@ class EventRequests:
         self._clients = clients
         self._admit = admit
         self._indexer = Indexer(env.partitions, env.transport.read_later, env.context.event_index)
-        self.advanced, self.tick = self._indexer.advanced, self._indexer.tick
-        self.removed = self._indexer.removed
-        self.handlers = handlers({AppendEvents: self._append, ReadStream: self._read})
+        self.advanced, self.removed = self._indexer.advanced, self._indexer.removed
+        env.parts.register(
+            handlers={AppendEvents: self._append, ReadStream: self._read}, tick=self._indexer.tick
+        )
 
     def close(self) -> None:
         """Close the index, after all helper threads have ended."""

@@ -6,7 +6,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.feeds.table import FeedTable
-from aegis_cluster.broker.network.exchange import handlers
 from aegis_cluster.broker.records.produce import FEED_KIND, check_batch
 from aegis_cluster.errors import InvalidTopic, Refused
 from aegis_cluster.wire.messages.records import AppendToFeed, FenceFeed, ReadFeed
@@ -28,8 +27,8 @@ class FeedRequests:
     def __init__(self, env: Environment, clients: Clients) -> None:
         self._env = env
         self._clients = clients
-        self.handlers = handlers(
-            {FenceFeed: self._fence, AppendToFeed: self._append, ReadFeed: self._read}
+        env.parts.register(
+            handlers={FenceFeed: self._fence, AppendToFeed: self._append, ReadFeed: self._read}
         )
 
     def _of(self, log_id: LogId) -> tuple[Partition, TopicSettings]:

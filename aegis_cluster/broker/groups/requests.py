@@ -13,7 +13,6 @@ from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.groups.commands import NO_NOTE
 from aegis_cluster.broker.groups.coordinator import GroupCoordinator
 from aegis_cluster.broker.groups.decisions import Topic, Topics
-from aegis_cluster.broker.network.exchange import handlers
 from aegis_cluster.errors import GroupNotFound, NotReady
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition, is_internal_topic
 from aegis_cluster.wire.messages import groups as messages
@@ -37,8 +36,8 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def __init__(self, env: Environment) -> None:
         super().__init__(env, GROUPS_TOPIC)
         self._topics = Topics({}, LogId(0))
-        self.handlers = handlers(
-            {
+        env.parts.register(
+            handlers={
                 messages.Beat: self.passes(GroupCoordinator.beat),
                 messages.LeaveGroup: self.passes(GroupCoordinator.leave),
                 messages.CommitOffsets: self.passes(GroupCoordinator.commit),
@@ -49,7 +48,8 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 rosters.AskRoster: self.answers(self._roster),
                 rosters.KeepRoster: self._keep_roster,
                 rosters.CommitHosted: self.passes(GroupCoordinator.commit_hosted),
-            }
+            },
+            on_metadata=self.metadata_changed,
         )
 
     def metadata_changed(self) -> None:

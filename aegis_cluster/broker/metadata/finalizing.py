@@ -60,6 +60,7 @@ class Finalizing:
         self._busy = False
         self._look_at_ms = env.now_ms
         env.links.finalized = self.release
+        env.parts.register(tick=self.tick)
 
     def tick(self) -> None:
         """Update the node's file or the log, whichever is at the older release."""

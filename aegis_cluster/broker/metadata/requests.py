@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.broker.majority import not_caught_up
-from aegis_cluster.broker.network.exchange import handlers
 from aegis_cluster.cluster import controller
 from aegis_cluster.cluster.metadata import GrantProducerIds
 from aegis_cluster.errors import AegisError, InvalidTopic, NotReady, Throttled
@@ -72,22 +71,22 @@ class MetadataRequests:
         self._fetches = fetches
         self._waiting_replicas = waiting_replicas
         self._questions: list[_Question] = []
-        self.handlers = handlers(
-            {
+        env.parts.register(
+            handlers={
                 messages.AskMetadata: self._ask,
                 messages.CreateTopic: self._create_topic,
                 messages.AlterTopic: self._alter_topic,
                 messages.DeleteTopic: self._delete_topic,
                 messages.HaveInternalTopic: self._internal_topic,
                 messages.Finalize: self._finalize,
-            }
-        )
-        self.peer_handlers = handlers(
-            {
+            },
+            peer_handlers={
                 messages.Fetch: self._fetch,
                 peers.RegisterNode: self._register_node,
                 peers.TakeProducerIds: self._grant_producer_ids,
-            }
+            },
+            tick=self.tick,
+            on_metadata=self.metadata_changed,
         )
 
     # ---- the cluster's nodes and topics

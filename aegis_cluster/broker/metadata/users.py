@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.metadata.requests import with_index
-from aegis_cluster.broker.network.exchange import handlers
 from aegis_cluster.cluster import users
 from aegis_cluster.errors import NotReady
 from aegis_cluster.wire.messages.users import AskUsers, RemoveUser, SetUser, Users
 
 if TYPE_CHECKING:
+    from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.controller import Controller
     from aegis_cluster.broker.metadata.finalizing import Finalizing
     from aegis_cluster.broker.metadata.known import Metadata
@@ -22,12 +22,14 @@ if TYPE_CHECKING:
 class UserRequests:
     """Handles the requests about users of one shard."""
 
-    def __init__(self, metadata: Metadata, controller: Controller, finalizing: Finalizing) -> None:
+    def __init__(
+        self, env: Environment, metadata: Metadata, controller: Controller, finalizing: Finalizing
+    ) -> None:
         self._metadata = metadata
         self._controller = controller
         self._finalizing = finalizing
-        self.handlers = handlers(
-            {SetUser: self._set, RemoveUser: self._remove, AskUsers: self._ask}
+        env.parts.register(
+            handlers={SetUser: self._set, RemoveUser: self._remove, AskUsers: self._ask}
         )
 
     def _set(self, exchange: Exchange, request: SetUser) -> None:

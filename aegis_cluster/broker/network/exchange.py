@@ -5,26 +5,22 @@ A handler calls `reply` or `refuse` exactly once, at once or later, or it raises
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.limits import REQUEST_WAIT_MS_MAX
 from aegis_cluster.wire.codes import error_to_reply
-from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.protocol import Api, Reply, encode_reply
+from aegis_cluster.wire.protocol import Reply, encode_reply
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from aegis_cluster.broker.network.clients import Client
     from aegis_cluster.broker.network.transport import Transport
     from aegis_cluster.errors import AegisError
-    from aegis_cluster.wire.messages.base import Request
     from aegis_cluster.wire.protocol import Part
     from aegis_cluster.wire.protocol import Request as RawRequest
 
     Handler = Callable[["Exchange"], None]
-    Handlers = Mapping[Api, Handler]
 
 
 class Exchange:
@@ -124,14 +120,3 @@ def refusal(error: AegisError) -> list[Any]:
     """Return an error as a result: [code, message, details]."""
     code, fields = error_to_reply(error)
     return [int(code), *fields]
-
-
-def handlers(methods: Mapping[type[Request[Any]], Callable[[Exchange, Any], None]]) -> Handlers:
-    """Return handlers that decode each request to its declared type."""
-    return {kind.api: partial(_handle, kind, method) for kind, method in methods.items()}
-
-
-def _handle(
-    kind: type[Request[Any]], method: Callable[[Exchange, Any], None], exchange: Exchange
-) -> None:
-    method(exchange, read(kind, exchange.fields))

@@ -140,6 +140,7 @@ class MemberReconciler:
         self._unregistered_ms = 0
         """Counts only time in which the shard took turns, because a start may take long."""
         self._said: dict[LogId, str] = {}
+        env.parts.register(jobs=[(EVERY_MS, self.tick)], report=self.report)
 
     def tick(self) -> None:
         """Propose the next change of each partition, and report problems that can't be repaired."""

@@ -113,7 +113,9 @@ class Repair:
 class Repairs:
     """The repairs of one shard."""
 
-    def __init__(self, env: Environment, replicas: ReplicaManager, copies: SnapshotCopies) -> None:
+    def __init__(
+        self, env: Environment, replicas: ReplicaManager, copies: SnapshotCopies, clients: Clients
+    ) -> None:
         self._env = env
         self._replicas = replicas
         self._copies = copies
@@ -123,6 +125,11 @@ class Repairs:
         self._damaged: list[LogId] = []
         self._handing_over: dict[LogId, tuple[LogIndex, float]] = {}
         """For each damaged leader: the last index of its best successor, and when it must rise."""
+        env.parts.register(
+            peer_handlers={CopyLog: partial(copy_log, env, clients)},
+            tick=self.tick,
+            report=self.report,
+        )
 
     def tick(self) -> None:
         """Make damaged leaders hand over, and rebuild damaged replicas."""

@@ -56,6 +56,9 @@ class ReplicaReconciler:
         self._refused: dict[LogId, str] = {}
         """Replicas that belong here but can't be stored, with the file system's reason."""
         self._register_at_ms = env.now_ms
+        env.parts.register(
+            tick=self.tick, jobs=[(LOOK_EVERY_MS, self.look_for_removed)], report=self.report
+        )
 
     # ---- replicas
 

@@ -106,6 +106,7 @@ class SnapshotServer:
         self._count = zlib.crc32(env.context.boot_id.encode()) << _COUNT_BITS
         """The number of the newest capture. It differs after a restart, so that no receiver gets
         the rest of another state."""
+        env.parts.register(peer_handlers={CopySnapshot: self.handle}, tick=self.tick)
 
     def tick(self) -> None:
         now_ms = self._env.now_ms
@@ -243,6 +244,7 @@ class SnapshotCopies:
         self._installing: set[LogId] = set()
         self._sizes: dict[LogId, int] = {}
         """The sizes of snapshots that did not fit on the disk. They are fetched again later."""
+        env.parts.register(tick=self.tick, report=self.report)
 
     def tick(self) -> None:
         for log_id in [log_id for log_id in self._sizes if not self._still_waits(log_id)]:

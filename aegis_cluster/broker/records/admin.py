@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.records.produce import FEED_KIND
 from aegis_cluster.errors import InvalidTopic, OffsetOutOfRange
 from aegis_cluster.ids import SCHEMAS_TOPIC, RecordOffset
-from aegis_cluster.wire.messages.records import KnownProducer
+from aegis_cluster.wire.messages.records import DeleteRecords, DescribeProducers, KnownProducer
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.wire.messages.records import DeleteRecords, DescribeProducers
+
+
+def register(env: Environment) -> None:
+    delete, describe = partial(delete_records, env), partial(describe_producers, env)
+    env.parts.register(handlers={DeleteRecords: delete, DescribeProducers: describe})
 
 
 def delete_records(env: Environment, exchange: Exchange, request: DeleteRecords) -> None:

@@ -31,6 +31,7 @@ class Elections:
         self._waiting: dict[LogId, list[Callable[[], None]]] = {}
         self._until_ms: dict[LogId, int] = {}
         """The end of the wait, for each partition that had no leader when it was last written."""
+        env.parts.register(jobs=[(EVERY_MS, self.tick)])
 
     def must_wait(self, partition: Partition) -> bool:
         """Whether a write that arrives now has to be kept."""

@@ -27,6 +27,7 @@ from aegis_cluster.limits import (
     FRAME_BYTES_MAX,
 )
 from aegis_cluster.wire.gap import without_gaps
+from aegis_cluster.wire.messages.records import Fetch, FetchItem
 from aegis_cluster.wire.protocol import Isolation, Part
 
 if TYPE_CHECKING:
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.storage.types import ReadResult
-    from aegis_cluster.wire.messages.records import Fetch, FetchItem
 
 
 CONFIRM_MS: Final = 1_000
@@ -94,6 +94,7 @@ class Fetches:
         self._by_log: defaultdict[LogId, dict[int, FetchCall]] = defaultdict(dict)
         self._deadlines: list[tuple[int, int, FetchCall]] = []
         self._count = 0
+        env.parts.register(handlers={Fetch: self.handle}, tick=self.tick)
 
     def handle(self, exchange: Exchange, request: Fetch, *, strict: bool = True) -> None:
         """Answer at once if there is data or an error; otherwise when there is, or after the wait

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.broker.network.exchange import Results
 from aegis_cluster.errors import AegisError, Corruption, NotLeader
 from aegis_cluster.limits import LOOK_UPS_PER_TURN
+from aegis_cluster.wire.messages.records import ListOffsets
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -16,7 +17,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.wire.messages.records import ListOffsets
 
 
 class Offsets:
@@ -25,6 +25,7 @@ class Offsets:
     def __init__(self, env: Environment) -> None:
         self._env = env
         self._look_ups: deque[Callable[[], None]] = deque()
+        env.parts.register(handlers={ListOffsets: self.handle})
 
     @property
     def has_more_to_do(self) -> bool:

@@ -23,6 +23,7 @@ from aegis_cluster.wire.batch import (
 )
 from aegis_cluster.wire.kafka_configs import stamps_append_time
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
+from aegis_cluster.wire.messages import records as messages
 from aegis_cluster.wire.protocol import Acks
 
 if TYPE_CHECKING:
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.records.elections import Elections
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.wire.descriptions import TopicSettings
-    from aegis_cluster.wire.messages import records as messages
 
     Go = Callable[[AegisError | None], None]
     Admit = Callable[[Partition, BatchHeader, str | None, Go, bool], None]
@@ -128,6 +128,7 @@ class Produce:
         self._clients = clients
         self._admit = admit
         self._elections = elections
+        env.parts.register(handlers={messages.Produce: self.handle})
 
     def handle(self, exchange: Exchange, request: messages.Produce) -> None:
         """Append each batch to its partition, in order."""

@@ -7,7 +7,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.command_log import Coordinators
-from aegis_cluster.broker.network.exchange import handlers
 from aegis_cluster.broker.subscriptions.commands import STRATEGIES, Create, Rules, key_of
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator, pairs
 from aegis_cluster.broker.subscriptions.table import Progress
@@ -32,8 +31,8 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
 
     def __init__(self, env: Environment) -> None:
         super().__init__(env, SUBSCRIPTIONS_TOPIC)
-        self.handlers = handlers(
-            {
+        env.parts.register(
+            handlers={
                 messages.OpenSubscription: self._open,
                 messages.PollSubscription: self.passes(SubscriptionCoordinator.poll),
                 messages.ReportMessages: self._report,

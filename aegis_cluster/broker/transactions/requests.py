@@ -10,7 +10,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.command_log import Coordinators
-from aegis_cluster.broker.network.exchange import handlers
 from aegis_cluster.broker.transactions import markers
 from aegis_cluster.broker.transactions.commands import Participant
 from aegis_cluster.broker.transactions.coordinator import TransactionCoordinator
@@ -48,21 +47,19 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         self._sender = MarkerSender(env)
         self._spare_ids: list[ProducerId] = []
         self._asking_for_id = False
-        self.handlers = handlers(
-            {
+        env.parts.register(
+            handlers={
                 messages.BeginProducer: self.passes(TransactionCoordinator.begin),
                 messages.JoinTransaction: self._join,
                 messages.EndTransaction: self.passes(TransactionCoordinator.end),
                 messages.AbortTransaction: self.passes(TransactionCoordinator.abort),
                 messages.DescribeTransaction: self.answers(self._describe),
                 messages.ListTransactions: self.answers(_list),
-            }
-        )
-        self.peer_handlers = handlers(
-            {
+            },
+            peer_handlers={
                 messages.WriteMarkers: partial(markers.write_markers, env),
                 messages.VerifyTransaction: self._verify,
-            }
+            },
         )
 
     def _join(self, exchange: Exchange, request: messages.JoinTransaction) -> None:

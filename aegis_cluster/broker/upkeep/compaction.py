@@ -143,6 +143,8 @@ class Compaction:
         self._states: dict[LogId, _State] = {}
         self._busy = False
         self._count = 0
+        self.every_ms = EVERY_MS
+        env.parts.register(jobs=[(EVERY_MS, self.tick)])
 
     def tick(self) -> None:
         """Start a pass if one is due."""

@@ -68,6 +68,11 @@ class Disks:
         self._was_full = False
         self._holds_back = False
         """Whether any follower gets nothing because its disk is full."""
+        env.parts.register(
+            peer_handlers={messages.DiskState: self.heard},
+            jobs=[(LOOK_EVERY_MS, self.tick)],
+            report=self.report,
+        )
 
     # ---- our own disk
 
@@ -99,8 +104,8 @@ class Disks:
         left = "free, and refused: a quota?" if has_free else "left"
         return (
             f"The disk of node {self._env.here.node} is full"
-            f" ({max(store.space.free_bytes, 0) // MIB} MiB {left}): it takes no messages until there is"
-            " room. Delete topics, shorten their retention, or make the disk larger."
+            f" ({max(store.space.free_bytes, 0) // MIB} MiB {left}): it takes no messages until"
+            " there is room. Delete topics, shorten their retention, or make the disk larger."
         )
 
     # ---- other shards' disks

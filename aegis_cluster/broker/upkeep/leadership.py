@@ -19,6 +19,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.replica.patrol import Patrol
+from aegis_cluster.wire.protocol import Api
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -48,6 +49,11 @@ class Leadership:
         self._steady_since_ms: dict[LogId, int] = {}
         self._slow_since_ms: int | None = None
         self._stepping_down: list[tuple[int, Exchange]] = []
+        env.parts.register(
+            handlers={Api.STEP_DOWN: self.step_down},
+            tick=self.tick,
+            jobs=[(LOOK_EVERY_MS, self.look)],
+        )
 
     def look(self) -> None:
         """Move partitions that other nodes should lead."""

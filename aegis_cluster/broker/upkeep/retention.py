@@ -61,6 +61,7 @@ class Retention:
         """The metadata whose settings all partitions have."""
         self._starts = 0
         """On a full disk, the number of such starts."""
+        env.parts.register(jobs=[(EVERY_MS, self.tick)])
 
     def tick(self) -> None:
         is_full = self._env.store.space.is_full

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.errors import OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex
-from aegis_cluster.limits import SCRUB_BYTES_PER_READ
+from aegis_cluster.limits import SCRUB_BYTES_PER_READ, SCRUB_EVERY_MS
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -46,6 +46,7 @@ class Scrub:
         self._checked_bytes = 0
         self._last_bytes = 0
         self._last_ms: int | None = None
+        env.parts.register(jobs=[(SCRUB_EVERY_MS, self.tick)])
 
     def tick(self) -> None:
         """Start the next read if it is due."""

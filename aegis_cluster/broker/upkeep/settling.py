@@ -55,6 +55,9 @@ class Settling:
         """Partitions with an open question or an uncommitted frame."""
         self._asked_ms: dict[LogId, tuple[int, int]] = {}
         """When the members were first and last asked for what is not settled yet."""
+        env.parts.register(
+            peer_handlers={AskCompacted: self.handle}, jobs=[(compaction.every_ms, self.tick)]
+        )
 
     def tick(self) -> None:
         env = self._env

@@ -1,0 +1,25 @@
+"""Passes requests about the cluster view and leases on to `node.view_host`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aegis_cluster.errors import NotReady
+from aegis_cluster.wire.protocol import Api
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.broker.network.supervisor_line import SupervisorLine
+
+
+def register(env: Environment, line: SupervisorLine | None) -> None:
+    def pass_on(exchange: Exchange) -> None:
+        if line is None:
+            raise NotReady("This node runs without a supervisor, so it has no cluster view.")
+        line.pass_on(exchange, env.now_ms)
+
+    env.parts.register(
+        handlers={Api.CLUSTER_VIEW: pass_on, Api.LEASE: pass_on},
+        tick=None if line is None else lambda: line.expire(env.now_ms),
+    )

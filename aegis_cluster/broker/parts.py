@@ -1,0 +1,85 @@
+"""What the parts of a shard handle and do regularly. Each part registers itself when it is made."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from aegis_cluster.errors import invariant
+from aegis_cluster.wire.messages.base import read
+from aegis_cluster.wire.protocol import Api
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from aegis_cluster.broker.network.exchange import Exchange, Handler
+    from aegis_cluster.wire.messages.base import Request
+
+    Methods = Mapping[Any, Callable[..., None]]
+    """By type of request, a method that gets the exchange and the decoded request. By `Api`, one
+    that gets only the exchange."""
+
+
+@dataclass(slots=True)
+class _Job:
+    every_ms: int
+    run: Callable[[], None]
+    due_ms: int
+
+
+class Parts:
+    """Everything that the parts of one shard have registered, in that order."""
+
+    def __init__(self, now_ms: int) -> None:
+        self._started_ms = now_ms
+        self._jobs: list[_Job] = []
+        self._reports: list[Callable[[], list[dict[str, Any]]]] = []
+        self.handlers: dict[Api, Handler] = {}
+        self.peer_handlers: dict[Api, Handler] = {}
+        self.on_metadata: list[Callable[[], None]] = []
+        self.on_client_gone: list[Callable[..., None]] = []
+
+    def register(
+        self,
+        *,
+        handlers: Methods | None = None,
+        peer_handlers: Methods | None = None,
+        tick: Callable[[], None] | None = None,
+        jobs: Sequence[tuple[int, Callable[[], None]]] = (),
+        report: Callable[[], list[dict[str, Any]]] | None = None,
+        on_metadata: Callable[[], None] | None = None,
+        on_client_gone: Callable[..., None] | None = None,
+    ) -> None:
+        """tick: runs at every tick. jobs: each with its interval in ms. report: returns problems
+        for a status answer. on_client_gone: see `Coordinators.client_gone`."""
+        _add(self.handlers, handlers or {})
+        _add(self.peer_handlers, peer_handlers or {})
+        for every_ms, job in [(0, tick), *jobs] if tick else jobs:
+            self._jobs.append(_Job(every_ms, job, self._started_ms + every_ms))
+        self._reports += [report] if report else []
+        self.on_metadata += [on_metadata] if on_metadata else []
+        self.on_client_gone += [on_client_gone] if on_client_gone else []
+
+    def tick(self, now_ms: int) -> None:
+        """Run the jobs that are due."""
+        for job in self._jobs:
+            if now_ms >= job.due_ms:
+                job.due_ms = now_ms + job.every_ms
+                job.run()
+
+    def report(self) -> list[dict[str, Any]]:
+        """Return the shard's problems, those of the last part first. `about` names what has the
+        problem, unless that is a replica of this shard."""
+        return [problem for report in reversed(self._reports) for problem in report()]
+
+
+def _add(handlers: dict[Api, Handler], methods: Methods) -> None:
+    for kind, method in methods.items():
+        api = kind if isinstance(kind, Api) else kind.api
+        invariant(api not in handlers, "one part handles a request", api=api)
+        handlers[api] = method if kind is api else partial(_decode, kind, method)
+
+
+def _decode(kind: type[Request[Any]], method: Callable[..., None], exchange: Exchange) -> None:
+    method(exchange, read(kind, exchange.fields))
