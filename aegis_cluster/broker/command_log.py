@@ -132,7 +132,7 @@ class FoldAhead(CommandFold[A]):
     def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
         super().apply(header, batch, data)
         if self._ahead:
-            for name in [n for n, one in self._ahead.items() if one.index <= header.index]:
+            for name in [n for n, ahead in self._ahead.items() if ahead.index <= header.index]:
                 del self._ahead[name]
 
     def leadership_lost(self) -> None:
@@ -173,7 +173,7 @@ class Coordinator(Generic[F]):
     def write(self, commands: Sequence[Any], compression: str = "none") -> Stamp:
         """Append one decision to the log. Raises `NotLeader`, `Throttled`."""
         now_ms = self.partition.time.now()
-        rows: list[Row] = [(now_ms, None, self.fold.encode(one), []) for one in commands]
+        rows: list[Row] = [(now_ms, None, self.fold.encode(command), []) for command in commands]
         batch = encode_batch(rows, compression=compression)
         return self.partition.append(batch, batch_header(batch))
 
@@ -226,9 +226,9 @@ class CoordinatorAhead(Coordinator[G]):
 
     def append(self, name: str, commands: Sequence[Any], compression: str = "none") -> LogIndex:
         """Append a decision about one name to the log. Raises `NotLeader`, `Throttled`."""
-        placed = self.write(commands, compression)
-        self.fold.appended(placed.index, name, commands, placed.time_ms)
-        return placed.index
+        stamp = self.write(commands, compression)
+        self.fold.appended(stamp.index, name, commands, stamp.time_ms)
+        return stamp.index
 
     def answer(
         self, name: str, exchange: Exchange, fields: Sequence[Any], *, own: bool = False
@@ -266,12 +266,16 @@ class Coordinators(Generic[C]):
         if number >= len(placed):
             raise NotLeader(f"This node knows no partition {number} of {self._topic}. Ask again.")
         partition = self._env.leader(placed[number].log_id)
-        found = self._led.get(partition.log_id)
-        if found is None or found.partition is not partition or not found.is_current:
+        coordinator = self._led.get(partition.log_id)
+        if (
+            coordinator is None
+            or coordinator.partition is not partition
+            or not coordinator.is_current
+        ):
             self._end(partition.log_id)
-            found = self._begin(partition)
-        found.at(self._env.now_ms)
-        return found
+            coordinator = self._begin(partition)
+        coordinator.at(self._env.now_ms)
+        return coordinator
 
     def passes(self, method: Callable[[C, Exchange, Any], None]) -> Callable[[Exchange, Any], None]:
         """Return a handler that passes each request to its coordinator."""
@@ -281,14 +285,12 @@ class Coordinators(Generic[C]):
 
         return handle
 
-    def answers(
-        self, question: Callable[[C, Any], Iterable[Any]]
-    ) -> Callable[[Exchange, Any], None]:
-        """Return a handler that replies what `question` returns; see `Coordinator.read`."""
+    def answers(self, read: Callable[[C, Any], Iterable[Any]]) -> Callable[[Exchange, Any], None]:
+        """Return a handler that replies what `read` returns; see `Coordinator.read`."""
 
         def handle(exchange: Exchange, request: ToCoordinator[Any]) -> None:
             coordinator = self.of(request)
-            coordinator.read(exchange, lambda: question(coordinator, request))
+            coordinator.read(exchange, lambda: read(coordinator, request))
 
         return handle
 
@@ -298,14 +300,14 @@ class Coordinators(Generic[C]):
 
     def client_gone(self, origin: object, *, was_silent: bool) -> None:
         """Tell all coordinators of a closed connection."""
-        for one in self:
-            one.client_gone(origin, was_silent=was_silent)
+        for coordinator in self:
+            coordinator.client_gone(origin, was_silent=was_silent)
 
     def tick(self) -> None:
         """Create and close coordinators as leadership changes, and handle their timeouts."""
-        for log_id, one in list(self._led.items()):
-            if self._env.has(one.partition) and one.is_current:
-                one.tick(self._env.now_ms)
+        for log_id, coordinator in list(self._led.items()):
+            if self._env.has(coordinator.partition) and coordinator.is_current:
+                coordinator.tick(self._env.now_ms)
             else:
                 self._end(log_id)
         for placed in self._placed():

@@ -14,7 +14,7 @@ from aegis_cluster.broker.network.links import Call
 from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.config import peers_endpoint
 from aegis_cluster.errors import AegisError, NotLeader, Unavailable
-from aegis_cluster.ids import METADATA_LOG, LogId, NodeId, ShardId
+from aegis_cluster.ids import METADATA_LOG, LogId, Member, NodeId, ShardId
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.storage.store import ShardStore
-    from aegis_cluster.wire.descriptions import TopicSettings
+    from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
     from aegis_cluster.wire.messages.base import Request
     from aegis_cluster.wire.protocol import Api, Reply
 
@@ -51,7 +51,7 @@ class Environment:
     find_table: Callable[[], MetadataTable]
     answer_here: Callable[[Api, list[Any], Done], None]
     now_ms: int
-    _turn: int = 0
+    _candidate: int = 0
     """Selects the node to ask while the controller is unknown."""
 
     @property
@@ -85,10 +85,20 @@ class Environment:
 
     def settings_of(self, log_id: LogId) -> TopicSettings:
         """Return the settings of the partition's topic. Raises `NotLeader` if no topic has it."""
-        found = self.table.partition_of(log_id)
-        if found is None:
+        topic = self.topic_of(log_id)
+        if topic is None:
             raise NotLeader("No topic has this partition, or it was deleted; ask for metadata.")
-        return found[0].settings
+        return topic.settings
+
+    def topic_of(self, log_id: LogId) -> TopicInfo | None:
+        """Return the topic of a partition, or None if it was deleted or is not known yet."""
+        topic, _ = self.table.partition_of(log_id) or (None, None)
+        return topic
+
+    def replicas_of(self, log_id: LogId) -> tuple[Member, ...]:
+        """Return where a partition belongs, the preferred leader first; empty if it is unknown."""
+        _, partition = self.table.partition_of(log_id) or (None, None)
+        return () if partition is None else partition.replicas
 
     # ---- other shards
 
@@ -136,17 +146,17 @@ class Environment:
 
         While the controller is unknown, each failed call moves on to the next node.
         """
-        key, turn = self.controller, self._turn
+        key, number = self.controller, self._candidate
         if key is None:
-            candidates = [one for one in self.links.ups() if one.shard == 0]
+            candidates = [link for link in self.links.ups() if link.shard == 0]
             if not candidates:
                 done(Unavailable("This node has no link to the cluster's controller now."))
                 return
-            key = candidates[turn % len(candidates)]
+            key = candidates[number % len(candidates)]
 
         def answered(reply: Reply | AegisError) -> None:
-            if isinstance(reply, AegisError) and self._turn == turn:
-                self._turn += 1  # only once for concurrent calls, or a node would be skipped
+            if isinstance(reply, AegisError) and self._candidate == number:
+                self._candidate += 1  # only once for concurrent calls, or a node would be skipped
             done(reply)
 
         self.call(key, request, answered, wait_ms=wait_ms)

@@ -46,4 +46,4 @@ def _name(env: Environment, node: NodeId) -> str:
     if info is not None:
         return info.name
     peers = env.context.peers[node - 1 : node]
-    return f"node {node}" + "".join(f" ({one.host}:{one.base_port})" for one in peers)
+    return f"node {node}" + "".join(f" ({peer.host}:{peer.base_port})" for peer in peers)

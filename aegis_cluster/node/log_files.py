@@ -94,7 +94,7 @@ def _of_path(path: Path) -> Target:
         )
     node_dir = _node_dir_above(path)
     for replica in _replicas(node_dir) if node_dir is not None else ():
-        if Path(replica.place.directory) == path:
+        if Path(replica.home.directory) == path:
             return Target(node_dir, replica)
     return Target(node_dir, lone_replica(entry, str(path)))
 

@@ -108,8 +108,8 @@ def message_from_fields(fields: Sequence[object]) -> Message:
     want = numbers + (last is not None)
     if len(values) != want:
         raise PeerViolation("wrong number of fields", have=len(values), want=want)
-    for place in range(numbers):  # checked here because this runs often
-        value = values[place]
+    for number in range(numbers):  # checked here because this runs often
+        value = values[number]
         if type(value) is not int or not 0 <= value <= NUMBER_MAX:
             raise PeerViolation("not a number of the log", have=value)
     if last is not None:

@@ -452,7 +452,9 @@ class Leadership:
 
         If a live voter were removed while others are down, the log could stop for ever.
         """
-        heard = [one for one in membership.voters if one == self._core.me or self._hears(one)]
+        heard = [
+            voter for voter in membership.voters if voter == self._core.me or self._hears(voter)
+        ]
         if len(heard) < quorum_size(len(membership.voters)):
             raise NotReady("too few of the new voters are heard", have=heard, want=membership)
 

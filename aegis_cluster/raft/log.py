@@ -191,10 +191,10 @@ class RaftLog:
         return self._end_of(upto) - self._end_of(after)
 
     def _end_of(self, index: LogIndex) -> int:
-        place = index - self.tail_first
-        if place >= 0:
-            return self._ends[place]
-        invariant(place == -1, "size no longer known", index=index, tail=self.tail_first)
+        position = index - self.tail_first
+        if position >= 0:
+            return self._ends[position]
+        invariant(position == -1, "size no longer known", index=index, tail=self.tail_first)
         return self._tail_base
 
     def fit(self, first: LogIndex, bytes_max: int) -> LogIndex:

@@ -48,4 +48,4 @@ class Reads:
 
     def contexts(self) -> list[int]:
         """Return all reads that have no answer yet."""
-        return [context for one in self.rounds for context in one.contexts] + self.waiting
+        return [context for asked in self.rounds for context in asked.contexts] + self.waiting

@@ -430,13 +430,13 @@ class Replica(Core):
         Then a majority has lost acknowledged entries, and this replica must be rebuilt from the
         leader.
         """
-        places = [(request.prev_index, request.prev_term)]
-        places += [(entry.index, entry.term) for entry in request.entries]
+        claims = [(request.prev_index, request.prev_term)]
+        claims += [(entry.index, entry.term) for entry in request.entries]
         return any(
             index <= self.commit_index
             and self.log.can_follow(index)
             and not self.log.matches(index, term)
-            for index, term in places
+            for index, term in claims
         )
 
     def _common_with(self, request: AppendRequest) -> LogIndex:

@@ -70,7 +70,7 @@ def settle_layout(disk: Disk, node_dir: str) -> int | None:
     """
     path = _layout_path(node_dir)
     try:
-        version, found = read_checked(disk, path, kind=LAYOUT_KIND)
+        version, recorded = read_checked(disk, path, kind=LAYOUT_KIND)
     except FileNotFoundError:
         if not _holds_logs(disk, node_dir):
             return None
@@ -78,7 +78,7 @@ def settle_layout(disk: Disk, node_dir: str) -> int | None:
     except CorruptLog as error:
         reason = error.message
     else:
-        count = _checked_count(path, version, found)
+        count = _checked_count(path, version, recorded)
         for directory in [shard_dir(node_dir, shard) for shard in range(count)]:
             if not disk.exists(directory):
                 make_dir_durable(disk, directory)
@@ -106,8 +106,8 @@ def count_shards(disk: Disk, node_dir: str) -> int | None:
     directory = f"{node_dir}/{SHARDS_DIR}"
     names = disk.list_dir(directory) if disk.exists(directory) else []
     shards = sorted(int(name) for name in names if name.isdecimal())
-    found = [CheckpointSlots(disk, shard_dir(node_dir, shard)).load() for shard in shards]
-    counts = {checkpoint.shards for checkpoint in found if checkpoint is not None}
+    checkpoints = [CheckpointSlots(disk, shard_dir(node_dir, shard)).load() for shard in shards]
+    counts = {checkpoint.shards for checkpoint in checkpoints if checkpoint is not None}
     return len(shards) if counts == {len(shards)} and shards == list(range(len(shards))) else None
 
 

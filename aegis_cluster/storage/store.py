@@ -24,7 +24,7 @@ from aegis_cluster.storage.files.reserve import NO_ROOM
 from aegis_cluster.storage.files.shard_disk import ShardDisk
 from aegis_cluster.storage.layout import read_layout, shard_dir
 from aegis_cluster.storage.log.partition_log import PartitionLog
-from aegis_cluster.storage.log.segment import HandleCache, LogPlace
+from aegis_cluster.storage.log.segment import HandleCache, LogHome
 from aegis_cluster.storage.log.tail_cache import TailCache
 from aegis_cluster.storage.recovery.judge import ShardFiles
 from aegis_cluster.storage.recovery.shard import (
@@ -194,7 +194,7 @@ class ShardStore:
         self._check_new(entry)
         log_id, directory = entry.log_id, partition_dir(self._node_dir, entry)
         with self.health.guard(f"create log {log_id}"):
-            home = LogPlace(log_id, self.disk, directory, self.limits, self._handles)
+            home = LogHome(log_id, self.disk, directory, self.limits, self._handles)
             log = PartitionLog(home, self._cache)
             log.create()
         self.logs.all[log_id] = self.logs.changed[log_id] = StoredLog(entry, log, NO_HARD_STATE)

@@ -83,7 +83,7 @@ class Replica:
             self.time.begin(self.frames[covered - 1].time_ms, marks)
         for frame in self.frames[covered:]:
             self.read(frame)
-            self.time.found(frame.time_ms)
+            self.time.recovered(frame.time_ms)
 
     def save(self) -> None:
         """Takes a snapshot. All frames must be committed."""

@@ -138,7 +138,7 @@ def assert_serves(cluster: Cluster) -> None:
     assert client.ask(Api.STATUS).code == 0
     assert client.ask(Api.METADATA, [0, None]).code == 0
     clients = host.alive.clients
-    assert (clients.in_flight_bytes, clients.reading_bytes, clients.question_bytes) == (0, 0, 0)
+    assert (clients.in_flight_bytes, clients.reading_bytes, clients.waiting_bytes) == (0, 0, 0)
 
 
 def receive(cluster: Cluster, listener: Listener, origin: bytes, message: list[bytes]) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from aegis_cluster.ids import LogId, LogIndex, RecordOffset, Term
 from aegis_cluster.storage.journal.checkpoint import CheckpointState, LogState
-from aegis_cluster.storage.journal.journal import Claim, FoundRound, RoundBuilder, scan_journal
+from aegis_cluster.storage.journal.journal import Claim, RoundBuilder, ScannedRound, scan_journal
 from aegis_cluster.storage.journal.replay import JournalFindings, choose_rounds, replay
 from aegis_cluster.storage.journal.sync_plan import LogWork, sync_plan
 from aegis_cluster.storage.types import LOG_BEGIN, HardState, LogPoint, StoreLimits
@@ -40,7 +40,7 @@ def checkpoint(last_round: int = 10, *, durable: LogPoint = LOG_BEGIN) -> Checkp
     return CheckpointState(1, 0, 1, 5, last_round, (state,))
 
 
-def found(number: int, claim: int, *, generation: int = 5, bad: bool = False) -> FoundRound:
+def found(number: int, claim: int, *, generation: int = 5, bad: bool = False) -> ScannedRound:
     parts = RoundBuilder().encode(generation=generation, number=number, synced_up_to=claim)
     one = scan_journal(b"".join(parts), file=f"file-{generation}", generation_min=0)[0]
     return one._replace(body=None) if bad else one

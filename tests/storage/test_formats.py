@@ -29,9 +29,9 @@ from aegis_cluster.storage.journal.checkpoint import (
 from aegis_cluster.storage.journal.journal import (
     SECTOR_BYTES,
     Claim,
-    FoundRound,
     ItemType,
     RoundBuilder,
+    ScannedRound,
     item_hard_state,
     item_reset,
     read_journal,
@@ -281,7 +281,7 @@ def test_a_flipped_bit_never_yields_a_wrong_journal_round_or_index_entry() -> No
         assert len(found) < len(ENTRIES)
 
 
-def scan(data: bytes) -> list[FoundRound]:
+def scan(data: bytes) -> list[ScannedRound]:
     return scan_journal(data, file="", generation_min=5)
 
 

@@ -149,7 +149,7 @@ def test_a_crash_at_any_step_of_joining_leaves_a_whole_log(power_loss):
         assert sum(name.endswith(".log") for name in disk.list_dir(DIRECTORY)) == len(log.segments)
         shrink(again, tombstones_to=10_000)
         check_kept(before, visible(log, writer.aborted), all_tombstones=False)
-    assert len(log.segments) < len(written(2, steps=30)[1].log(LOG_ID).segments)
+    assert len(log.segments) < len(written(2, steps=30)[1].logs.get(LOG_ID).log.segments)
 
 
 @pytest.mark.parametrize("has", range(0, 60, 7))

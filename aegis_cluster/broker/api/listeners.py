@@ -1,7 +1,7 @@
 """Checks the sender of every request to a shard and calls the handler.
 
 The control and data listeners accept the same client requests. They use two sockets, so that a
-flood of data never delays a question about the cluster. The peers listener has its own requests.
+flood of data never delays a request about the cluster. The peers listener has its own requests.
 Every request gets exactly one reply, or none if the sender has disconnected.
 
 The rule it protects: nothing that a connection sends is trusted before its hello.
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.violations import ViolationLog
     from aegis_cluster.wire.protocol import Part
 
-QUESTION_BYTES: Final = 1 * KIB
+WAITING_BYTES: Final = 1 * KIB
 """The least memory that a waiting request is assumed to take."""
-QUESTION_GROWTH: Final = 8
+WAITING_GROWTH: Final = 8
 """The estimated limit for how many times its encoded size a request's fields take in memory."""
 HAVE_CREDITS: Final = frozenset({Api.PRODUCE, Api.FETCH, Api.FEED_APPEND, Api.EVENT_APPEND})
 """The handlers of these requests count the client's pending bytes themselves."""
@@ -125,10 +125,10 @@ class ClientListeners(_Listeners):
 
     def _count(self, api: Api, exchange: Exchange, size: int) -> None:
         if api not in HAVE_CREDITS:
-            size = QUESTION_BYTES + QUESTION_GROWTH * size
+            size = WAITING_BYTES + WAITING_GROWTH * size
             self._clients.check_room(exchange.client)
-            self._clients.take_question(exchange.client, size)
-            exchange.on_answer = partial(self._clients.give_back_question, exchange.client, size)
+            self._clients.take_waiting(exchange.client, size)
+            exchange.on_answer = partial(self._clients.give_back_waiting, exchange.client, size)
 
 
 class PeerListener(_Listeners):

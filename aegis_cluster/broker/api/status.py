@@ -86,12 +86,12 @@ def _replica_status(partition: Partition) -> dict[str, Any]:
 
 def _limits(partition: Partition) -> list[str]:
     """Return the limits at which the partition refuses some writes."""
-    state, found = partition.state, []
+    state, reached = partition.state, []
     if len(state.producers.open_transactions) >= OPEN_TRANSACTIONS_PER_PARTITION_MAX:
-        found.append("transactions")
+        reached.append("transactions")
     if isinstance(state.fold, EventFold) and state.fold.is_full:
-        found.append("streams")
-    return found
+        reached.append("streams")
+    return reached
 
 
 def _in_sync(partition: Partition) -> list[int]:

@@ -47,7 +47,7 @@ INDEX_EVERY_TICKS: Final = 20
 """Without a reader, new frames wait up to this long. A transaction of the index writes each of its
 pages once, so a few large ones cost less than many small ones."""
 REMOVED_STREAMS: Final = 1_000
-"""The streams whose removed events leave the index at once. Reads get their turn in between."""
+"""The streams whose removed events leave the index at once. Reads are served in between."""
 REBUILDS_MAX: Final = 2
 """The most rebuilds for one read. If a new index does not match either, another won't help."""
 
@@ -69,7 +69,7 @@ class Wanted(NamedTuple):
     """If the stream has ever hidden events: the index up to which their frames may be gone."""
 
 
-class Found(NamedTuple):
+class StreamFrames(NamedTuple):
     """The result of a read.
 
     spans: in the requested order.
@@ -117,7 +117,7 @@ class Indexer:
         wanted: Wanted,
         *,
         index: LogIndex,
-        answer: Callable[[Found | AegisError], None],
+        answer: Callable[[StreamFrames | AegisError], None],
         tries: int = REBUILDS_MAX,
     ) -> None:
         """Read the frames that hold a stream, whose last event is in the frame `index`.
@@ -131,11 +131,11 @@ class Indexer:
             else:
                 self._read_later(look, partial(done, self._lost))
 
-        def look() -> Found | _Trouble:
+        def look() -> StreamFrames | _Trouble:
             return _guarded(lambda: _find(self._index, partition.log, partition.log_id, wanted))
 
-        def done(lost: int, result: Found | _Trouble) -> None:
-            if isinstance(result, Found):
+        def done(lost: int, result: StreamFrames | _Trouble) -> None:
+            if isinstance(result, StreamFrames):
                 answer(result)
             elif isinstance(result.error, IndexDamaged) and tries:
                 self._start_over(result.error, lost)
@@ -366,14 +366,14 @@ def _spans_of(data: bytes, position: int = 0) -> list[Span]:
     header = decode_header(data, position)
     offset = int.from_bytes(frame_payload(data, header, position)[:8], "big")
     spans = []
-    for one in decode_annotation(frame_annotation(data, header, position)):
-        if one.count:  # otherwise it is only a condition of a transaction
-            spans.append(Span(one.stream, one.first, one.count, header.index, offset))
-            offset += one.count
+    for events in decode_annotation(frame_annotation(data, header, position)):
+        if events.count:  # otherwise it is only a condition of a transaction
+            spans.append(Span(events.stream, events.first, events.count, header.index, offset))
+            offset += events.count
     return spans
 
 
-def _find(index: StreamIndex, log: PartitionLog, log_id: LogId, wanted: Wanted) -> Found:
+def _find(index: StreamIndex, log: PartitionLog, log_id: LogId, wanted: Wanted) -> StreamFrames:
     """Read the frames that the index names. Raises `IndexDamaged` if they do not match it."""
     spans: list[Span] = []
     frames: list[bytes] = []
@@ -381,7 +381,7 @@ def _find(index: StreamIndex, log: PartitionLog, log_id: LogId, wanted: Wanted) 
     if wanted.not_before_ms and not wanted.backwards:
         wanted = _without_old(index, log, log_id, wanted)
         if wanted.low > wanted.high:
-            return Found([], b"", complete=True)
+            return StreamFrames([], b"", complete=True)
     rows = index.spans(log_id, wanted.stream, wanted.low, wanted.high, backwards=wanted.backwards)
     complete = True
     for span in rows:
@@ -402,7 +402,7 @@ def _find(index: StreamIndex, log: PartitionLog, log_id: LogId, wanted: Wanted) 
         frames.append(frame)
         left -= len(frame)
     _check_ends(spans, log, wanted, complete=complete)
-    return Found(spans, b"".join(frames), complete)
+    return StreamFrames(spans, b"".join(frames), complete)
 
 
 def _without_old(index: StreamIndex, log: PartitionLog, log_id: LogId, wanted: Wanted) -> Wanted:
@@ -413,17 +413,17 @@ def _without_old(index: StreamIndex, log: PartitionLog, log_id: LogId, wanted: W
     low, high = wanted.low, wanted.high + 1
     middle = low  # usually nothing is too old
     while low < high:
-        found = list(index.spans(log_id, wanted.stream, middle, middle, backwards=False))
-        if not found and (log.first_index > 1 or wanted.gaps_to):
+        spans = list(index.spans(log_id, wanted.stream, middle, middle, backwards=False))
+        if not spans and (log.first_index > 1 or wanted.gaps_to):
             low = middle + 1  # deleted with the start of the log, or by compaction
-        elif found and found[0].last < middle and found[0].frame < wanted.gaps_to:
+        elif spans and spans[0].last < middle and spans[0].frame < wanted.gaps_to:
             low = middle + 1
-        elif not found or not found[0].first <= middle <= found[0].last:
+        elif not spans or not spans[0].first <= middle <= spans[0].last:
             raise IndexDamaged(f"version {middle} of {wanted.stream!r} is missing")
-        elif _is_old(log, found[0], wanted.not_before_ms):
-            low = found[0].last + 1
+        elif _is_old(log, spans[0], wanted.not_before_ms):
+            low = spans[0].last + 1
         else:
-            high = max(low, found[0].first)
+            high = max(low, spans[0].first)
         middle = (low + high) // 2
     return wanted._replace(low=low, not_before_ms=0)
 

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.broker.events.indexer import Found, Indexer, Wanted
+from aegis_cluster.broker.events.indexer import Indexer, StreamFrames, Wanted
 from aegis_cluster.broker.events.table import EventFold, Prepared
 from aegis_cluster.broker.network.exchange import refusal
 from aegis_cluster.broker.records.produce import ProduceCall, check_batch
@@ -106,11 +106,11 @@ class EventRequests:
         call = ProduceCall(exchange, self._clients, len(items))
         for slot, (item, part) in enumerate(zip(items, exchange.parts, strict=True)):
             try:
-                self._place(call, slot, item, part)
+                self._admit_append(call, slot, item, part)
             except AegisError as error:
                 call.refuse(slot, error)
 
-    def _place(self, call: ProduceCall, slot: int, item: Append, part: Part) -> None:
+    def _admit_append(self, call: ProduceCall, slot: int, item: Append, part: Part) -> None:
         partition, largest = self._partition(item.log)
         batch = bytes(part)
         header = check_batch(batch, largest)
@@ -122,32 +122,32 @@ class EventRequests:
         go = partial(call.attempt, slot, partial(self._decide_within, appending))
         self._admit(partition, header, item.transactional_id, go, False)
 
-    def _decide_within(self, one: _Appending) -> None:
+    def _decide_within(self, append: _Appending) -> None:
         """Append the batch of a transaction. Its producer's sequence number identifies a repeat."""
-        partition, header = one.partition, one.header
+        partition, header = append.partition, append.header
         if not partition.serving:
             raise partition.unable()
         judged = partition.state.producers.decide(header)
         if judged.error is not None:
-            one.answer(refusal(judged.error), judged.wait_for, own=False)
+            append.answer(refusal(judged.error), judged.wait_for, own=False)
             return
         producer = ProducerId(header.producer_id)
         prepared = partition.state.of(EventFold).prepared_by(producer)
         if judged.known is None and header.base_sequence == 0:
-            self._decide(one, producer)
+            self._decide(append, producer)
         elif judged.known is not None and prepared is not None:
-            one.answer(_result(prepared), prepared.index, own=False)
+            append.answer(_result(prepared), prepared.index, own=False)
         else:
             raise InvalidBatch("A transaction appends once in a partition, and sends nothing else.")
 
-    def _decide(self, one: _Appending, producer: ProducerId | None = None) -> None:
-        partition = one.partition
+    def _decide(self, append: _Appending, producer: ProducerId | None = None) -> None:
+        partition = append.partition
         fold = partition.state.of(EventFold)
-        decision = fold.decide(one.appends, transaction=producer is not None)
+        decision = fold.decide(append.appends, transaction=producer is not None)
         if decision.error is not None or decision.known:
-            one.answer(_answer_of(decision), decision.wait_for, own=False)
+            append.answer(_answer_of(decision), decision.wait_for, own=False)
             return
-        annotation = encode_annotation(decision.placed)
+        annotation = encode_annotation(decision.numbered)
         if len(annotation) > ANNOTATION_BYTES_MAX:
             raise MessageTooLarge(
                 f"The names and ids of an append's events take {len(annotation)} bytes, over the"
@@ -155,13 +155,13 @@ class EventRequests:
                 have=len(annotation),
                 at_most=ANNOTATION_BYTES_MAX,
             )
-        placed = partition.append(one.batch, one.header, annotation)
-        index, offset, time_ms = placed.index, placed.base_offset, placed.time_ms
+        stamp = partition.append(append.batch, append.header, annotation)
+        index, offset, time_ms = stamp.index, stamp.base_offset, stamp.time_ms
         fold.appended(
-            decision.placed, index=index, offset=offset, time_ms=time_ms, producer=producer
+            decision.numbered, index=index, offset=offset, time_ms=time_ms, producer=producer
         )
-        result = _result(Prepared(decision.placed, index, offset, time_ms))
-        one.answer(result, index, own=True)
+        result = _result(Prepared(decision.numbered, index, offset, time_ms))
+        append.answer(result, index, own=True)
 
     # ---- reads
 
@@ -216,7 +216,7 @@ class _Read:
         self.head = [last, before, deleted]
         low, high = _range(before, last, asked.start, asked.limit, backwards=asked.backwards)
         if state is None or deleted or low > high:
-            self._answer(Found([], b"", complete=True))
+            self._answer(StreamFrames([], b"", complete=True))
             return
         oldest = 0
         if settings.max_age_ms is not None:
@@ -232,21 +232,21 @@ class _Read:
         except Refused as error:
             self._read_done(error)
 
-    def _read_done(self, found: Found | AegisError) -> None:
+    def _read_done(self, result: StreamFrames | AegisError) -> None:
         self.clients.set_aside(self.exchange.client, -self.request.bytes_max)
-        if isinstance(found, AegisError):
-            self.exchange.refuse(found)
+        if isinstance(result, AegisError):
+            self.exchange.refuse(result)
         else:
-            self._answer(found)
+            self._answer(result)
 
-    def _answer(self, found: Found) -> None:
-        rows = [[span.first, span.count, span.offset] for span in found.spans]
+    def _answer(self, result: StreamFrames) -> None:
+        rows = [[span.first, span.count, span.offset] for span in result.spans]
         following: int | None = None
-        if not found.complete and found.spans:
-            span = found.spans[-1]
+        if not result.complete and result.spans:
+            span = result.spans[-1]
             following = span.first - 1 if self.request.backwards else span.last + 1
         fields = [*self.head, following, rows, self.stable]
-        self.exchange.reply(fields, [found.frames])
+        self.exchange.reply(fields, [result.frames])
 
 
 def _range(
@@ -266,15 +266,15 @@ def _answer_of(decision: Decision) -> list[Any]:
     if decision.error is not None:
         return refusal(decision.error)
     known = decision.known
-    versions = [[one.first, one.last] for one in known]
-    return [0, [one.offset for one in known], known[0].time_ms, versions, True]
+    versions = [[events.first, events.last] for events in known]
+    return [0, [events.offset for events in known], known[0].time_ms, versions, True]
 
 
 def _result(prepared: Prepared) -> list[Any]:
     """Return the result for events that were appended now or earlier by the same transaction."""
-    streams = [one for one in prepared.streams if one.count]
-    offsets = accumulate([one.count for one in streams[:-1]], initial=prepared.offset)
-    versions = [[one.first, one.last] for one in streams]
+    streams = [events for events in prepared.streams if events.count]
+    offsets = accumulate([events.count for events in streams[:-1]], initial=prepared.offset)
+    versions = [[events.first, events.last] for events in streams]
     return [0, list(offsets), prepared.time_ms, versions, False]
 
 
@@ -299,17 +299,17 @@ def _check_records(header: BatchHeader, item: Append) -> None:
         )
 
 
-def _check_stream(one: StreamAppend) -> None:
+def _check_stream(append: StreamAppend) -> None:
     """Check one stream of an append. Raises `PeerViolation`."""
-    if one.expected < 0 and one.expected not in (ANY, NO_STREAM, EXISTS):
-        raise PeerViolation("An append expects a version or a named state.", have=one.expected)
-    if not one.stream or len(one.ids) % EVENT_ID_BYTES:
+    if append.expected < 0 and append.expected not in (ANY, NO_STREAM, EXISTS):
+        raise PeerViolation("An append expects a version or a named state.", have=append.expected)
+    if not append.stream or len(append.ids) % EVENT_ID_BYTES:
         raise PeerViolation("A stream has a name, and each of its events an id of 16 bytes.")
-    if one.stream.startswith(SYSTEM_PREFIX) != (one.marks is not None):
-        raise PeerViolation("Streams with '$' are the store's own.", have=one.stream)
-    if one.marks is not None and not one.stream.startswith(SETTINGS_PREFIX):
-        raise PeerViolation("Marks belong to the settings of a stream.", have=one.stream)
-    _check_marks(one.marks or {})
+    if append.stream.startswith(SYSTEM_PREFIX) != (append.marks is not None):
+        raise PeerViolation("Streams with '$' are the store's own.", have=append.stream)
+    if append.marks is not None and not append.stream.startswith(SETTINGS_PREFIX):
+        raise PeerViolation("Marks belong to the settings of a stream.", have=append.stream)
+    _check_marks(append.marks or {})
 
 
 def _check_marks(marks: dict[str, Any]) -> None:

@@ -71,8 +71,8 @@ class StreamIndex:
         """Return the last indexed frame of a partition, or 0."""
         with self._guarded() as connection:
             row = connection.execute("SELECT frame FROM progress WHERE grp = ?", (log_id,))
-            found = row.fetchone()
-            return 0 if found is None else int(found[0])
+            stored = row.fetchone()
+            return 0 if stored is None else int(stored[0])
 
     def add(self, log_id: LogId, spans: Iterable[Span], *, upto: int) -> None:
         """Add the spans of the frames up to `upto`, in one transaction."""

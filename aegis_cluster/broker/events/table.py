@@ -125,27 +125,27 @@ class Prepared(NamedTuple):
     time_ms: int
 
 
-class _Place(NamedTuple):
-    """The place of one event among those that were appended together."""
+class _Event(NamedTuple):
+    """One event, by its number among those that were appended together."""
 
     known: Known
-    place: int
+    number: int
 
     @property
     def version(self) -> int:
-        return self.known.first + self.place
+        return self.known.first + self.number
 
 
 class Decision(NamedTuple):
     """The decision on an append.
 
-    placed: append these events.
+    numbered: append these events.
     known: they are already stored; return the earlier result.
     error: refuse the append.
     wait_for: send an answer that appends nothing once this index is committed (0: at once).
     """
 
-    placed: tuple[StreamEvents, ...] = ()
+    numbered: tuple[StreamEvents, ...] = ()
     known: tuple[Known, ...] = ()
     error: Refused | None = None
     wait_for: LogIndex = LogIndex(0)
@@ -222,7 +222,7 @@ class EventFold:
         """Decide on an append, by the committed and uncommitted state. It succeeds or fails as a
         whole.
 
-        transaction: `placed` also includes the streams that are only conditions, so that they are
+        transaction: `numbered` also includes the streams that are only conditions, so that they are
         held.
         """
         names = [append.stream for append in appends]
@@ -230,13 +230,13 @@ class EventFold:
             return Decision(error=InvalidBatch("An append names a stream twice."))
         known = self._all_known(appends)
         if known:
-            return Decision(known=known, wait_for=max(one.index for one in known))
+            return Decision(known=known, wait_for=max(events.index for events in known))
         for append in appends:
             decision = self._check(append)
             if decision is not None:
                 return decision
         wanted = (append for append in appends if append.ids or transaction)
-        return Decision(placed=tuple(map(self._placed, wanted)))
+        return Decision(numbered=tuple(map(self._numbered, wanted)))
 
     def _state(self, name: str) -> StreamState | None:
         return self._ahead.get(name) or self._table.streams.get(name)
@@ -251,29 +251,29 @@ class EventFold:
         return LogIndex(max(ahead.index if ahead else 0, settings[1] if settings else 0))
 
     def _all_known(self, appends: Sequence[StreamAppend]) -> tuple[Known, ...]:
-        """Return the places of the events if all of them are already stored, or else nothing."""
-        found = [self._where(append) for append in appends if append.ids]
-        known = tuple(one for one in found if one is not None)
-        return known if len(known) == len(found) else ()
+        """Return the stored events if all of them are there already, or else nothing."""
+        stored = [self._where(append) for append in appends if append.ids]
+        known = tuple(events for events in stored if events is not None)
+        return known if len(known) == len(stored) else ()
 
     def _where(self, append: StreamAppend) -> Known | None:
-        """Return the place of one stream's events if they are stored in this order with no gap."""
+        """Return one stream's events if they are stored in this order with no gap."""
         first = self._find(append.stream, append.ids[:EVENT_ID_BYTES])
         if first is None:
             return None
         start, index = first
-        version, offset = start.version, RecordOffset(start.known.offset + start.place)
+        version, offset = start.version, RecordOffset(start.known.offset + start.number)
         for number, position in enumerate(range(0, len(append.ids), EVENT_ID_BYTES)):
-            found = self._find(append.stream, append.ids[position : position + EVENT_ID_BYTES])
-            if found is None or found[0].version != version + number:
+            event = self._find(append.stream, append.ids[position : position + EVENT_ID_BYTES])
+            if event is None or event[0].version != version + number:
                 return None
-            index = max(index, found[1])
+            index = max(index, event[1])
         return Known(append.stream, version, append.ids, index, offset, start.known.time_ms)
 
-    def _find(self, stream: str, event_id: bytes) -> tuple[_Place, LogIndex] | None:
+    def _find(self, stream: str, event_id: bytes) -> tuple[_Event, LogIndex] | None:
         key = _key(stream, event_id)
         known = self._ahead_known.get(key) or self._table.known.get(key)
-        return None if known is None else (_place_of(event_id, known), known.index)
+        return None if known is None else (_event_of(event_id, known), known.index)
 
     def _check(self, append: StreamAppend) -> Decision | None:
         """Return the refusal of an append, or None if it is allowed."""
@@ -310,12 +310,12 @@ class EventFold:
             if event_id in seen:
                 return InvalidBatch(f"An append to {append.stream!r} has an event id twice.")
             seen.add(event_id)
-            found = self._find(append.stream, event_id)
-            if found is not None:
-                return _id_taken(append, event_id, found[0], self._state(append.stream))
+            event = self._find(append.stream, event_id)
+            if event is not None:
+                return _id_taken(append, event_id, event[0], self._state(append.stream))
         return None
 
-    def _placed(self, append: StreamAppend) -> StreamEvents:
+    def _numbered(self, append: StreamAppend) -> StreamEvents:
         state = self._state(append.stream)
         first = 0 if state is None else state.version + 1
         marks = append.marks
@@ -326,7 +326,7 @@ class EventFold:
 
     def appended(
         self,
-        placed: Sequence[StreamEvents],
+        numbered: Sequence[StreamEvents],
         *,
         index: LogIndex,
         offset: RecordOffset,
@@ -335,16 +335,16 @@ class EventFold:
     ) -> None:
         """Record what the leader has just appended. producer: set for a transaction's append."""
         if producer is not None:
-            self._ahead_prepared[producer] = Prepared(tuple(placed), index, offset, time_ms)
-            self._ahead_held.update(one.stream for one in placed)
+            self._ahead_prepared[producer] = Prepared(tuple(numbered), index, offset, time_ms)
+            self._ahead_held.update(events.stream for events in numbered)
             return
-        for one in placed:
-            self._ahead[one.stream] = StreamState(one.last, index)
-            known = Known(one.stream, one.first, one.ids, index, offset, time_ms)
+        for events in numbered:
+            self._ahead[events.stream] = StreamState(events.last, index)
+            known = Known(events.stream, events.first, events.ids, index, offset, time_ms)
             for key in _keys(known):
                 self._ahead_known[key] = known
-            offset = RecordOffset(offset + one.count)
-            name, settings = _decided(one, self._settings_ahead)
+            offset = RecordOffset(offset + events.count)
+            name, settings = _decided(events, self._settings_ahead)
             if settings is not None:
                 self._ahead_settings[name] = (settings, index)
 
@@ -372,46 +372,48 @@ class EventFold:
 
     def _prepare(self, producer: ProducerId, prepared: Prepared) -> None:
         invariant(producer not in self._table.prepared, "a transaction appends once in a partition")
-        for one in prepared.streams:
+        for events in prepared.streams:
             invariant(
-                one.stream not in self._table.held, "a stream is held once", stream=one.stream
+                events.stream not in self._table.held, "a stream is held once", stream=events.stream
             )
         self._table.prepare(producer, prepared)
         ahead = self._ahead_prepared.get(producer)
         if ahead is not None and ahead.index <= prepared.index:
             del self._ahead_prepared[producer]
-        self._ahead_held.difference_update(one.stream for one in prepared.streams)
+        self._ahead_held.difference_update(events.stream for events in prepared.streams)
 
     def transaction_ended(self, header: FrameHeader, marker: Marker) -> None:
         """Apply a marker: the producer's prepared events are now committed or discarded."""
         prepared = self._table.end(ProducerId(marker.producer_id))
         if prepared is not None and marker.committed:
-            events = [one for one in prepared.streams if one.ids]
+            events = [stream for stream in prepared.streams if stream.ids]
             self._apply_all(events, header.index, prepared.offset, prepared.time_ms)
 
     def _apply_all(
         self, streams: Sequence[StreamEvents], index: LogIndex, offset: RecordOffset, time_ms: int
     ) -> None:
-        for one in streams:
-            self._apply(one, index, offset, time_ms)
-            offset = RecordOffset(offset + one.count)
+        for events in streams:
+            self._apply(events, index, offset, time_ms)
+            offset = RecordOffset(offset + events.count)
 
     def _apply(
-        self, one: StreamEvents, index: LogIndex, offset: RecordOffset, time_ms: int
+        self, events: StreamEvents, index: LogIndex, offset: RecordOffset, time_ms: int
     ) -> None:
         table = self._table
-        state = table.streams.get(one.stream)
+        state = table.streams.get(events.stream)
         want = 0 if state is None else state.version + 1
-        invariant(one.first == want, "a version was left out or given twice", stream=one.stream)
-        table.streams[one.stream] = StreamState(one.last, index)
-        known = Known(one.stream, one.first, one.ids, index, offset, time_ms)
+        invariant(
+            events.first == want, "a version was left out or given twice", stream=events.stream
+        )
+        table.streams[events.stream] = StreamState(events.last, index)
+        known = Known(events.stream, events.first, events.ids, index, offset, time_ms)
         keys = table.remember(known, self._remembered)
-        name, settings = _decided(one, self.settings)
+        name, settings = _decided(events, self.settings)
         if settings is not None:
             table.settings[name] = settings
         table.note_hidden(name)
         if self._ahead:
-            self._drop_ahead(one.stream, name, index, keys)
+            self._drop_ahead(events.stream, name, index, keys)
 
     def _drop_ahead(self, stream: str, subject: str, index: LogIndex, keys: list[bytes]) -> None:
         ahead = self._ahead.get(stream)
@@ -492,13 +494,13 @@ class _Table:
 
     def prepare(self, producer: ProducerId, prepared: Prepared) -> None:
         self.prepared[producer] = prepared
-        self.held.update(one.stream for one in prepared.streams)
+        self.held.update(events.stream for events in prepared.streams)
 
     def end(self, producer: ProducerId) -> Prepared | None:
         """Remove and return what a producer has prepared, and release its streams."""
         prepared = self.prepared.pop(producer, None)
         if prepared is not None:
-            self.held.difference_update(one.stream for one in prepared.streams)
+            self.held.difference_update(events.stream for events in prepared.streams)
         return prepared
 
     def slices(self) -> Iterator[list[Any]]:
@@ -522,9 +524,9 @@ class _Table:
                 known = Known(*row)
                 self.remember(known, self._remembered + len(known.ids) // EVENT_ID_BYTES)
         elif kind == _PREPARED:
-            for producer, streams, *place in rows:
-                events = tuple(StreamEvents(*one) for one in streams)
-                self.prepare(producer, Prepared(events, *place))
+            for producer, streams, *stamp in rows:
+                events = tuple(StreamEvents(*fields) for fields in streams)
+                self.prepare(producer, Prepared(events, *stamp))
         else:
             raise CorruptRecord(f"An event store's snapshot has no part {kind!r}.")
 
@@ -545,11 +547,11 @@ def _keys(events: Known | StreamAppend) -> list[bytes]:
     return [ids[at : at + EVENT_ID_BYTES] + name for at in range(0, len(ids), EVENT_ID_BYTES)]
 
 
-def _place_of(event_id: bytes, known: Known) -> _Place:
+def _event_of(event_id: bytes, known: Known) -> _Event:
     ids = known.ids
-    for place in range(len(ids) // EVENT_ID_BYTES):
-        if ids[place * EVENT_ID_BYTES : (place + 1) * EVENT_ID_BYTES] == event_id:
-            return _Place(known, place)
+    for number in range(len(ids) // EVENT_ID_BYTES):
+        if ids[number * EVENT_ID_BYTES : (number + 1) * EVENT_ID_BYTES] == event_id:
+            return _Event(known, number)
     raise InvariantBroken("a remembered event id is among those it was appended with")
 
 
@@ -592,10 +594,10 @@ def _wrong_version(
 
 
 def _id_taken(
-    append: StreamAppend, event_id: bytes, place: _Place, state: StreamState | None
+    append: StreamAppend, event_id: bytes, event: _Event, state: StreamState | None
 ) -> WrongExpectedVersion:
     return WrongExpectedVersion(
-        f"An event of this append is version {place.version} of {append.stream!r} already,"
+        f"An event of this append is version {event.version} of {append.stream!r} already,"
         " together with others; nothing was appended. Give each event an id of its own.",
         stream=append.stream,
         expected=append.expected,
@@ -605,18 +607,18 @@ def _id_taken(
 
 
 def _decided(
-    one: StreamEvents, settings_of: Callable[[str], StreamSettings]
+    events: StreamEvents, settings_of: Callable[[str], StreamSettings]
 ) -> tuple[str, StreamSettings | None]:
     """Return the stream that a frame changes, and its new settings if they change.
 
     An append to a deleted stream starts it again, above the hidden events.
     """
-    if not one.stream.startswith(SETTINGS_PREFIX):
-        old = settings_of(one.stream)
+    if not events.stream.startswith(SETTINGS_PREFIX):
+        old = settings_of(events.stream)
         if not old.deleted:
-            return one.stream, None
-        return one.stream, old._replace(deleted=False)
-    name, marks = one.stream.removeprefix(SETTINGS_PREFIX), one.marks or {}
+            return events.stream, None
+        return events.stream, old._replace(deleted=False)
+    name, marks = events.stream.removeprefix(SETTINGS_PREFIX), events.marks or {}
     old = settings_of(name)
     return name, StreamSettings(
         max(old.before, marks.get(BEFORE) or 0),  # logs of older releases may contain None

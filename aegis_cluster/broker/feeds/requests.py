@@ -80,8 +80,8 @@ class FeedRequests:
             index = partition.append_position(point.encode())
             result = [NO_OFFSET, partition.time.now()]
         else:
-            placed = partition.append(batch, header, point.encode())
-            index, result = placed.index, [placed.base_offset, placed.time_ms]
+            stamp = partition.append(batch, header, point.encode())
+            index, result = stamp.index, [stamp.base_offset, stamp.time_ms]
         feed.appended(point, index)
         partition.on_commit(index, partial(exchange.reply, result), exchange.refuse)
 

@@ -137,12 +137,12 @@ class FeedTable(Fold):
         return iter(pieces)
 
     def loader(self) -> FoldLoader:
-        found = [FeedPoint()]
+        loaded = [FeedPoint()]
 
         def finish() -> None:
-            self.committed, self._ahead = found[-1], None
+            self.committed, self._ahead = loaded[-1], None
 
-        return FoldLoader(lambda piece: found.append(_point_from(piece)), finish)
+        return FoldLoader(lambda piece: loaded.append(_point_from(piece)), finish)
 
 
 def _point_from(values: Any) -> FeedPoint:

@@ -145,13 +145,15 @@ class Finalizing:
 
     def _running(self, info: NodeInfo) -> list[Running | None]:
         """Return the program of each process of a node, or None for one that does not answer."""
-        found: list[Running | None] = []
+        programs: list[Running | None] = []
         for number in range(info.shards):
             key = PeerKey(info.node, ShardId(number))
             if key == self._env.here:
-                found.append(controller.Running(versions.NEWEST, versions.PROGRAM))
+                programs.append(controller.Running(versions.NEWEST, versions.PROGRAM))
                 continue
             self._env.ensure_link(key)  # so that it answers next time
             hello = self._env.links.greeting(key)
-            found.append(None if hello is None else controller.Running(hello.newest, hello.program))
-        return found
+            programs.append(
+                None if hello is None else controller.Running(hello.newest, hello.program)
+            )
+        return programs

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import NodeInfo
     from aegis_cluster.wire.protocol import Reply
 
-CALL_MS: Final = 1_000
+FETCH_TIMEOUT_MS: Final = 1_000
 
 
 class Metadata:
@@ -121,7 +121,7 @@ class Metadata:
         if self._needed is None and not self._asking and key and self._env.links.is_up(key):
             self._asking = True
             request = Fetch(0, [FetchItem(METADATA_LOG, partition.high_watermark, 0)])
-            self._env.call(key, request, self._answered, wait_ms=CALL_MS)
+            self._env.call(key, request, self._answered, wait_ms=FETCH_TIMEOUT_MS)
 
     def _caught_up(self) -> None:
         if not self.is_fresh:

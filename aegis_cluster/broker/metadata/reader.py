@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.reconcile.snapshot_transfer import SnapshotCopies
     from aegis_cluster.broker.replica.snapshots import Copied
 
-WAIT_MS: Final = 2_000
-GIVE_UP_MS: Final = 4_000
+FETCH_WAIT_MS: Final = 2_000
+FETCH_TIMEOUT_MS: Final = 4_000
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class MetadataReader:
     table: MetadataTable = field(default_factory=MetadataTable)
     _offset: RecordOffset = RecordOffset(0)  # noqa: RUF009 - a NewType call is a constant
     _asking: bool = False
-    _turn: int = 0
+    _candidate: int = 0
 
     def tick(self) -> None:
         """Start a fetch if none is pending and a node is connected."""
@@ -59,12 +59,12 @@ class MetadataReader:
         if key is not None:
             self._asking = True
             item = FetchItem(METADATA_LOG, self._offset, FETCH_BYTES_DEFAULT)
-            request = Fetch(WAIT_MS, [item])
-            self.env.call(key, request, self._answered, wait_ms=GIVE_UP_MS)
+            request = Fetch(FETCH_WAIT_MS, [item])
+            self.env.call(key, request, self._answered, wait_ms=FETCH_TIMEOUT_MS)
 
     def _next_node(self) -> PeerKey | None:
         keys = [key for key in self.env.links.ups() if key.shard == 0]
-        return keys[self._turn % len(keys)] if keys else None
+        return keys[self._candidate % len(keys)] if keys else None
 
     def _answered(self, reply: Reply | AegisError) -> None:
         self._asking = False
@@ -78,11 +78,11 @@ class MetadataReader:
             if self._offset < int(error.details.get("log_start", 0)):
                 self._fetch_table()
             else:
-                self._turn += 1  # that node is behind us
+                self._candidate += 1  # that node is behind us
             return
         except (AegisError, IndexError, TypeError, ValueError) as error:
             log.debug("Reading the metadata failed: %s", error)
-            self._turn += 1
+            self._candidate += 1
             return
         if moved:
             self.on_change()
@@ -103,7 +103,7 @@ class MetadataReader:
             self._asking = False
             if isinstance(copied, AegisError):
                 log.debug("Fetching the metadata failed: %s", copied)
-                self._turn += 1
+                self._candidate += 1
                 return
             copied.loader.finish()
             self._take_over(fold.table, copied.package.high_watermark)
@@ -116,7 +116,7 @@ class MetadataReader:
             self._offset = max(self._offset, offset)
             self.on_change()
         else:
-            self._turn += 1  # it had nothing newer
+            self._candidate += 1  # it had nothing newer
         self.tick()
 
     def _fold(self, frames: bytes) -> bool:

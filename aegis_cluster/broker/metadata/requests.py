@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 _FINALIZES: Final = "This node finalizes its cluster first."
 
 
-class _Question(NamedTuple):
+class _Read(NamedTuple):
     """A request that waits for newer metadata."""
 
     exchange: Exchange
@@ -70,7 +70,7 @@ class MetadataRequests:
         self._finalizing = finalizing
         self._fetches = fetches
         self._waiting_replicas = waiting_replicas
-        self._questions: list[_Question] = []
+        self._reads: list[_Read] = []
         env.parts.register(
             handlers={
                 messages.AskMetadata: self._ask,
@@ -96,46 +96,46 @@ class MetadataRequests:
         if request.least_index <= self._env.table.index and is_fresh:
             self._reply(exchange, request.topics)
             return
-        if len(self._questions) >= REQUESTS_WAITING_MAX:
+        if len(self._reads) >= REQUESTS_WAITING_MAX:
             raise Throttled("Too many requests wait here for newer metadata; ask another node.")
         deadline_ms = self._env.now_ms + exchange.patience_ms
-        self._questions.append(_Question(exchange, request, deadline_ms))
+        self._reads.append(_Read(exchange, request, deadline_ms))
 
     def metadata_changed(self) -> None:
         """Answer the requests that waited for this state of the metadata."""
         if not self._metadata.is_fresh:
             return
-        index, questions = self._env.table.index, self._questions
-        self._questions = [one for one in questions if one.request.least_index > index]
-        for one in questions:
-            if one.request.least_index <= index:
-                self._reply(one.exchange, one.request.topics)
+        index, reads = self._env.table.index, self._reads
+        self._reads = [read for read in reads if read.request.least_index > index]
+        for read in reads:
+            if read.request.least_index <= index:
+                self._reply(read.exchange, read.request.topics)
 
     def tick(self) -> None:
         """Refuse the requests whose deadline has passed."""
-        now_ms, questions = self._env.now_ms, self._questions
-        self._questions = [one for one in questions if one.deadline_ms > now_ms]
-        for one in questions:
-            if one.deadline_ms <= now_ms:
-                one.exchange.refuse(NotReady(not_caught_up(self._env)))
+        now_ms, reads = self._env.now_ms, self._reads
+        self._reads = [read for read in reads if read.deadline_ms > now_ms]
+        for read in reads:
+            if read.deadline_ms <= now_ms:
+                read.exchange.refuse(NotReady(not_caught_up(self._env)))
 
     def _reply(self, exchange: Exchange, topics: list[str] | None) -> None:
         table, key = self._env.table, self._env.controller
         wanted = sorted(table.topics) if topics is None else topics
-        found = [table.topics[name] for name in wanted if name in table.topics]
+        known = [table.topics[name] for name in wanted if name in table.topics]
         exchange.reply(
             messages.Metadata(
                 self._env.context.cluster_id,
                 table.index,
                 key.node if key else 0,
                 [node_to_fields(info) for info in self._metadata.nodes()],
-                list(map(self._led, found)),
+                list(map(self._led, known)),
                 self._finalizing.release,
             )
         )
 
     def _led(self, info: TopicInfo) -> messages.LedTopic:
-        leads = [self._leader_of(one.log_id) for one in info.partitions]
+        leads = [self._leader_of(partition.log_id) for partition in info.partitions]
         leaders, terms = zip(*leads, strict=True)
         return messages.LedTopic(topic_to_fields(info), list(leaders), terms)
 

@@ -63,11 +63,11 @@ FETCH_ITEMS: Final = Share(
     limits.FETCH_ITEMS_WAITING_PER_CLIENT_OWN,
     limits.FETCH_ITEMS_WAITING_OWN,
 )
-QUESTIONS: Final = Share(
-    limits.CLIENT_QUESTION_BYTES_MAX,
-    limits.SHARD_QUESTION_BYTES_MAX,
-    limits.CLIENT_QUESTION_BYTES_OWN,
-    limits.SHARD_QUESTION_BYTES_OWN,
+WAITING: Final = Share(
+    limits.CLIENT_WAITING_BYTES_MAX,
+    limits.SHARD_WAITING_BYTES_MAX,
+    limits.CLIENT_WAITING_BYTES_OWN,
+    limits.SHARD_WAITING_BYTES_OWN,
 )
 
 
@@ -84,7 +84,7 @@ class Client:
     """Bytes reserved for answers that are being read from disk."""
     fetches_waiting: int = 0
     items_waiting: int = 0
-    question_bytes: int = 0
+    waiting_bytes: int = 0
     hello: Hello | None = None
     """A peer's description of itself."""
 
@@ -101,7 +101,7 @@ class Clients:
         self.in_flight_bytes = 0
         self.reading_bytes = 0
         self.items_waiting = 0
-        self.question_bytes = 0
+        self.waiting_bytes = 0
         self._transport = transport
         self._clients: OrderedDict[tuple[Listener, bytes], Client] = OrderedDict()
 
@@ -183,17 +183,17 @@ class Clients:
 
     # ---- other requests
 
-    def take_question(self, client: Client, size: int) -> None:
+    def take_waiting(self, client: Client, size: int) -> None:
         """Count a waiting request. A client's first one may have any size. Raises `Throttled`."""
-        room = QUESTIONS.room(client.question_bytes, self.question_bytes)
-        if room < (size if client.question_bytes else 1):
+        room = WAITING.room(client.waiting_bytes, self.waiting_bytes)
+        if room < (size if client.waiting_bytes else 1):
             raise Throttled(
                 "Too many requests wait here for their answers, this client's among them. Wait for"
                 " answers before asking more, or ask another node."
             )
-        client.question_bytes += size
-        self.question_bytes += size
+        client.waiting_bytes += size
+        self.waiting_bytes += size
 
-    def give_back_question(self, client: Client, size: int) -> None:
-        client.question_bytes -= size
-        self.question_bytes -= size
+    def give_back_waiting(self, client: Client, size: int) -> None:
+        client.waiting_bytes -= size
+        self.waiting_bytes -= size

@@ -1,13 +1,13 @@
 """The sockets of a shard without keys: TCP connections that the shard's loop reads and writes.
 
-The idea: connections take turns. One is read only when all its earlier messages are handled, and
-then others come first. What a client sends faster than that waits in the kernel, which stops the
-client. So the shard holds at most the last read of each connection, and one message that is not
+The idea: connections wait in a queue. One is read only when all its earlier messages are handled,
+and then others come first. What a client sends faster than that waits in the kernel, which stops
+the client. So the shard holds at most the last read of each connection, and one message that is not
 whole.
 
 The rules it protects:
 - Memory is limited in bytes, whatever others send: the connection that holds the most is cut.
-- Strangers take no place from others: a handshake has a deadline, and if too many are under way,
+- Strangers take no room from others: a handshake has a deadline, and if too many are under way,
   the oldest is cut.
 - The other ends hear from a busy shard, too.
 """
@@ -52,29 +52,38 @@ class _Line:
     """One connection, with its messages that are not handled yet."""
 
     __slots__ = (
-        "fd", "group", "has_turn", "held", "is_blocked", "key", "link", "messages", "turns", "who",
+        "fd",
+        "held",
+        "is_blocked",
+        "is_queued",
+        "key",
+        "link",
+        "messages",
+        "queue",
+        "side",
+        "who",
     )  # fmt: skip
 
     def __init__(
-        self, link: PlainConnection, group: _Group, key: Any, turns: deque[_Line], who: str
+        self, link: PlainConnection, side: _Side, key: Any, queue: deque[_Line], who: str
     ) -> None:
-        """key: (listener, origin) of a client, or the `PeerKey` of our own link. turns: the order
+        """key: (listener, origin) of a client, or the `PeerKey` of our own link. queue: the order
         in which its listener's connections are read. who: the address of a client."""
         self.link = link
-        self.group = group
+        self.side = side
         self.key = key
-        self.turns = turns
+        self.queue = queue
         self.who = who
         self.fd = link.fileno()
         self.messages: deque[list[Part]] = deque()
-        self.has_turn = False
+        self.is_queued = False
         self.is_blocked = False
         """Whether the kernel reports when more can be sent."""
         self.held = 0
         """The memory of the message that is not whole."""
 
 
-class _Group:
+class _Side:
     """All connections of clients, or all links to peers, and the bytes that wait for them."""
 
     def __init__(self) -> None:
@@ -97,7 +106,7 @@ class _PeerLink(PlainLink):
     def __init__(self, sockets: PlainSockets, key: PeerKey, address: str) -> None:
         super().__init__(address, time.monotonic())
         self._sockets = sockets
-        self._line = sockets.watch(self, sockets.links, key, sockets.peer_turns)
+        self._line = sockets.watch(self, sockets.links, key, sockets.peer_queue)
 
     def close(self) -> None:
         if not self.closed:
@@ -121,13 +130,13 @@ class PlainSockets(Sockets):
         """The descriptors of listeners that accept nothing now."""
         self._lines: dict[int, _Line] = {}
         """All connections, by descriptor."""
-        self.unsent_answers = self._clients = _Group()
-        self.unsent_to_peers = self.links = _Group()
-        self._turns: dict[Listener, deque[_Line]] = {listener: deque() for listener in endpoints}
+        self.unsent_answers = self._clients = _Side()
+        self.unsent_to_peers = self.links = _Side()
+        self._queues: dict[Listener, deque[_Line]] = {listener: deque() for listener in endpoints}
         """The connections of each listener with messages, or with something to read."""
-        self.peer_turns: deque[_Line] = deque()
+        self.peer_queue: deque[_Line] = deque()
         """The same for our own links."""
-        self._all_turns = [*self._turns.values(), self.peer_turns]
+        self._all_queues = [*self._queues.values(), self.peer_queue]
         self._numbers = itertools.count(1)
         self._strangers: dict[_Line, None] = {}
         """The connections whose handshake is under way, the oldest first."""
@@ -196,9 +205,9 @@ class PlainSockets(Sockets):
         lines = self.links.lines
         if self._peers_due and len(lines) == len(self._peers):
             now = time.monotonic()
-            links = [one.link for one in lines.values()]
+            links = [line.link for line in lines.values()]
             self._peers_due = any(not link.is_up or now >= link.due for link in links)
-        if self._peers_due or any(one.link.has_news for one in lines.values()):
+        if self._peers_due or any(line.link.has_news for line in lines.values()):
             return super().link_events()
         return []
 
@@ -230,7 +239,7 @@ class PlainSockets(Sockets):
             key = (listener, b"%d" % next(self._numbers))
             who = f"{address[0]}:{address[1]}"
             served = len(self._clients.lines) - len(self._surplus)
-            line = self.watch(link, self._clients, key, self._turns[listener], who)
+            line = self.watch(link, self._clients, key, self._queues[listener], who)
             self._crowd.note(len(self._clients.lines))
             if listener is not Listener.PEERS and not self._crowd.serves(served):
                 self._surplus[line] = now + SURPLUS_S
@@ -244,10 +253,10 @@ class PlainSockets(Sockets):
         self._poller.modify(self._resting[-1], 0)
 
     def watch(
-        self, link: PlainConnection, group: _Group, key: Any, turns: deque[_Line], who: str = ""
+        self, link: PlainConnection, side: _Side, key: Any, queue: deque[_Line], who: str = ""
     ) -> _Line:
         """Read a new connection from now on."""
-        line = group.lines[key] = _Line(link, group, key, turns, who)
+        line = side.lines[key] = _Line(link, side, key, queue, who)
         self._lines[line.fd] = line
         self._poller.register(line.fd, READ)
         self._watch_writing(line)
@@ -260,19 +269,19 @@ class PlainSockets(Sockets):
         line.is_blocked = not line.is_blocked
         if line.is_blocked:
             self._poller.modify(line.fd, READ | WRITE)
-            line.group.blocked.add(line)
+            line.side.blocked.add(line)
         else:
             self._poller.modify(line.fd, READ)
-            line.group.blocked.discard(line)
+            line.side.blocked.discard(line)
 
     def forget(self, line: _Line) -> None:
         """Stop to read a connection that will be closed."""
         self._poller.unregister(line.fd)
-        del self._lines[line.fd], line.group.lines[line.key]
-        line.group.blocked.discard(line)
+        del self._lines[line.fd], line.side.lines[line.key]
+        line.side.blocked.discard(line)
         line.is_blocked = False
         line.messages.clear()
-        if line.group is self._clients:
+        if line.side is self._clients:
             self._held -= line.held
             line.held = 0
 
@@ -332,7 +341,7 @@ class PlainSockets(Sockets):
         self._busy_since = math.inf
         now = time.monotonic()
         until = now + timeout_ms / 1_000
-        if any(len(turns) for turns in self._all_turns):
+        if any(len(queue) for queue in self._all_queues):
             until = now
         while True:
             self._wait(until - now)
@@ -344,13 +353,13 @@ class PlainSockets(Sockets):
         self._busy_since = time.monotonic()
 
     def _has_messages(self) -> bool:
-        return any(self._first(turns) is not None for turns in self._all_turns)
+        return any(self._first(queue) is not None for queue in self._all_queues)
 
     def _wait(self, seconds: float) -> None:
         """Wait once, and note what is readable."""
         timeout = max(0.0, seconds) * 1_000 / self._ms_per_unit
-        found: list[tuple[int, int]] = self._poller.poll(timeout)
-        for fd, events in found:
+        polled: list[tuple[int, int]] = self._poller.poll(timeout)
+        for fd, events in polled:
             line = self._lines.get(fd)
             if line is None:
                 if fd in self._listener_of:
@@ -362,20 +371,20 @@ class PlainSockets(Sockets):
                 line.link.flush()
                 self._watch_writing(line)
                 self._has_link_news |= line.link.has_news
-            if events != WRITE and not line.has_turn:
-                line.has_turn = True
-                line.turns.append(line)
+            if events != WRITE and not line.is_queued:
+                line.is_queued = True
+                line.queue.append(line)
 
-    def _first(self, turns: deque[_Line]) -> _Line | None:
+    def _first(self, queue: deque[_Line]) -> _Line | None:
         """Return the next connection with a message, and read from it if necessary."""
-        while turns:
-            line = turns[0]
+        while queue:
+            line = queue[0]
             if not line.messages:
                 line.messages.extend(self._read(line))
             if line.messages:
                 return line
-            turns.popleft()
-            line.has_turn = False
+            queue.popleft()
+            line.is_queued = False
         return None
 
     def _read(self, line: _Line) -> list[list[Part]]:
@@ -383,7 +392,7 @@ class PlainSockets(Sockets):
         messages = link.read()
         if line.is_blocked is not link.wants_to_write:
             self._watch_writing(line)
-        if line.group is self.links:
+        if line.side is self.links:
             self._has_link_news |= link.has_news
             return messages
         if link.has_news and (link.is_up or not messages):  # messages come before the end
@@ -402,17 +411,17 @@ class PlainSockets(Sockets):
         self._held += size - line.held
         line.held = size
         if self._held > READ_AHEAD_BYTES_TOTAL_MAX:
-            largest = max(self._clients.lines.values(), key=lambda one: one.held)
+            largest = max(self._clients.lines.values(), key=lambda client: client.held)
             self._say_cut(largest, f"{largest.held >> 20} MB of its message are here, the most")
             self._drop(largest)
 
     def receive(self, listener: Listener) -> tuple[bytes, list[Part]] | None:
-        line = self._first(self._turns[listener])
+        line = self._first(self._queues[listener])
         return None if line is None else (line.key[1], self._take(line))
 
     def peer_messages(self, limit: int) -> Iterator[tuple[PeerKey, list[Part]]]:
         for _ in range(limit * len(self._peers)):
-            line = self._first(self.peer_turns)
+            line = self._first(self.peer_queue)
             if line is None:
                 return
             yield line.key, self._take(line)
@@ -420,11 +429,11 @@ class PlainSockets(Sockets):
     def _take(self, line: _Line) -> list[Part]:
         """Remove the next message of the first connection, and let the others come next."""
         message = line.messages.popleft()
-        line.turns.popleft()
+        line.queue.popleft()
         if line.messages:
-            line.turns.append(line)
+            line.queue.append(line)
         else:
-            line.has_turn = False
+            line.is_queued = False
         return message
 
     def clients_gone(self) -> list[tuple[Listener, bytes, bool]]:
@@ -453,7 +462,7 @@ class PlainSockets(Sockets):
         while self._resting:
             self._poller.modify(self._resting.pop(), READ)
         for line in list(self._lines.values()):
-            if line.group is self._clients and now >= line.link.due:
+            if line.side is self._clients and now >= line.link.due:
                 self._follow(line, now)
             else:
                 self._watch_writing(line)

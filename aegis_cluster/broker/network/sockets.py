@@ -128,15 +128,15 @@ class Sockets(ABC):
     def link_events(self) -> list[tuple[PeerKey, bool]]:
         """Return (link, whether it is connected) for every change since the last call. A lost link
         needs a call of `renew_peer`."""
-        found = []
+        events = []
         are_due, self._peers_due = self._peers_due, False
         for key, peer in self._peers.items():
             if are_due or (peer.socket is not None and self._has_news(peer.socket)):
                 now = time.monotonic()
-                found += [(key, is_up) for is_up in peer.changes(now)]
+                events += [(key, is_up) for is_up in peer.changes(now)]
                 peer.follow(now)
                 self._log_trouble(key, peer.trouble)
-        return found
+        return events
 
     @abstractmethod
     def _has_news(self, link: Any) -> bool:

@@ -1,11 +1,11 @@
-"""Passes questions about the cluster view and leases from a shard to its supervisor.
+"""Passes requests about the cluster view and leases from a shard to its supervisor.
 
-The idea: the shard does not know the view. It forwards a client's question unchanged to the
+The idea: the shard does not know the view. It forwards a client's request unchanged to the
 supervisor, which hosts the view, over a socket that this process inherited. It then forwards the
 answer to the client.
 
 The rule it protects: a supervisor that is suspended or gone only delays the clients that asked it.
-Sending never waits, and every question has a deadline.
+Sending never waits, and every request has a deadline.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class SupervisorLine:
         self._line = PacketLine(line)
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[int, Exchange]] = {}
-        """The deadline and the client of every question, by its number."""
+        """The deadline and the client of every request, by its number."""
 
     @property
     def is_open(self) -> bool:
@@ -48,23 +48,21 @@ class SupervisorLine:
         return self._line.fileno()
 
     def pass_on(self, exchange: Exchange, now_ms: int) -> None:
-        """Forward a client's question, which then gets the supervisor's answer. Raises `Throttled`,
-        `Unavailable` or `PeerViolation` if the question was not sent."""
+        """Forward a client's request, which then gets the supervisor's answer. Raises `Throttled`,
+        `Unavailable` or `PeerViolation` if the request was not sent."""
         if len(self._asked) >= VIEW_REQUESTS_WAITING_MAX:
-            raise Throttled("Too many questions wait here for the cluster view; ask another node.")
+            raise Throttled("Too many requests wait here for the cluster view; ask another node.")
         request, number = exchange.request, next(self._numbers)
         wait_ms = min(request.ms_left, ANSWER_MS_MAX)
         (part,) = encode_request(
             Api(request.api), request.fields, correlation=number, ms_left=wait_ms
         )
         if len(part) > VIEW_OP_BYTES_MAX:
-            raise PeerViolation("A question to the cluster view is too large.", have=len(part))
+            raise PeerViolation("A request to the cluster view is too large.", have=len(part))
         try:
             self._line.send(part)
         except OSError as error:
-            raise Unavailable(
-                f"The supervisor of this node takes no questions: {error}."
-            ) from error
+            raise Unavailable(f"The supervisor of this node takes no requests: {error}.") from error
         self._asked[number] = now_ms + wait_ms, exchange
 
     def drain(self) -> None:
@@ -83,7 +81,7 @@ class SupervisorLine:
             exchange.reply(reply.fields)
 
     def expire(self, now_ms: int) -> None:
-        """Answer the questions whose deadline has passed with `OutcomeUnknown`."""
+        """Answer the requests whose deadline has passed with `OutcomeUnknown`."""
         self._line.flush()
         for number, (deadline_ms, exchange) in list(self._asked.items()):
             if deadline_ms <= now_ms:

@@ -45,12 +45,12 @@ class Workers:
 
     def drain(self) -> None:
         """Pass on all available results, on the owner's thread. Raises what a job has raised."""
-        while (found := self._results.get(0)) is not None:
-            done, result, error = found
+        while (finished := self._results.get(0)) is not None:
+            done, result, error = finished
             if error is not None:
                 raise error
             done(result)
-            del done, result, found  # see `_run`
+            del done, result, finished  # see `_run`
 
     def close(self) -> None:
         """Finish all queued jobs, then end the threads."""

@@ -329,7 +329,7 @@ def _send(
     mark = None
     if unsent.wants_mark(key, size):
         # Track the last part that is not empty. When it is released, all earlier parts are sent.
-        last = max(place for place, length in enumerate(sizes) if length)
+        last = max(number for number, length in enumerate(sizes) if length)
         lent = zmq.Frame(message[last], track=True, copy=False, copy_threshold=0)
         parts[last], mark = lent, lent.tracker
     copy = mark is None and max(sizes) < COPY_BYTES

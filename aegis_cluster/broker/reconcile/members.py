@@ -79,8 +79,8 @@ def wanted_members(partition: Partition, table: MetadataTable) -> list[Member]:
     """Return the members that the partition should have according to the metadata."""
     if partition.log_id == METADATA_LOG:
         return metadata_members(partition.replica.membership.members, table.nodes)
-    found = table.partition_of(partition.log_id)
-    return list(found[1].replicas) if found else list(partition.replica.membership.voters)
+    _, info = table.partition_of(partition.log_id) or (None, None)
+    return list(info.replicas if info else partition.replica.membership.voters)
 
 
 def metadata_members(now: Collection[Member], nodes: Mapping[NodeId, NodeInfo]) -> list[Member]:
@@ -91,7 +91,7 @@ def metadata_members(now: Collection[Member], nodes: Mapping[NodeId, NodeInfo]) 
 
     now: the voters and learners.
     """
-    kept = {nodes[one.node].member if one.node in nodes else one for one in now}
+    kept = {nodes[member.node].member if member.node in nodes else member for member in now}
     others = [nodes[node].member for node in sorted(nodes) if nodes[node].member not in kept]
     missing = METADATA_VOTERS - len(kept)
     return sorted([*kept, *(others[:missing] if 0 < missing <= len(others) else ())])
@@ -102,8 +102,8 @@ def is_elsewhere(env: Environment, log_id: LogId) -> bool:
 
     The log may still need the local replica until its members have changed.
     """
-    found = env.table.partition_of(log_id)
-    return found is not None and env.context.me not in found[1].replicas
+    replicas = env.replicas_of(log_id)
+    return bool(replicas) and env.context.me not in replicas
 
 
 def has_left(env: Environment, partition: Partition, members: Membership) -> bool:
@@ -113,8 +113,7 @@ def has_left(env: Environment, partition: Partition, members: Membership) -> boo
 
 def prefers_us(env: Environment, partition: Partition) -> bool:
     """Whether this node should lead the partition by placement."""
-    found = env.table.partition_of(partition.log_id)
-    return found is not None and found[1].replicas[0] == env.context.me
+    return env.replicas_of(partition.log_id)[:1] == (env.context.me,)
 
 
 def succeeds(env: Environment, partition: Partition, lost: Member) -> bool:
@@ -122,8 +121,7 @@ def succeeds(env: Environment, partition: Partition, lost: Member) -> bool:
 
     If all nodes did so at once, they would split the votes of hundreds of partitions.
     """
-    found = env.table.partition_of(partition.log_id)
-    others = [member for member in found[1].replicas if member != lost] if found else []
+    others = [member for member in env.replicas_of(partition.log_id) if member != lost]
     return others[:1] == [env.context.me]
 
 
@@ -154,7 +152,11 @@ class MemberReconciler:
             self._look_at_ms, self._seen_index = env.now_ms + LOOK_EVERY_MS, env.table.index
             looked_at = self._patrol.due(everyone=has_changed, also={*self._moving, *self._said})
             self._say(looked_at)
-        self._moving = {one.log_id for one in looked_at if one.serving and self._mend(one)}
+        self._moving = {
+            partition.log_id
+            for partition in looked_at
+            if partition.serving and self._mend(partition)
+        }
 
     def _mend(self, partition: Partition) -> bool:
         """Propose the next change if possible. Returns whether the members still differ."""
@@ -205,7 +207,7 @@ class MemberReconciler:
     def _problems(self, partitions: Iterable[Partition]) -> dict[LogId, tuple[str, str]]:
         links = self._env.links
         answering = {key.node: links.incarnations(key.node) for key in links.ups()}
-        found = {
+        problems = {
             partition.log_id: (partition.name.topic, why)
             for partition in partitions
             if (why := _why_stuck(partition, answering)) is not None
@@ -213,8 +215,8 @@ class MemberReconciler:
         }
         unregistered = self._why_unregistered()
         if unregistered is not None:
-            found.setdefault(METADATA_LOG, ("__cluster", unregistered))
-        return found | self._lost_with_our_disk()
+            problems.setdefault(METADATA_LOG, ("__cluster", unregistered))
+        return problems | self._lost_with_our_disk()
 
     @property
     def _is_registered(self) -> bool:
@@ -258,9 +260,9 @@ def _why_stuck(partition: Partition, answering: Mapping[NodeId, set[str]]) -> st
         return None
     voters = partition.replica.membership.voters
     gone = [
-        one
-        for one in voters
-        if one.node in answering and one.incarnation not in answering[one.node]
+        voter
+        for voter in voters
+        if voter.node in answering and voter.incarnation not in answering[voter.node]
     ]
     if len(voters) - len(gone) >= quorum_size(len(voters)) or partition.is_alone:
         return None

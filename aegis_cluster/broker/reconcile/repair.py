@@ -61,7 +61,7 @@ LOOK_EVERY_MS: Final = 1_000
 """The interval of checks for replicas that were intact at the last one."""
 HAND_OVER_MS: Final = 2_000
 """A damaged leader gives up leadership if its successor gets no new entry for this time."""
-CALL_MS: Final = 5_000
+COPY_TIMEOUT_MS: Final = 5_000
 
 log = logging.getLogger(__name__)
 
@@ -141,8 +141,8 @@ class Repairs:
             self._look_at_ms = now_ms + LOOK_EVERY_MS
             self._damaged = [
                 log_id
-                for log_id, one in partitions.items()
-                if one.damage is not None or one.replica.damaged
+                for log_id, partition in partitions.items()
+                if partition.damage is not None or partition.replica.damaged
             ]
         for log_id in self._damaged:
             partition = partitions.get(log_id)
@@ -155,7 +155,7 @@ class Repairs:
 
     def report(self) -> list[dict[str, Any]]:
         """Return the damaged replicas, for a status answer."""
-        found = []
+        problems = []
         for log_id, partition in sorted(self._env.partitions.items()):
             if partition.damage is None and not partition.replica.damaged:
                 continue
@@ -169,8 +169,8 @@ class Repairs:
                     f"{partition.damage or 'it lost what it had acknowledged'};"
                     f" {_progress(partition, repair)}"
                 )
-            found.append({"group": log_id, "topic": partition.name.topic, "why": why})
-        return found
+            problems.append({"group": log_id, "topic": partition.name.topic, "why": why})
+        return problems
 
     def _stop_promising(self, partition: Partition) -> None:
         """Hand over leadership after damage was found, then mark the replica for rebuilding."""
@@ -236,7 +236,7 @@ class Repairs:
                 done(reply)
 
         key = env.shard_of(leader.node, log_id)
-        env.call(key, CopyLog(log_id, first), answered, wait_ms=CALL_MS)
+        env.call(key, CopyLog(log_id, first), answered, wait_ms=COPY_TIMEOUT_MS)
 
     def _fetch(self, log_id: LogId, partition: Partition, repair: Repair, leader: Member) -> None:
         """Fetch the start of the log and the state."""
@@ -264,7 +264,7 @@ class Repairs:
         def written(has_room: bool) -> None:
             repair.busy = False
             if not has_room:
-                self._copies.found_no_room(log_id, copied)
+                self._copies.note_no_room(log_id, copied)
             elif self._is_current(log_id, repair):
                 store.snapshots.install(ticket, rebuild=True)
                 self._started(log_id, repair, copied)
@@ -337,7 +337,7 @@ class Repairs:
         def written(has_room: bool) -> None:
             repair.busy = False
             if not has_room:
-                self._copies.found_no_room(log_id, copied)
+                self._copies.note_no_room(log_id, copied)
             elif self._is_current(log_id, repair) and store.snapshots.put(ticket):
                 repair.busy = True
                 self._env.transport.read_later(lambda: store.snapshots.sync(ticket), synced)
@@ -370,7 +370,7 @@ def _checked(partition: Partition, data: Part) -> list[bytes]:
 
 def _last_gap(frames: list[bytes]) -> int:
     headers = map(decode_header, frames)
-    return max((one.index for one in headers if one.kind is FrameKind.GAP), default=0)
+    return max((header.index for header in headers if header.kind is FrameKind.GAP), default=0)
 
 
 def _level(partition: Partition) -> int:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 REGISTER_EVERY_MS: Final = 1_000
 REGISTER_AGAIN_MS: Final = 100
 """The delay after a refusal. At startup, the controller is often about to be elected."""
-CALL_MS: Final = 2_000
+REGISTER_TIMEOUT_MS: Final = 2_000
 OPENED_AT_ONCE: Final = 64
 """The number of new replicas that are opened together, so that they share their syncs."""
 REMOVED_PER_TURN: Final = 4
@@ -89,13 +89,13 @@ class ReplicaReconciler:
 
     def report(self) -> list[dict[str, Any]]:
         """Return the replicas that can't be stored here, for a status answer."""
-        found = []
+        problems = []
         for log_id, reason in self._refused.items():
-            placed = self._env.table.partition_of(log_id)
-            if placed is not None:
+            topic = self._env.topic_of(log_id)
+            if topic is not None:
                 why = f"it cannot be stored on this node: {reason}"
-                found.append({"group": log_id, "topic": placed[0].name, "why": why})
-        return found
+                problems.append({"group": log_id, "topic": topic.name, "why": why})
+        return problems
 
     @property
     def has_more_to_do(self) -> bool:
@@ -186,7 +186,7 @@ class ReplicaReconciler:
         change = register_node(env.table, env.context.node_info, env.context.finalized)
         if change is not None:
             request = RegisterNode(node_to_fields(change.info))
-            env.call_controller(request, self._registered, wait_ms=CALL_MS)
+            env.call_controller(request, self._registered, wait_ms=REGISTER_TIMEOUT_MS)
 
     def _registered(self, reply: Reply | AegisError) -> None:
         if isinstance(reply, AegisError):

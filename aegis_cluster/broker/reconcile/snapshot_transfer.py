@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 CAPTURE_MS: Final = 10_000
 """A capture is dropped if nobody has requested a piece for this time."""
-CALL_MS: Final = 2_000
+PIECE_TIMEOUT_MS: Final = 2_000
 AGAIN_MS: Final = 200
 TRIES_MAX: Final = 10
 """The receiver starts over after this number of tries for one piece."""
@@ -110,7 +110,7 @@ class SnapshotServer:
 
     def tick(self) -> None:
         now_ms = self._env.now_ms
-        for number in [n for n, one in self._captures.items() if one.expires_ms <= now_ms]:
+        for number in [n for n, capture in self._captures.items() if capture.expires_ms <= now_ms]:
             del self._captures[number]
 
     def handle(self, exchange: Exchange, request: CopySnapshot) -> None:
@@ -186,7 +186,7 @@ class SnapshotCopy:
         self._asking = True
         self._tries += 1
         request = CopySnapshot(self.log_id, self._capture, self._number, self.confirm)
-        self.env.call(self.key, request, self._answered, wait_ms=CALL_MS)
+        self.env.call(self.key, request, self._answered, wait_ms=PIECE_TIMEOUT_MS)
 
     @property
     def _number(self) -> int:
@@ -269,7 +269,7 @@ class SnapshotCopies:
 
     # ---- snapshots that do not fit on the disk
 
-    def found_no_room(self, log_id: LogId, copied: Copied) -> None:
+    def note_no_room(self, log_id: LogId, copied: Copied) -> None:
         """Record that a snapshot could not be written for lack of space."""
         self._sizes[log_id] = sum(map(len, copied.blocks))
 
@@ -383,7 +383,7 @@ class SnapshotCopies:
         def written(has_room: bool) -> None:
             self._installing.discard(partition.log_id)
             if not has_room:
-                self.found_no_room(partition.log_id, copied)
+                self.note_no_room(partition.log_id, copied)
             elif self._env.has(partition):
                 partition.install_copied(leader, offer.term, copied, ticket)
                 partition.due()

@@ -43,7 +43,9 @@ def delete_records(env: Environment, exchange: Exchange, request: DeleteRecords)
             high_watermark=end,
         )
     partition.step()  # a start that retention has just proposed is in the log after this
-    start = max(start, partition.log_start_offset, *(one for _, one in partition.log.log_starts))
+    start = max(
+        start, partition.log_start_offset, *(offset for _, offset in partition.log.log_starts)
+    )
     index = partition.set_log_start(start)
 
     def committed() -> None:  # readers get the new start once this replica's disk has it, too

@@ -59,7 +59,7 @@ class Elections:
     def tick(self) -> None:
         """Forget the elections of partitions that have left this shard."""
         partitions = self._env.partitions
-        for log_id in [one for one in self._until_ms if one not in partitions]:
+        for log_id in [log_id for log_id in self._until_ms if log_id not in partitions]:
             if log_id not in self._waiting:
                 del self._until_ms[log_id]
 

@@ -67,7 +67,7 @@ class FetchCall:
         return self.exchange.client
 
 
-class _Found(NamedTuple):
+class _Answer(NamedTuple):
     """The result of one partition. If data is None, the frames still have to be read from disk."""
 
     fields: list[Any]
@@ -183,16 +183,16 @@ class Fetches:
             if call.number:
                 self._wait_for_room(call)
             return False
-        found: list[_Found] = []
+        answers: list[_Answer] = []
         ready = False
         for item in call.items:
             answer = self._look(call, item, min(item.bytes_max, budget))
             ready |= answer.fields[0] != 0 or answer.data != b""
             budget -= len(answer.data) if answer.data is not None else item.bytes_max
             budget = max(budget, 0)
-            found.append(answer)
+            answers.append(answer)
         if ready:
-            self._answer(call, found)
+            self._answer(call, answers)
         return ready
 
     def _look_again(self, call: FetchCall) -> None:
@@ -200,7 +200,7 @@ class Fetches:
         if not call.done:
             self._try(call)
 
-    def _look(self, call: FetchCall, item: FetchItem, bytes_max: int) -> _Found:
+    def _look(self, call: FetchCall, item: FetchItem, bytes_max: int) -> _Answer:
         try:
             find = self._env.leader if call.strict else self._env.replica
             partition = find(item.log_id)
@@ -208,15 +208,15 @@ class Fetches:
                 partition.check_fetch(item.offset)
             return self._find(partition, item, bytes_max, committed=call.committed)
         except AegisError as error:
-            return _Found(refusal(error), b"")
+            return _Answer(refusal(error), b"")
 
     def _find(
         self, partition: Partition, item: FetchItem, bytes_max: int, *, committed: bool
-    ) -> _Found:
+    ) -> _Answer:
         end = partition.readable_end(committed=committed)
         fields: list[Any] = [0, partition.high_watermark, partition.log_start_offset, end]
         if item.offset >= end or bytes_max == 0:
-            return _Found([*fields, [], end], b"")
+            return _Answer([*fields, [], end], b"")
         if committed:
             fields += partition.state.producers.aborted_from(item.offset, end)
         last = partition.applied
@@ -227,7 +227,7 @@ class Fetches:
         except Corruption as error:
             raise partition.unreadable(error) from error
         hot = partition.log.read_cached(first, last, bytes_max)
-        return _Found(
+        return _Answer(
             fields, _for_clients(item.log_id, hot).data if hot else None, first, last, bytes_max
         )
 
@@ -248,15 +248,19 @@ class Fetches:
         call.confirmed.add(log_id)
         self._look_again(call)
 
-    def _answer(self, call: FetchCall, found: list[_Found]) -> None:
+    def _answer(self, call: FetchCall, answers: list[_Answer]) -> None:
         call.done = True
-        cold = [slot for slot, answer in enumerate(found) if answer.data is None]
+        cold = [slot for slot, answer in enumerate(answers) if answer.data is None]
         if not cold:
-            self._reply(call, [f.fields for f in found], [f.data or b"" for f in found])
+            self._reply(
+                call,
+                [answer.fields for answer in answers],
+                [answer.data or b"" for answer in answers],
+            )
             return
         partitions = {slot: self._env.partitions[call.items[slot].log_id] for slot in cold}
         logs = {slot: partition.log for slot, partition in partitions.items()}
-        budget = sum(found[slot].bytes_max for slot in cold)
+        budget = sum(answers[slot].bytes_max for slot in cold)
         # A read returns at least one frame, whatever its budget.
         size = max(budget, FRAME_BYTES_MAX)
         self._clients.set_aside(call.client, size)
@@ -265,7 +269,7 @@ class Fetches:
             results: dict[int, ReadResult | AegisError] = {}
             left = budget
             for slot in cold:
-                answer = found[slot]
+                answer = answers[slot]
                 if left <= 0:
                     break  # a frame exceeded its share; the next fetch returns the others
                 try:
@@ -282,8 +286,8 @@ class Fetches:
 
         def done(results: dict[int, ReadResult | AegisError]) -> None:
             self._clients.set_aside(call.client, -size)
-            fields = [f.fields for f in found]
-            parts: list[Part] = [f.data or b"" for f in found]
+            fields = [answer.fields for answer in answers]
+            parts: list[Part] = [answer.data or b"" for answer in answers]
             for slot, result in results.items():
                 if isinstance(result, OffsetOutOfRange) and self._env.has(partitions[slot]):
                     continue  # just deleted; the next fetch gets the new log start
@@ -299,9 +303,9 @@ class Fetches:
         self._env.transport.read_later(read, done)
 
     def _answer_empty(self, call: FetchCall) -> None:
-        found = [self._look(call, item, 0) for item in call.items]
+        answers = [self._look(call, item, 0) for item in call.items]
         call.done = True
-        self._reply(call, [f.fields for f in found], [b"" for _ in found])
+        self._reply(call, [answer.fields for answer in answers], [b"" for _ in answers])
 
     def _reply(self, call: FetchCall, results: list[list[Any]], parts: list[Part]) -> None:
         self._clients.give_back_fetch(call.client, len(call.items))

@@ -67,12 +67,12 @@ class Offsets:
             call.refuse(slot, NotLeader("This shard no longer has a replica of the partition."))
             return
         try:
-            found = partition.log.offset_of_time(time_ms)
+            offset = partition.log.offset_of_time(time_ms)
         except Corruption as error:
             call.refuse(slot, partition.unreadable(error))
             return
-        is_committed = found is not None and found < partition.high_watermark
-        call.settle(slot, [*_ends(partition), found if is_committed else None])
+        is_committed = offset is not None and offset < partition.high_watermark
+        call.settle(slot, [*_ends(partition), offset if is_committed else None])
 
 
 def _ends(partition: Partition) -> list[Any]:

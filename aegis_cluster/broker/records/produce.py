@@ -78,7 +78,7 @@ class ProduceCall(Results):
         except AegisError as reason:
             self.refuse(slot, reason)
 
-    def place(
+    def append(
         self, slot: int, partition: Partition, batch: bytes, header: BatchHeader, stamps: bool
     ) -> None:
         """Append a batch, unless its producer has appended it before. Raises a refusal.
@@ -99,20 +99,20 @@ class ProduceCall(Results):
             return
         if stamps:
             time_ms = partition.time.now()
-            placed = partition.append(with_append_time(batch, time_ms), header)
+            stamp = partition.append(with_append_time(batch, time_ms), header)
         else:
-            placed = partition.append(batch, header)
-            time_ms = placed.time_ms
-        settle = partial(self.settle, slot, [0, placed.base_offset, time_ms])
+            stamp = partition.append(batch, header)
+            time_ms = stamp.time_ms
+        settle = partial(self.settle, slot, [0, stamp.base_offset, time_ms])
         if self.acks is Acks.QUORUM:
-            partition.on_commit(placed.index, settle, refuse)
+            partition.on_commit(stamp.index, settle, refuse)
             return
         # The client is answered before the commit, but the batch stays in memory until then.
         self.size -= len(batch)
         give_back = partial(self.give_back, len(batch))
-        partition.on_commit(placed.index, give_back, lambda _: give_back())
+        partition.on_commit(stamp.index, give_back, lambda _: give_back())
         if self.acks is Acks.LEADER:
-            partition.on_own_disk(placed.index, settle, refuse)
+            partition.on_own_disk(stamp.index, settle, refuse)
         else:
             settle()
 
@@ -140,9 +140,9 @@ class Produce:
             call.acks = request.acks
         call.any_sequence = request.any_sequence is True
         call.joins = request.joins
-        for slot, one in enumerate(request.batches):
+        for slot, item in enumerate(request.batches):
             try:
-                partition = self._env.replica(one.log_id)
+                partition = self._env.replica(item.log_id)
                 batch = bytes(parts[slot])
                 settings = self._settings(partition)
                 header = check_batch(batch, settings.max_message_bytes)
@@ -153,12 +153,12 @@ class Produce:
                 continue
             stamps = bool(settings.kafka_configs) and stamps_append_time(settings)
             if self._elections.must_wait(partition):
-                place = partial(self._place, call, slot, partition, batch, header, name, stamps)
-                self._elections.keep(partition, place)
+                append = partial(self._append, call, slot, partition, batch, header, name, stamps)
+                self._elections.keep(partition, append)
             else:
-                self._place(call, slot, partition, batch, header, name, stamps)
+                self._append(call, slot, partition, batch, header, name, stamps)
 
-    def _place(
+    def _append(
         self,
         call: ProduceCall,
         slot: int,
@@ -171,10 +171,12 @@ class Produce:
         """Append a checked batch, once its transaction is admitted."""
         try:
             if header.attributes & TRANSACTIONAL_BIT:
-                place = partial(call.place, slot, partition, batch, header, stamps)
-                self._admit(partition, header, name, partial(call.attempt, slot, place), call.joins)
+                append = partial(call.append, slot, partition, batch, header, stamps)
+                self._admit(
+                    partition, header, name, partial(call.attempt, slot, append), call.joins
+                )
             else:
-                call.place(slot, partition, batch, header, stamps)
+                call.append(slot, partition, batch, header, stamps)
         except AegisError as error:
             call.refuse(slot, error)
 

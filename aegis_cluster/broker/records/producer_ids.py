@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
 
-CALL_MS: Final = 2_000
+GRANT_TIMEOUT_MS: Final = 2_000
 
 
 class ProducerIds:
@@ -75,7 +75,7 @@ class ProducerIds:
 
     def _ask(self) -> None:
         self._asking = True
-        self._env.call_controller(TakeProducerIds(), self._granted, wait_ms=CALL_MS)
+        self._env.call_controller(TakeProducerIds(), self._granted, wait_ms=GRANT_TIMEOUT_MS)
 
     def _granted(self, reply: Reply | AegisError) -> None:
         self._asking = False

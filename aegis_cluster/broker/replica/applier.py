@@ -82,7 +82,7 @@ class Applier:
         Raises `Corruption`."""
         last, unapplied = self._log.last_index, self._unapplied
         if last > self.applied and not (unapplied and unapplied[-1].header.index == last):
-            self._time.found(decode_header(self._log.read(last, last, 1).data).time_ms)
+            self._time.recovered(decode_header(self._log.read(last, last, 1).data).time_ms)
 
     def _read_marks(self, frames: list[Framed]) -> None:
         """Read the clock settings that other leaders have written to this log."""
@@ -115,7 +115,7 @@ class Applier:
         frames = [Framed(header, data[at : at + header.size]) for at, header in iter_frames(data)]
         self._unapplied.extendleft(reversed(frames))
         self._read_marks(frames)
-        self._time.found(frames[-1].header.time_ms)
+        self._time.recovered(frames[-1].header.time_ms)
 
     def apply(self, framed: Framed) -> None:
         """Apply the frame that `take_next` has returned. After any error, the state is unusable."""

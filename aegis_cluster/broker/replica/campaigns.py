@@ -3,10 +3,10 @@
 The idea: every election costs its voters some work. If all replicas of a shard campaign at the same
 moment, the votes arrive after the campaigns have timed out, everyone tries again, and no leader is
 ever elected. So in each tick, time passes only for a limited number of replicas without a leader,
-in turn. Replicas that should lead by placement come first. If only a few lack a leader, none is
+in rotation. Replicas that should lead by placement come first. If only a few lack a leader, none is
 delayed.
 
-The rule it protects: every replica gets its turn, so none has to wait for one that can't win.
+The rule it protects: every replica gets ticks, so none has to wait for one that can't win.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Campaigns:
         self._room = CAMPAIGNS_PER_TICK
         """The number of campaigns that may still start before the next tick."""
         self._next = 2 * CAMPAIGNS_PER_TICK * node
-        """The position of the next turn. It differs between nodes, so that few of them compete."""
+        """The position in the rotation. It differs between nodes, so that few of them compete."""
 
     def want(self, partition: Partition) -> None:
         """Start a campaign now if the limit allows it, or else at a later tick."""
@@ -50,8 +50,8 @@ class Campaigns:
         yield from self._begin({partition.log_id: partition for partition in waiting})
         count = min(self._room, len(waiting))
         start, self._next = self._next, self._next + count
-        for place in range(start, start + count):
-            yield waiting[place % len(waiting)]
+        for number in range(start, start + count):
+            yield waiting[number % len(waiting)]
 
     def _begin(self, waiting: dict[LogId, Partition]) -> Iterator[Partition]:
         for log_id, partition in list(self._wanted.items())[: self._room]:

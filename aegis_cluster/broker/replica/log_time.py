@@ -128,7 +128,7 @@ class LogTime:
         self._run_from(time_ms)
         self._has_watched = True
 
-    def found(self, time_ms: int) -> None:
+    def recovered(self, time_ms: int) -> None:
         """Use the append time of a stored frame after opening the log."""
         if not self._has_watched and time_ms > self.now():
             self._run_from(time_ms)
@@ -150,8 +150,8 @@ class LogTime:
         self._marks = [mark for mark in self._marks if mark.at < from_index]
 
     def _note(self, mark: Mark) -> None:
-        marks = sorted({one.at: one for one in (*self._marks, mark)}.values())
-        older = [one._replace(clocks={}) for one in marks[:-1] if one.skipped_ms]
+        marks = sorted({known.at: known for known in (*self._marks, mark)}.values())
+        older = [known._replace(clocks={}) for known in marks[:-1] if known.skipped_ms]
         self._marks = older + marks[-1:]
         if len(self._marks) > MARKS_MAX:
             oldest, second, *others = self._marks

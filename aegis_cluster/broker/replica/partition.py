@@ -713,11 +713,11 @@ class Partition:
         first, last = LogIndex(message.prev_index + 1), message.last_index
         if first < self.log.first_index:
             return  # just deleted after a snapshot; the core asks again
-        found = self.log.read_cached(first, last, RAFT_APPEND_BYTES_MAX)
-        if found is not None:
-            if found.last != last:
-                message = message._replace(last_index=found.last)
-            self._send(self.log_id, to, message, found.data)
+        cached = self.log.read_cached(first, last, RAFT_APPEND_BYTES_MAX)
+        if cached is not None:
+            if cached.last != last:
+                message = message._replace(last_index=cached.last)
+            self._send(self.log_id, to, message, cached.data)
             return
 
         def done(result: ReadResult | None) -> None:

@@ -289,7 +289,9 @@ class ProducerTable:
     @property
     def open_transactions(self) -> dict[ProducerId, tuple[int, RecordOffset]]:
         """The epoch and first offset of each open transaction by producer, the oldest first."""
-        return {one: (self._table[one].epoch, first) for one, first in self._open.items()}
+        return {
+            producer: (self._table[producer].epoch, first) for producer, first in self._open.items()
+        }
 
     def aborted_from(
         self, offset: RecordOffset, end: RecordOffset
@@ -300,11 +302,11 @@ class ProducerTable:
         """
         if not self._aborted or self._aborted[-1].last < offset:
             return [], end
-        place = bisect_left(self._aborted, offset, key=_LAST)
-        found = [one for one in self._aborted[place:] if one.first < end]
-        if len(found) <= ABORTED_PER_FETCH_MAX:
-            return found, end
-        nearest = heapq.nsmallest(ABORTED_PER_FETCH_MAX + 1, found, key=_FIRST)
+        start = bisect_left(self._aborted, offset, key=_LAST)
+        ranges = [aborted for aborted in self._aborted[start:] if aborted.first < end]
+        if len(ranges) <= ABORTED_PER_FETCH_MAX:
+            return ranges, end
+        nearest = heapq.nsmallest(ABORTED_PER_FETCH_MAX + 1, ranges, key=_FIRST)
         return nearest[:-1], max(nearest[-1].first, RecordOffset(offset + 1))
 
     @property
@@ -315,7 +317,7 @@ class ProducerTable:
     def forget_below(self, offset: RecordOffset) -> None:
         """Remove the aborted ranges below an offset, because their records are gone."""
         if self._aborted and self._aborted[0].last < offset:
-            self._aborted = [one for one in self._aborted if one.last >= offset]
+            self._aborted = [aborted for aborted in self._aborted if aborted.last >= offset]
 
     # ---- snapshots
 

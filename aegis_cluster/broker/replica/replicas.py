@@ -98,8 +98,8 @@ class ReplicaManager:
 
     def recover(self) -> None:
         """Open all replicas on disk. Damaged ones do not take part until they are rebuilt."""
-        for found in self.store.recover():
-            self._open_found(found)
+        for recovered in self.store.recover():
+            self._open_found(recovered)
 
     def reopen(self, log_id: LogId) -> Partition:
         """Reopen a replica from its current files."""
@@ -108,20 +108,20 @@ class ReplicaManager:
         self.on_opened(opened)
         return opened
 
-    def _open_found(self, found: RecoveredLog) -> Partition:
-        entry, snapshot, damage = found.entry, found.snapshot, found.log.damage
+    def _open_found(self, recovered: RecoveredLog) -> Partition:
+        entry, snapshot, damage = recovered.entry, recovered.snapshot, recovered.log.damage
         body = None if snapshot is None else body_from_values(snapshot.body)
         start, changes = recovered_membership(
-            found, Membership.of(entry.voters or (UNKNOWN,)), body
+            recovered, Membership.of(entry.voters or (UNKNOWN,)), body
         )
         partition = self._open(
             log_id=entry.log_id,
             name=TopicPartition(entry.topic, entry.partition),
             membership=start,
             changes=changes,
-            log_=found.log,
-            hard_state=found.hard_state,
-            commit_index=max(found.log.commit_index, snapshot.at if snapshot else 0),
+            log_=recovered.log,
+            hard_state=recovered.hard_state,
+            commit_index=max(recovered.log.commit_index, snapshot.at if snapshot else 0),
             damaged=damage is not None or (body is not None and body.rebuilding),
         )
         if damage is not None:
@@ -237,7 +237,9 @@ class ReplicaManager:
         """Run one Raft tick for every replica that is not quiet."""
         self._ticks += 1
         if self._ticks % LOOK_AT_ALL_TICKS == 0:
-            self._awake = {one.log_id: one for one in self._patrol.due(also=self._awake)}
+            self._awake = {
+                partition.log_id: partition for partition in self._patrol.due(also=self._awake)
+            }
         quiet, waiting = [], []
         for log_id, partition in self._awake.items():
             replica = partition.replica
@@ -316,7 +318,7 @@ class ReplicaManager:
         members = self._round_members[number]
         if not self.in_memory or written.hard_states:
             return False
-        if any(one.is_internal or one.snapshot.is_due(one.applied) for one in members):
+        if any(member.is_internal or member.snapshot.is_due(member.applied) for member in members):
             return False
         self._promise(number)
         return True

@@ -144,7 +144,7 @@ def _mark_from(values: Any) -> list[Any]:
 
 
 def recovered_membership(
-    found: RecoveredLog, first: Membership, body: Body | None
+    recovered: RecoveredLog, first: Membership, body: Body | None
 ) -> tuple[Membership, list[tuple[LogIndex, Membership]]]:
     """Return the membership at a replica's start, and the later changes in its log.
 
@@ -152,11 +152,11 @@ def recovered_membership(
     membership at its index is used instead, because everything below is committed and never
     truncated.
     """
-    start = found.log.begin.index
-    if body is not None and found.snapshot is not None:
-        first, start = body.membership, found.snapshot.at
+    start = recovered.log.begin.index
+    if body is not None and recovered.snapshot is not None:
+        first, start = body.membership, recovered.snapshot.at
     changes: list[tuple[LogIndex, Membership]] = []
-    for index, payload in found.log.memberships:
+    for index, payload in recovered.log.memberships:
         membership = membership_from_fields(decode_fields(payload))
         if index > start:
             changes.append((index, membership))

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.batch import BatchHeader
 
 
-CALL_MS: Final = 1_000
+VERIFY_TIMEOUT_MS: Final = 1_000
 
 
 class Admission:
@@ -87,7 +87,7 @@ class Admission:
             done(reply)
 
         request = VerifyTransaction(name, producer, epoch, partition.log_id, joins or UNSET)
-        env.call(key, request, answered, wait_ms=CALL_MS)
+        env.call(key, request, answered, wait_ms=VERIFY_TIMEOUT_MS)
 
 
 def _too_late(

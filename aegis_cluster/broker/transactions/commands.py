@@ -24,7 +24,7 @@ class Participant(NamedTuple):
     log: LogId
 
     @property
-    def place(self) -> TopicPartition:
+    def name(self) -> TopicPartition:
         return TopicPartition(self.topic, self.partition)
 
 

@@ -96,9 +96,9 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         transactions = self.fold.table.transactions
         self._abandoned = (
             {
-                one.identity
-                for one in transactions.values()
-                if one.phase is Phase.OPEN and one.turn is None
+                transaction.identity
+                for transaction in transactions.values()
+                if transaction.phase is Phase.OPEN and transaction.turn is None
             }
             if producers_are_dead
             else set()
@@ -118,10 +118,10 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         """Reply [producer id, epoch] once the previous producer's transaction has ended."""
         name, deadline_ms = request.key, deadline_ms or self._now_ms + exchange.wait_ms
         try:
-            one = self.fold.get(name)
-            commands = decisions.begin(one, request, self._fresh_id)
+            transaction = self.fold.get(name)
+            commands = decisions.begin(transaction, request, self._fresh_id)
             self._append(name, commands)
-            if one is not None and one.phase is Phase.OPEN:
+            if transaction is not None and transaction.phase is Phase.OPEN:
                 raise Unfinished("Its predecessor's transaction is being ended.")
         except Unfinished:
             again = partial(self.begin, exchange, request, deadline_ms)
@@ -163,7 +163,10 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         taken over.
         """
         name, identity = request.key, request.identity
-        one, turn = self.fold.get(name), request.turn if isinstance(request.turn, int) else None
+        transaction, turn = (
+            self.fold.get(name),
+            request.turn if isinstance(request.turn, int) else None,
+        )
         end = (
             decisions.end_epoch
             if request.raises_epoch is True
@@ -171,7 +174,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         )
         try:
             commands, decided = end(
-                name, one, identity, self._fresh_id, committed=request.committed
+                name, transaction, identity, self._fresh_id, committed=request.committed
             )
             self._append(name, commands)
         except Refused as refusal:
@@ -192,8 +195,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         """Reply [] once the open transaction is aborted and all its markers are written."""
         name = request.key
         try:
-            one = self.fold.get(name)
-            self._append(name, decisions.abort(one, name, request.identity, self._fresh_id))
+            transaction = self.fold.get(name)
+            self._append(name, decisions.abort(transaction, name, request.identity, self._fresh_id))
         except Refused as refusal:
             self.refuse(name, exchange, refusal)
             return
@@ -208,8 +211,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
 
         def answer() -> list[Any]:
             if not self._takes_part(request):
-                one = self.fold.table.transactions.get(request.key)
-                decisions.check_owner(request.key, one, request.identity)
+                transaction = self.fold.table.transactions.get(request.key)
+                decisions.check_owner(request.key, transaction, request.identity)
                 raise NoOpenTransaction(
                     f"The open transaction of {request.key!r} does not include this partition. Let"
                     " it join first.",
@@ -230,10 +233,14 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         self.partition.on_read(partial(super().refuse, name, exchange, error), exchange.refuse)
 
     def _takes_part(self, request: VerifyTransaction) -> bool:
-        one = self.fold.table.transactions.get(request.key)
-        if one is None or one.identity != request.identity or one.phase is not Phase.OPEN:
+        transaction = self.fold.table.transactions.get(request.key)
+        if (
+            transaction is None
+            or transaction.identity != request.identity
+            or transaction.phase is not Phase.OPEN
+        ):
             return False
-        return any(participant.log == request.log for participant in one.participants)
+        return any(participant.log == request.log for participant in transaction.participants)
 
     def lacking_markers(self, name: str) -> frozenset[Participant]:
         """Return the logs of a decided transaction that have not confirmed their marker yet."""
@@ -258,8 +265,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
     def close(self) -> None:
         """Refer all waiting clients to the next coordinator, because leadership is lost."""
         for waiting in (*self._waiting.values(), *self._askers.values()):
-            for one in waiting:
-                one.exchange.refuse(self.partition.not_leader())
+            for request in waiting:
+                request.exchange.refuse(self.partition.not_leader())
         # Late confirmations must have no effect, because a new coordinator may be active by then.
         self._endings.clear()
 
@@ -269,50 +276,62 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         if look_at_all:
             self._look_at_all_ms = now_ms + FORGET_EVERY_MS
         open_since: dict[tuple[Identity, int | None], int] = {}
-        for name, one in list(self.fold.table.transactions.items()):
-            phase_ms = age(one.touched_ms)
-            if one.phase is Phase.OPEN:
-                key = (one.identity, one.turn)
-                since_ms = open_since[key] = self._open_since.get(key, now_ms - age(one.since_ms))
+        for name, transaction in list(self.fold.table.transactions.items()):
+            phase_ms = age(transaction.touched_ms)
+            if transaction.phase is Phase.OPEN:
+                key = (transaction.identity, transaction.turn)
+                since_ms = open_since[key] = self._open_since.get(
+                    key, now_ms - age(transaction.since_ms)
+                )
                 phase_ms = now_ms - since_ms
-            if (one.phase is Phase.OPEN or look_at_all) and self.fold.get(name) is one:
+            if (transaction.phase is Phase.OPEN or look_at_all) and self.fold.get(
+                name
+            ) is transaction:
                 with suppress(Refused):  # a later tick decides again
-                    self._append(name, self._overdue(name, one, phase_ms))
+                    self._append(name, self._overdue(name, transaction, phase_ms))
         self._open_since = open_since
 
-    def _overdue(self, name: str, one: Transaction, phase_ms: int) -> list[TransactionCommand]:
+    def _overdue(
+        self, name: str, transaction: Transaction, phase_ms: int
+    ) -> list[TransactionCommand]:
         """Return the commands that end a timed-out transaction or an expired transactional id."""
-        if one.phase is Phase.OPEN and one.identity in self._abandoned:
-            return decisions.abort(one, name, one.identity, self._fresh_id, decisions.BY_END)
-        return decisions.time_passed(one, phase_ms, self._fresh_id)
+        if transaction.phase is Phase.OPEN and transaction.identity in self._abandoned:
+            return decisions.abort(
+                transaction, name, transaction.identity, self._fresh_id, decisions.BY_END
+            )
+        return decisions.time_passed(transaction, phase_ms, self._fresh_id)
 
     def _end_waits(self, now_ms: int) -> None:
-        for name, one in _take_late(self._waiting, now_ms):
-            one.exchange.refuse(NotReady(f"The last transaction of {name!r} has not ended."))
-        for _, one in _take_late(self._askers, now_ms):
-            one.again()
+        for name, request in _take_late(self._waiting, now_ms):
+            request.exchange.refuse(NotReady(f"The last transaction of {name!r} has not ended."))
+        for _, request in _take_late(self._askers, now_ms):
+            request.again()
 
     # ---- markers of decided transactions
 
     def _finish(self, name: str) -> None:
         """Send the markers of a transaction whose decision is committed."""
-        one = self.fold.table.transactions.get(name)
-        if one is None or not one.is_decided or name in self._endings:
+        transaction = self.fold.table.transactions.get(name)
+        if transaction is None or not transaction.is_decided or name in self._endings:
             return
-        ending = self._endings[name] = _Ending(one.identity, set(one.participants))
+        ending = self._endings[name] = _Ending(transaction.identity, set(transaction.participants))
         self._send(name, ending)
 
     def _send(self, name: str, ending: _Ending) -> None:
-        one = self.fold.table.transactions.get(name)
-        if one is None or one.identity != ending.identity or not one.is_decided:
+        transaction = self.fold.table.transactions.get(name)
+        if (
+            transaction is None
+            or transaction.identity != ending.identity
+            or not transaction.is_decided
+        ):
             self._endings.pop(name, None)
             return
         ending.retry_ms = self._now_ms + RETRY_MS
-        turn = (one.turn or 0) if one.follower == one.identity else 0
+        turn = (transaction.turn or 0) if transaction.follower == transaction.identity else 0
         marker = Marker(
-            one.identity.producer,
-            one.identity.epoch + (0 if turn else 1),
-            one.phase is Phase.COMMITTING,
+            transaction.identity.producer,
+            transaction.identity.epoch + (0 if turn else 1),
+            transaction.phase is Phase.COMMITTING,
             self.term % 2**31,
             turn,
         )
@@ -320,7 +339,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
             MarkerToSend(participant, marker, self._note(name, ending, participant))
             for participant in sorted(ending.left - ending.under_way)
         ]
-        ending.under_way.update(one.participant for one in markers)
+        ending.under_way.update(sent.participant for sent in markers)
         self._sender.send(markers)
         self._finish_if_done(name, ending)
 
@@ -341,13 +360,13 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         except Refused:
             return  # a later tick or the next coordinator tries again
         del self._endings[name]
-        for one in self._askers.pop(name, []):
-            one.again()
-        for one in self._waiting.pop(name, []):
+        for request in self._askers.pop(name, []):
+            request.again()
+        for request in self._waiting.pop(name, []):
             try:
-                one.again()
+                request.again()
             except AegisError as error:
-                one.exchange.refuse(error)
+                request.exchange.refuse(error)
 
     # ---- the log
 
@@ -355,8 +374,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         if not commands:
             return
         index = self.append(name, commands)
-        one = self.fold.get(name)
-        if one is not None and one.is_decided:
+        transaction = self.fold.get(name)
+        if transaction is not None and transaction.is_decided:
             self._after_commit(index, name)
 
     def _after_commit(self, index: LogIndex, name: str) -> None:
@@ -367,8 +386,12 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         self, name: str, identity: Identity, turn: int | None, exchange: Exchange, fields: list[Any]
     ) -> None:
         """Reply at once if the decision is committed; later commands for this name need not be."""
-        one = self.fold.table.transactions.get(name)
-        if one is not None and one.outcome_of(identity) is not None and one.turn == turn:
+        transaction = self.fold.table.transactions.get(name)
+        if (
+            transaction is not None
+            and transaction.outcome_of(identity) is not None
+            and transaction.turn == turn
+        ):
             exchange.reply(fields)
         else:
             self.answer(name, exchange, fields, own=True)
@@ -377,10 +400,13 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
 def _take_late(waiting: dict[str, list[_Waiting]], now_ms: int) -> list[tuple[str, _Waiting]]:
     """Remove and return the requests whose deadline has passed."""
     late = [
-        (name, one) for name, all_ in waiting.items() for one in all_ if one.deadline_ms <= now_ms
+        (name, request)
+        for name, all_ in waiting.items()
+        for request in all_
+        if request.deadline_ms <= now_ms
     ]
     for name in {name for name, _ in late}:
-        waiting[name] = [one for one in waiting[name] if one.deadline_ms > now_ms]
+        waiting[name] = [request for request in waiting[name] if request.deadline_ms > now_ms]
         if not waiting[name]:
             del waiting[name]
     return late

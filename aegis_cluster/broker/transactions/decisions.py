@@ -54,7 +54,7 @@ class Unfinished(Exception):
 
 
 def begin(
-    one: Transaction | None, request: BeginProducer, fresh_id: FreshId
+    transaction: Transaction | None, request: BeginProducer, fresh_id: FreshId
 ) -> list[TransactionCommand]:
     """Let a producer take over the transactional id.
 
@@ -69,38 +69,40 @@ def begin(
     timeout_ms, client = request.timeout_ms, request.client
     keeps_epoch = request.keeps_epoch is True
     kind = BeginKeeping if keeps_epoch else Begin
-    if one is None:
+    if transaction is None:
         return [kind(name, fresh_id(), 0, timeout_ms, client, token)]
-    if token in one.tokens:
-        has_moved_on = bool(one.outcomes) and one.has_just_left(one.outcomes[-1].identity)
-        if token == one.tokens[-1] and one.phase is Phase.IDLE and not has_moved_on:
+    if token in transaction.tokens:
+        has_moved_on = bool(transaction.outcomes) and transaction.has_just_left(
+            transaction.outcomes[-1].identity
+        )
+        if token == transaction.tokens[-1] and transaction.phase is Phase.IDLE and not has_moved_on:
             return []
-        raise _fenced(name, one, one.identity)
-    if known is not None and not _is_still(one, known, keeps_epoch):
-        raise _fenced(name, one, known)
-    if one.phase is Phase.OPEN:
+        raise _fenced(name, transaction, transaction.identity)
+    if known is not None and not _is_still(transaction, known, keeps_epoch):
+        raise _fenced(name, transaction, known)
+    if transaction.phase is Phase.OPEN:
         reason = BY_SUCCESSOR if known is None else BY_PRODUCER
-        return [_decide(one, fresh_id, committed=False, reason=reason)]
-    if one.is_decided:
+        return [_decide(transaction, fresh_id, committed=False, reason=reason)]
+    if transaction.is_decided:
         raise Unfinished("Its last transaction is being ended.")
-    return [kind(name, *_after(one.identity, fresh_id), timeout_ms, client, token)]
+    return [kind(name, *_after(transaction.identity, fresh_id), timeout_ms, client, token)]
 
 
 def join(
-    name: str, one: Transaction | None, identity: Identity, wanted: Iterable[Participant]
+    name: str, transaction: Transaction | None, identity: Identity, wanted: Iterable[Participant]
 ) -> list[TransactionCommand]:
     """Add logs to the producer's transaction.
 
     Raises `ProducerFenced`, `TransactionAborted`, `NoOpenTransaction`, `Throttled`, `Unfinished`.
     """
-    if one is not None and one.is_decided and identity == one.follower:
+    if transaction is not None and transaction.is_decided and identity == transaction.follower:
         raise Unfinished("Its last transaction is being ended.")
-    if one is not None and one.is_decided and one.turn is not None:
-        raise _fenced(name, one, identity)
-    one = check_owner(name, one, identity)
-    _check_turns(one)
-    new = tuple(sorted({part for part in wanted if not one.includes(part)}))
-    if len(one.participants) + len(new) > TRANSACTION_PARTICIPANTS_MAX:
+    if transaction is not None and transaction.is_decided and transaction.turn is not None:
+        raise _fenced(name, transaction, identity)
+    transaction = check_owner(name, transaction, identity)
+    _check_turns(transaction)
+    new = tuple(sorted({part for part in wanted if not transaction.includes(part)}))
+    if len(transaction.participants) + len(new) > TRANSACTION_PARTICIPANTS_MAX:
         raise Throttled(
             f"A transaction of {name!r} has {TRANSACTION_PARTICIPANTS_MAX} partitions, the most it"
             " may have."
@@ -110,7 +112,7 @@ def join(
 
 def end(
     name: str,
-    one: Transaction | None,
+    transaction: Transaction | None,
     identity: Identity,
     fresh_id: FreshId,
     *,
@@ -122,115 +124,129 @@ def end(
     turn: which one it is, if the producer keeps its epoch.
     Raises `ProducerFenced`, `NoOpenTransaction`.
     """
-    if one is not None and turn is not None:
-        if one.identity != identity:
-            raise _fenced(name, one, identity)
-        if turn != one.turn or not turn:
+    if transaction is not None and turn is not None:
+        if transaction.identity != identity:
+            raise _fenced(name, transaction, identity)
+        if turn != transaction.turn or not turn:
             raise NoOpenTransaction(
                 f"Transaction {turn} of {name!r} is not its latest.", transactional_id=name
             )
-    if one is not None:
-        decided = one.outcome_of(identity)
+    if transaction is not None:
+        decided = transaction.outcome_of(identity)
         if decided is not None:
             return [], decided
-    one = check_owner(name, one, identity)
+    transaction = check_owner(name, transaction, identity)
     reason = "" if committed else BY_PRODUCER
-    decision = _decide(one, fresh_id, committed=committed, reason=reason)
-    if one.phase is Phase.IDLE:  # without participants there are no markers to wait for
+    decision = _decide(transaction, fresh_id, committed=committed, reason=reason)
+    if transaction.phase is Phase.IDLE:  # without participants there are no markers to wait for
         return [decision, Finish(name, *identity)], None
     return [decision], None
 
 
 def end_epoch(
-    name: str, one: Transaction | None, identity: Identity, fresh_id: FreshId, *, committed: bool
+    name: str,
+    transaction: Transaction | None,
+    identity: Identity,
+    fresh_id: FreshId,
+    *,
+    committed: bool,
 ) -> tuple[list[TransactionCommand], Outcome | None]:
     """The same for a producer that may keep its epoch, and gives it up now (KIP-890).
 
     An abort does so also without a transaction, because a write may be on its way to open one.
     Raises `ProducerFenced`, `NoOpenTransaction`, `NotReady`.
     """
-    if one is not None and one.turn is not None:
-        if one.is_decided and identity == one.follower:
+    if transaction is not None and transaction.turn is not None:
+        if transaction.is_decided and identity == transaction.follower:
             raise NotReady(f"The last transaction of {name!r} is being ended; ask again.")
-        if one.has_just_left(identity) or (one.is_decided and identity == one.identity):
-            return [], one.outcomes[-1]
-    one = check_owner(name, one, identity)
-    if one.turn is None:
-        raise _fenced(name, one, identity)
-    if one.phase is Phase.IDLE and committed:
+        if transaction.has_just_left(identity) or (
+            transaction.is_decided and identity == transaction.identity
+        ):
+            return [], transaction.outcomes[-1]
+    transaction = check_owner(name, transaction, identity)
+    if transaction.turn is None:
+        raise _fenced(name, transaction, identity)
+    if transaction.phase is Phase.IDLE and committed:
         raise NoOpenTransaction(f"{name!r} has no transaction to commit.", transactional_id=name)
-    _check_turns(one)
+    _check_turns(transaction)
     reason = "" if committed else BY_PRODUCER
     decision = Decide(name, *identity, committed, reason, *_after(identity, fresh_id))
-    if one.phase is Phase.IDLE:  # it takes a turn, by which a repeat is recognised
+    if transaction.phase is Phase.IDLE:  # it takes a turn, by which a repeat is recognised
         return [Join(name, *identity, ()), decision, Finish(name, *identity)], None
     return [decision], None
 
 
 def abort(
-    one: Transaction | None,
+    transaction: Transaction | None,
     name: str,
     identity: Identity,
     fresh_id: FreshId,
     reason: str = BY_OPERATOR,
 ) -> list[TransactionCommand]:
     """Abort the given open transaction. Raises `NoOpenTransaction`."""
-    if one is None or one.phase is not Phase.OPEN or one.identity != identity:
-        state = "is not known" if one is None else f"is {one.phase.name.lower()}"
+    if (
+        transaction is None
+        or transaction.phase is not Phase.OPEN
+        or transaction.identity != identity
+    ):
+        state = "is not known" if transaction is None else f"is {transaction.phase.name.lower()}"
         raise NoOpenTransaction(
             f"The transactional id {name!r} {state}: it has no open transaction to abort.",
             transactional_id=name,
         )
-    return [_decide(one, fresh_id, committed=False, reason=reason)]
+    return [_decide(transaction, fresh_id, committed=False, reason=reason)]
 
 
-def time_passed(one: Transaction, phase_ms: int, fresh_id: FreshId) -> list[TransactionCommand]:
+def time_passed(
+    transaction: Transaction, phase_ms: int, fresh_id: FreshId
+) -> list[TransactionCommand]:
     """Abort a transaction that has timed out, or delete a transactional id that has expired.
 
     phase_ms: how long it has been open or idle.
     """
-    if one.phase is Phase.OPEN and phase_ms >= one.timeout_ms:
-        return [_decide(one, fresh_id, committed=False, reason=BY_TIME)]
-    if one.phase is Phase.IDLE and phase_ms >= TRANSACTIONAL_ID_EXPIRY_MS:
-        return [Forget(one.name)]
+    if transaction.phase is Phase.OPEN and phase_ms >= transaction.timeout_ms:
+        return [_decide(transaction, fresh_id, committed=False, reason=BY_TIME)]
+    if transaction.phase is Phase.IDLE and phase_ms >= TRANSACTIONAL_ID_EXPIRY_MS:
+        return [Forget(transaction.name)]
     return []
 
 
-def follower_of(one: Transaction, outcome: Outcome) -> Identity:
+def follower_of(transaction: Transaction, outcome: Outcome) -> Identity:
     """Return the producer's identity for its next transaction; `NO_IDENTITY` if replaced."""
     if outcome.reason == BY_SUCCESSOR:
         return NO_IDENTITY
-    if one.identity == outcome.identity:
-        return one.follower or one.identity
-    same = one.identity == (outcome.identity.producer, outcome.identity.epoch + 1)
-    renewed = outcome.identity.epoch == LAST_EPOCH and one.identity.epoch == 0
-    is_last = one.outcomes[-1] == outcome
-    return one.identity if is_last and (same or renewed) else NO_IDENTITY
+    if transaction.identity == outcome.identity:
+        return transaction.follower or transaction.identity
+    same = transaction.identity == (outcome.identity.producer, outcome.identity.epoch + 1)
+    renewed = outcome.identity.epoch == LAST_EPOCH and transaction.identity.epoch == 0
+    is_last = transaction.outcomes[-1] == outcome
+    return transaction.identity if is_last and (same or renewed) else NO_IDENTITY
 
 
-def _is_still(one: Transaction, known: Identity, keeps_epoch: bool) -> bool:
+def _is_still(transaction: Transaction, known: Identity, keeps_epoch: bool) -> bool:
     """Whether no other producer has taken over the name since."""
-    outcome = one.outcome_of(known)
+    outcome = transaction.outcome_of(known)
     if outcome is None:
-        return one.identity == known
-    if keeps_epoch and one.identity != known and _is_own(outcome.reason):
-        return one.has_just_left(known)  # or else a takeover has raised the epoch
-    return follower_of(one, outcome) != NO_IDENTITY
+        return transaction.identity == known
+    if keeps_epoch and transaction.identity != known and _is_own(outcome.reason):
+        return transaction.has_just_left(known)  # or else a takeover has raised the epoch
+    return follower_of(transaction, outcome) != NO_IDENTITY
 
 
-def _decide(one: Transaction, fresh_id: FreshId, *, committed: bool, reason: str) -> Decide:
+def _decide(transaction: Transaction, fresh_id: FreshId, *, committed: bool, reason: str) -> Decide:
     """An epoch that is kept rises all the same if somebody else aborts the transaction, so that its
     producer cannot go on as if nothing had happened."""
-    stays = one.turn and _is_own(reason)
-    follower = one.identity if stays else _after(one.identity, fresh_id)
-    return Decide(one.name, *one.identity, committed, reason, *follower)
+    stays = transaction.turn and _is_own(reason)
+    follower = transaction.identity if stays else _after(transaction.identity, fresh_id)
+    return Decide(transaction.name, *transaction.identity, committed, reason, *follower)
 
 
-def _check_turns(one: Transaction) -> None:
-    if one.turn == LAST_TURN and one.phase is Phase.IDLE:
+def _check_turns(transaction: Transaction) -> None:
+    if transaction.turn == LAST_TURN and transaction.phase is Phase.IDLE:
         raise ProducerFenced(
-            f"The producer of {one.name!r} has had {LAST_TURN} transactions. Create a new one.",
-            transactional_id=one.name,
+            f"The producer of {transaction.name!r} has had {LAST_TURN} transactions. Create a new"
+            " one.",
+            transactional_id=transaction.name,
         )
 
 
@@ -249,20 +265,20 @@ def _after(identity: Identity, fresh_id: FreshId) -> Identity:
     return Identity(fresh_id(), 0)
 
 
-def check_owner(name: str, one: Transaction | None, identity: Identity) -> Transaction:
+def check_owner(name: str, transaction: Transaction | None, identity: Identity) -> Transaction:
     """Raise unless this producer owns the transactional id and its transaction is undecided."""
-    if one is None:
+    if transaction is None:
         raise ProducerFenced(
             f"The transactional id {name!r} is unknown, or was unused for a long time. Create a new"
             " producer.",
             transactional_id=name,
             stranger=True,
         )
-    if one.identity == identity and not one.is_decided:
-        return one
-    if one.turn is not None and one.identity != identity:
-        raise _fenced(name, one, identity)
-    outcome = one.outcome_of(identity)
+    if transaction.identity == identity and not transaction.is_decided:
+        return transaction
+    if transaction.turn is not None and transaction.identity != identity:
+        raise _fenced(name, transaction, identity)
+    outcome = transaction.outcome_of(identity)
     if outcome is not None and not outcome.committed and outcome.reason != BY_SUCCESSOR:
         raise TransactionAborted(
             f"The transaction of {name!r} was aborted: {outcome.reason}.", transactional_id=name
@@ -271,15 +287,15 @@ def check_owner(name: str, one: Transaction | None, identity: Identity) -> Trans
         raise NoOpenTransaction(
             f"The transaction of {name!r} is committed already.", transactional_id=name
         )
-    raise _fenced(name, one, identity)
+    raise _fenced(name, transaction, identity)
 
 
-def _fenced(name: str, one: Transaction, identity: Identity) -> ProducerFenced:
+def _fenced(name: str, transaction: Transaction, identity: Identity) -> ProducerFenced:
     return ProducerFenced(
         f"Another producer has taken the transactional id {name!r} over; this one's epoch"
         f" {identity.epoch} is too late.",
         transactional_id=name,
-        have=one.identity.epoch,
+        have=transaction.identity.epoch,
         got=identity.epoch,
-        stranger=identity.producer != one.identity.producer,
+        stranger=identity.producer != transaction.identity.producer,
     )

@@ -20,7 +20,7 @@ class Leaders:
     def __init__(self, env: Environment) -> None:
         self._env = env
         self._leaders: dict[LogId, NodeId] = {}
-        self._turns: defaultdict[LogId, int] = defaultdict(int)
+        self._failures: defaultdict[LogId, int] = defaultdict(int)
 
     def of(self, log: LogId) -> PeerKey | None:
         """Return the shard to ask: the leader if it is known, or else the next replica.
@@ -28,8 +28,8 @@ class Leaders:
         Returns None if the log is unknown.
         """
         env = self._env
-        found = env.table.partition_of(log)
-        if found is None:
+        replicas = env.replicas_of(log)
+        if not replicas:
             return None
         here = env.partitions.get(log)
         leader = None if here is None else here.replica.linked_leader
@@ -38,8 +38,7 @@ class Leaders:
         elif log in self._leaders:
             node = self._leaders[log]
         else:
-            replicas = found[1].replicas
-            node = replicas[self._turns[log] % len(replicas)].node
+            node = replicas[self._failures[log] % len(replicas)].node
         return env.shard_of(node, log)
 
     def failed(self, log: LogId, error: AegisError) -> None:
@@ -49,4 +48,4 @@ class Leaders:
             self._leaders[log] = NodeId(leader)
             return
         self._leaders.pop(log, None)
-        self._turns[log] += 1
+        self._failures[log] += 1

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.transactions.commands import Participant
     from aegis_cluster.wire.protocol import Reply
 
-CALL_MS: Final = 2_000
+WRITE_TIMEOUT_MS: Final = 2_000
 
 
 class MarkerToSend(NamedTuple):
@@ -55,15 +55,15 @@ class MarkerSender:
     def send(self, markers: Iterable[MarkerToSend]) -> None:
         """Try to deliver each marker once."""
         by_shard: defaultdict[PeerKey, list[MarkerToSend]] = defaultdict(list)
-        for one in markers:
-            key = self._leaders.of(one.participant.log)
+        for marker in markers:
+            key = self._leaders.of(marker.participant.log)
             if key is None:
-                one.done(self._is_gone(one.participant))
+                marker.done(self._is_gone(marker.participant))
             else:
-                by_shard[key].append(one)
-        for key, found in by_shard.items():
-            for start in range(0, len(found), MARKERS_PER_CALL_MAX):
-                self._call(key, found[start : start + MARKERS_PER_CALL_MAX])
+                by_shard[key].append(marker)
+        for key, its_markers in by_shard.items():
+            for start in range(0, len(its_markers), MARKERS_PER_CALL_MAX):
+                self._call(key, its_markers[start : start + MARKERS_PER_CALL_MAX])
 
     def _is_gone(self, participant: Participant) -> bool:
         """Whether the log's topic was deleted, and its open transactions with it.
@@ -74,14 +74,14 @@ class MarkerSender:
         return participant.log < table.next_log_id and table.partition_of(participant.log) is None
 
     def _call(self, key: PeerKey, markers: list[MarkerToSend]) -> None:
-        rows = (MarkerToWrite(one.participant.log, *one.marker) for one in markers)
+        rows = (MarkerToWrite(sent.participant.log, *sent.marker) for sent in markers)
         request = WriteMarkers(tuple(rows))
 
         def done(reply: Reply | AegisError) -> None:
-            for slot, one in enumerate(markers):
-                one.done(self._take(one.participant.log, slot, reply))
+            for slot, sent in enumerate(markers):
+                sent.done(self._take(sent.participant.log, slot, reply))
 
-        self._env.call(key, request, done, wait_ms=CALL_MS)
+        self._env.call(key, request, done, wait_ms=WRITE_TIMEOUT_MS)
 
     def _take(self, log: LogId, slot: int, reply: Reply | AegisError) -> bool:
         """Whether the reply confirms that this marker is in the log."""
@@ -102,11 +102,11 @@ class MarkerSender:
 def write_markers(env: Environment, exchange: Exchange, request: WriteMarkers) -> None:
     """Append markers to logs that this shard leads. Each result follows its commit."""
     call = Results(len(request.markers), lambda results: exchange.reply([results]))
-    for slot, one in enumerate(request.markers):
-        term = one.coordinator_term % 2**31
-        marker = Marker(one.producer, one.epoch, one.committed, term, one.turn)
+    for slot, row in enumerate(request.markers):
+        term = row.coordinator_term % 2**31
+        marker = Marker(row.producer, row.epoch, row.committed, term, row.turn)
         try:
-            _write(env.leader(one.log), marker, call, slot)
+            _write(env.leader(row.log), marker, call, slot)
         except AegisError as error:
             call.refuse(slot, error)
 

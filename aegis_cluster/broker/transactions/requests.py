@@ -66,7 +66,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         coordinator = self.of(request)
         if self._env.table.index < request.least_index:
             raise NotReady("This node does not know the newest topics yet; ask again.")
-        participants = [self._participant(*place) for place in request.places]
+        participants = [self._participant(*partition) for partition in request.places]
         coordinator.join(exchange, request, participants)
 
     def _verify(self, exchange: Exchange, request: messages.VerifyTransaction) -> None:
@@ -74,10 +74,10 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         if request.joins is not True:
             coordinator.verify(exchange, request)
             return
-        found = self._env.table.partition_of(request.log)
-        if found is None:
+        topic, partition = self._env.table.partition_of(request.log) or (None, None)
+        if topic is None or partition is None:
             raise NotReady("The coordinator's node does not know this partition; ask again.")
-        coordinator.join(exchange, request, [self._participant(found[0].name, found[1].partition)])
+        coordinator.join(exchange, request, [self._participant(topic.name, partition.partition)])
 
     # ---- coordinators
 
@@ -100,10 +100,10 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
             raise NotReady("This node has no free producer id yet; ask again.")
         return self._spare_ids.pop()
 
-    def _take_id(self, found: ProducerId | AegisError) -> None:
+    def _take_id(self, granted: ProducerId | AegisError) -> None:
         self._asking_for_id = False
-        if not isinstance(found, AegisError):
-            self._spare_ids.append(found)
+        if not isinstance(granted, AegisError):
+            self._spare_ids.append(granted)
 
     # ---- participants
 
@@ -120,44 +120,46 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
     def _describe(
         self, coordinator: TransactionCoordinator, request: messages.DescribeTransaction
     ) -> messages.TransactionState:
-        one = coordinator.fold.table.transactions.get(request.key)
-        if one is None:
+        transaction = coordinator.fold.table.transactions.get(request.key)
+        if transaction is None:
             raise NoOpenTransaction(
                 f"There is no transactional id {request.key!r}, or it was unused for a long time.",
                 transactional_id=request.key,
             )
-        lacking = coordinator.lacking_markers(one.name)
-        age_ms = coordinator.partition.time.age(one.since_ms) if one.since_ms else 0
+        lacking = coordinator.lacking_markers(transaction.name)
+        age_ms = coordinator.partition.time.age(transaction.since_ms) if transaction.since_ms else 0
         return messages.TransactionState(
-            *one.identity,
-            one.phase,
-            one.timeout_ms,
+            *transaction.identity,
+            transaction.phase,
+            transaction.timeout_ms,
             age_ms,
-            one.client,
+            transaction.client,
             tuple(
-                messages.PartInTransaction(*part.place, one.is_decided and part not in lacking)
-                for part in one.participants
+                messages.PartInTransaction(
+                    *part.name, transaction.is_decided and part not in lacking
+                )
+                for part in transaction.participants
             ),
-            tuple(messages.PastTransaction(*past) for past in one.outcomes),
+            tuple(messages.PastTransaction(*past) for past in transaction.outcomes),
             self._env.context.me.node,
-            one.turn,
+            transaction.turn,
         )
 
 
 def _list(coordinator: TransactionCoordinator, request: messages.ListTransactions) -> list[Any]:
     transactions, age = coordinator.fold.table.transactions, coordinator.partition.time.age
     names = sorted(name for name in transactions if name > request.after)
-    found = [transactions[name] for name in names[: request.count]]
+    listed = [transactions[name] for name in names[: request.count]]
     rows = [
         [
-            one.name,
-            int(one.phase),
-            age(one.since_ms) if one.since_ms else 0,
-            len(one.participants),
-            one.client,
-            one.identity.producer,
-            one.last_committed,
+            transaction.name,
+            int(transaction.phase),
+            age(transaction.since_ms) if transaction.since_ms else 0,
+            len(transaction.participants),
+            transaction.client,
+            transaction.identity.producer,
+            transaction.last_committed,
         ]
-        for one in found
+        for transaction in listed
     ]
     return [rows, len(names) > request.count]

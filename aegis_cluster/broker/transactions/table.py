@@ -140,35 +140,48 @@ def moved(
             return _finished(after)
 
 
-def _joined(one: Transaction, participants: tuple[Participant, ...], time_ms: int) -> Transaction:
-    invariant(not one.is_decided, "a decided transaction takes nobody in", at=one.name)
-    listed = list(one.participants)
+def _joined(
+    transaction: Transaction, participants: tuple[Participant, ...], time_ms: int
+) -> Transaction:
+    invariant(
+        not transaction.is_decided, "a decided transaction takes nobody in", at=transaction.name
+    )
+    listed = list(transaction.participants)
     for participant in set(participants):  # often one at a time, so nothing is sorted again
-        if not one.includes(participant):
+        if not transaction.includes(participant):
             insort(listed, participant)
     together = tuple(listed)
-    if one.phase is Phase.OPEN:
-        return replace(one, participants=together)
-    turn = None if one.turn is None else one.turn + 1
-    return replace(one, phase=Phase.OPEN, participants=together, since_ms=time_ms, turn=turn)
-
-
-def _decided(one: Transaction, command: Decide, time_ms: int) -> Transaction:
-    invariant(not one.is_decided, "a transaction is decided once", at=one.name)
-    outcome = Outcome(*one.identity, command.committed, command.reason, time_ms)
+    if transaction.phase is Phase.OPEN:
+        return replace(transaction, participants=together)
+    turn = None if transaction.turn is None else transaction.turn + 1
     return replace(
-        one,
-        phase=Phase.COMMITTING if command.committed else Phase.ABORTING,
-        follower=command.follower,
-        outcomes=(*one.outcomes, outcome)[-OUTCOMES_KEPT:],
+        transaction, phase=Phase.OPEN, participants=together, since_ms=time_ms, turn=turn
     )
 
 
-def _finished(one: Transaction) -> Transaction:
-    invariant(one.is_decided and one.follower is not None, "only what is decided can end")
-    assert one.follower is not None
+def _decided(transaction: Transaction, command: Decide, time_ms: int) -> Transaction:
+    invariant(not transaction.is_decided, "a transaction is decided once", at=transaction.name)
+    outcome = Outcome(*transaction.identity, command.committed, command.reason, time_ms)
     return replace(
-        one, identity=one.follower, phase=Phase.IDLE, participants=(), follower=None, since_ms=0
+        transaction,
+        phase=Phase.COMMITTING if command.committed else Phase.ABORTING,
+        follower=command.follower,
+        outcomes=(*transaction.outcomes, outcome)[-OUTCOMES_KEPT:],
+    )
+
+
+def _finished(transaction: Transaction) -> Transaction:
+    invariant(
+        transaction.is_decided and transaction.follower is not None, "only what is decided can end"
+    )
+    assert transaction.follower is not None
+    return replace(
+        transaction,
+        identity=transaction.follower,
+        phase=Phase.IDLE,
+        participants=(),
+        follower=None,
+        since_ms=0,
     )
 
 
@@ -201,13 +214,13 @@ class TransactionTable:
 
     def slices(self) -> Iterator[list[Any]]:
         """Yield the table as it is at the time of the call, in pieces for `add`."""
-        return _slices([one for _, one in sorted(self.transactions.items())])
+        return _slices([transaction for _, transaction in sorted(self.transactions.items())])
 
     def add(self, piece: list[Any]) -> None:
         """Add one piece from `slices`."""
         for fields in piece:
-            one = msgspec.convert(fields, Transaction)
-            self.transactions[one.name] = one
+            transaction = msgspec.convert(fields, Transaction)
+            self.transactions[transaction.name] = transaction
 
 
 class TransactionFold(FoldAhead[TransactionTable]):
@@ -225,6 +238,6 @@ def _slices(rows: list[Transaction]) -> Iterator[list[Any]]:
         yield list(map(_fields, rows[start : start + SLICE_ROWS]))
 
 
-def _fields(one: Transaction) -> tuple[Any, ...]:
+def _fields(transaction: Transaction) -> tuple[Any, ...]:
     """Leave out a turn that is not used, because release 0.1 knows none."""
-    return astuple(one)[:-1] if one.turn is None else astuple(one)
+    return astuple(transaction)[:-1] if transaction.turn is None else astuple(transaction)

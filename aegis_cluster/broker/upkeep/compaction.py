@@ -150,7 +150,7 @@ class Compaction:
         """Start a pass if one is due."""
         if self._busy:
             return
-        for log_id in [one for one in self._states if one not in self._env.partitions]:
+        for log_id in [log_id for log_id in self._states if log_id not in self._env.partitions]:
             del self._states[log_id]
         due = self._patrol.due(also=self._states)
         # Those that have waited longest come first, so that a busy partition holds up no other.
@@ -207,13 +207,11 @@ class Compaction:
             return None
         if log_.resetting or log_.damage is not None or len(log_.segments) < 2:
             return None
-        found = self._env.table.partition_of(partition.log_id)
-        if found is None or found[0].name == SCHEMAS_TOPIC:
+        topic = self._env.topic_of(partition.log_id)
+        if topic is None or topic.name == SCHEMAS_TOPIC:
             return None
-        settings = found[0].settings
-        return (
-            settings if settings.compacts or hides_events(partition.state.of(EventFold)) else None
-        )
+        is_wanted = topic.settings.compacts or hides_events(partition.state.of(EventFold))
+        return topic.settings if is_wanted else None
 
     @property
     def _shrinks(self) -> bool:
@@ -253,7 +251,7 @@ class Compaction:
     def _start(
         self, partition: Partition, state: _State, job: CompactionJob, settled: Settled
     ) -> None:
-        segments = {one.base_index: one for one in partition.log.segments}
+        segments = {segment.base_index: segment for segment in partition.log.segments}
         hidden_events = partition.state.of(EventFold).hidden_events
         under_way = _Pass(partition, state, job, segments, hidden_events, settled)
         self._busy = True
@@ -304,8 +302,8 @@ class Compaction:
         settled: Settled,
     ) -> bool:
         last = state.last
-        total = sum(one.end for one in specs)
-        dirty = sum(one.end for one in specs if self._is_dirty(state, one))
+        total = sum(spec.end for spec in specs)
+        dirty = sum(spec.end for spec in specs if self._is_dirty(state, spec))
         is_wanted = state.wanted_to > (0 if last is None else last.clean_to)
         if state.shrinks != self._shrinks or (is_wanted and (dirty > 0 or last is None)):
             return True
@@ -341,7 +339,7 @@ class Compaction:
         if state.last is None or not (state.shrinks and settings.compacts) or settings.deletes:
             return
         is_quiet = now_ms - max(state.quiet[1], state.last.at_ms) >= QUIET_MS
-        if is_quiet and growing.end >= max(QUIET_BYTES, sum(one.end for one in closed)):
+        if is_quiet and growing.end >= max(QUIET_BYTES, sum(segment.end for segment in closed)):
             self._env.store.compactions.roll(partition.log_id)
 
     def _room(self) -> int:
@@ -364,17 +362,17 @@ class Compaction:
     def _put(self, under_way: _Pass, result: CompactionResult, left: Iterator[Rewritten]) -> None:
         """Replace the next segments, and continue once that is durable."""
         store, job = self._env.store, under_way.job
-        found = next(left, None)
-        if found is None:
+        rewritten = next(left, None)
+        if rewritten is None:
             self._end(under_way, result)
             return
-        olds = [under_way.segments[base] for base in found.replaces]
-        if not self._still_stands(under_way) or not store.compactions.put(job, olds, found):
+        olds = [under_way.segments[base] for base in rewritten.replaces]
+        if not self._still_stands(under_way) or not store.compactions.put(job, olds, rewritten):
             # The log has changed. The next pass starts with its current segments.
             self._env.transport.read_later(lambda: store.compactions.discard(job), self._idle)
             return
-        under_way.state.saved_bytes += found.bytes_before - found.end
-        under_way.state.dropped += found.records_dropped
+        under_way.state.saved_bytes += rewritten.bytes_before - rewritten.end
+        under_way.state.dropped += rewritten.records_dropped
         self._env.transport.read_later(
             lambda: store.compactions.sync(job), lambda _: self._put(under_way, result, left)
         )
@@ -437,7 +435,7 @@ def _settled_alone(partition: Partition, state: _State, settings: TopicSettings)
 def _all_hold(partition: Partition, index: LogIndex) -> bool:
     """Whether this replica leads, and knows that every member has the frames up to `index`."""
     others = partition.replica.progress.values()
-    return partition.serving and all(one.matched >= index for one in others)
+    return partition.serving and all(progress.matched >= index for progress in others)
 
 
 def _frees_more(last: Passed, settled: Settled, total: int) -> bool:

@@ -35,7 +35,7 @@ LOOK_EVERY_MS: Final = 250
 TELL_EVERY_MS: Final = 1_000
 VALID_MS: Final = 5_000
 """Older reports are ignored."""
-CALL_MS: Final = 2_000
+TELL_TIMEOUT_MS: Final = 2_000
 SYNCS_KEPT: Final = 64
 SYNCS_MIN: Final = 8
 """The least number of syncs for a judgement."""
@@ -150,7 +150,7 @@ class Disks:
             self._tell_at_ms, self._was_full = env.now_ms + TELL_EVERY_MS, is_full
             for key in env.links.ups():
                 state = messages.DiskState(is_full, self.sync_ms)
-                env.call(key, state, lambda _: None, wait_ms=CALL_MS)
+                env.call(key, state, lambda _: None, wait_ms=TELL_TIMEOUT_MS)
         self._hold_back()
 
     def _hold_back(self) -> None:
@@ -170,7 +170,7 @@ class Disks:
         lost = [member for member, progress in replica.progress.items() if progress.link_lost]
         voters = replica.membership.voters
         with_room = [member for member in voters if member not in full and member not in lost]
-        are_needed = 2 * len(with_room) <= len(voters) and any(one in full for one in voters)
+        are_needed = 2 * len(with_room) <= len(voters) and any(voter in full for voter in voters)
         partition.others_are_full = are_needed
         for member, progress in replica.progress.items():
             held = member in full and not are_needed
@@ -185,8 +185,8 @@ class Disks:
             for member, progress in partition.replica.progress.items():
                 if progress.held or (partition.others_are_full and self.is_full(member, partition)):
                     lacking.setdefault(member.node, []).append(str(partition.name))
-        found = [("disk", self._why_full())] if self._env.store.space.is_full else []
-        found += [
+        problems = [("disk", self._why_full())] if self._env.store.space.is_full else []
+        problems += [
             (
                 "other disk",
                 f"Node {node} takes no messages because its disk is full: it lags in {len(names)}"
@@ -196,7 +196,8 @@ class Disks:
             for node, names in sorted(lacking.items())
         ]
         return [
-            {"group": METADATA_LOG, "topic": "", "about": about, "why": why} for about, why in found
+            {"group": METADATA_LOG, "topic": "", "about": about, "why": why}
+            for about, why in problems
         ]
 
 

@@ -64,9 +64,9 @@ class Leadership:
                 self._steady_since_ms.pop(partition.log_id, None)
             elif partition.lacks_room:
                 self._leave_full_disk(partition)
-            elif left and (heir := self._heir(partition, is_slow=is_slow)) is not None:
+            elif left and (successor := self._successor(partition, is_slow=is_slow)) is not None:
                 left -= 1
-                partition.step_aside(heir)
+                partition.step_aside(successor)
 
     def _leave_full_disk(self, partition: Partition) -> None:
         """Hand over to a voter with room. Without one, this leader must go on to make room."""
@@ -100,19 +100,18 @@ class Leadership:
         self._slow_since_ms = now_ms
         return True
 
-    def _heir(self, partition: Partition, *, is_slow: bool) -> Member | None:
-        """Return the member that should lead in our place now, or None."""
+    def _successor(self, partition: Partition, *, is_slow: bool) -> Member | None:
+        """Return the member that should lead instead now, or None."""
         log_id, me, now_ms = partition.log_id, self._env.context.me, self._env.now_ms
         voters = partition.replica.membership.voters
-        found = self._env.table.partition_of(log_id)
-        preferred = found[1].replicas[0] if found is not None else me
+        preferred = next(iter(self._env.replicas_of(log_id)), me)
         if preferred != me and preferred in voters and self._may_lead(preferred, partition):
             since_ms = self._steady_since_ms.setdefault(log_id, now_ms)
             if is_slow or now_ms - since_ms >= STEADY_MS:
                 return preferred
         else:
             self._steady_since_ms.pop(log_id, None)
-        others = (one for one in voters if one != me and self._may_lead(one, partition))
+        others = (voter for voter in voters if voter != me and self._may_lead(voter, partition))
         return next(others, None) if is_slow else None
 
     def _may_lead(self, member: Member, partition: Partition) -> bool:

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Reply
 
 EVERY_MS: Final = 1_000
-CALL_MS: Final = 1_000
+FETCH_TIMEOUT_MS: Final = 1_000
 STARTS_ON_FULL_DISK: Final = 64
 """The limit for new starts of logs that have not freed anything yet. Each takes a few blocks."""
 SHORT_SEGMENTS_MAX: Final = 500
@@ -81,17 +81,17 @@ class Retention:
 
     def prepare(self, partition: Partition) -> None:
         """Set the segment limits of a replica that was opened, before its first append."""
-        found = self._env.table.partition_of(partition.log_id)
-        if found is not None and not partition.is_internal and found[0].name != SCHEMAS_TOPIC:
-            _set_rolls(partition, found[0].settings)
+        topic = self._env.topic_of(partition.log_id)
+        if topic is not None and not partition.is_internal and topic.name != SCHEMAS_TOPIC:
+            _set_rolls(partition, topic.settings)
 
     def _look_at(self, partition: Partition) -> None:
-        found = self._env.table.partition_of(partition.log_id)
+        topic = self._env.topic_of(partition.log_id)
         if partition.is_internal:
             if partition.serving:
                 self._cut_to_snapshot(partition)
-        elif found is not None and found[0].name != SCHEMAS_TOPIC:
-            settings = found[0].settings
+        elif topic is not None and topic.name != SCHEMAS_TOPIC:
+            settings = topic.settings
             _set_rolls(partition, settings)
             if partition.serving and settings.deletes:
                 self._decide(partition, settings)
@@ -183,7 +183,10 @@ class Retention:
         if leader is not None:
             request = Fetch(0, [FetchItem(partition.log_id, partition.high_watermark, 0)])
             env.call(
-                env.shard_of(leader.node, partition.log_id), request, answered, wait_ms=CALL_MS
+                env.shard_of(leader.node, partition.log_id),
+                request,
+                answered,
+                wait_ms=FETCH_TIMEOUT_MS,
             )
 
     def _carry_out(self, partition: Partition, start: RecordOffset) -> None:

@@ -42,7 +42,7 @@ class Scrub:
         self._next = LogIndex(0)
         self._busy = False
         self._passes = 0
-        self._found = 0
+        self._damages = 0
         self._checked_bytes = 0
         self._last_bytes = 0
         self._last_ms: int | None = None
@@ -70,7 +70,7 @@ class Scrub:
             "last_pass_ended_s_ago": (
                 None if self._last_ms is None else (self._env.now_ms - self._last_ms) // 1_000
             ),
-            "damage_found": self._found,
+            "damage_found": self._damages,
         }
 
     def _partition(self) -> Partition | None:
@@ -114,7 +114,7 @@ class Scrub:
             self._checked_bytes += len(result.data)
             last = result.last
         elif partition.damage is not None and self._env.has(partition):
-            self._found += 1
+            self._damages += 1
             log.error("Reading the stored frames again found damage in %s.", partition.name)
         self._next = LogIndex(last + 1)  # what follows damage will be rebuilt or is lost
 

@@ -1,7 +1,7 @@
 """Lets the leader of a compacted partition settle what all its replicas may forget.
 
 The idea: after a pass of its own, the leader asks every member how far it has compacted. The
-question makes a pass due there. The least of all answers goes into the log (`replica/settled.py`).
+request makes a pass due there. The least of all answers goes into the log (`replica/settled.py`).
 From that moment, the tombstones below it hide nothing on any replica, and their time begins. When
 it is over, by the log's clock, another frame says so, and each replica removes them.
 
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, Member, Term
     from aegis_cluster.wire.protocol import Reply
 
-CALL_MS: Final = 2_000
+POLL_TIMEOUT_MS: Final = 2_000
 
 
 @dataclass(slots=True)
 class _Poll:
-    """One question to all members."""
+    """One request to all members."""
 
     partition: Partition
     term: Term
@@ -52,7 +52,7 @@ class Settling:
         self._env = env
         self._compaction = compaction
         self._busy: set[LogId] = set()
-        """Partitions with an open question or an uncommitted frame."""
+        """Partitions with an open request or an uncommitted frame."""
         self._asked_ms: dict[LogId, tuple[int, int]] = {}
         """When the members were first and last asked for what is not settled yet."""
         env.parts.register(
@@ -63,7 +63,11 @@ class Settling:
         env = self._env
         if not versions.may_write(versions.SETTLED, env.table.release):
             return
-        led = {one.log_id: (one, own) for one, own in self._compaction.passed() if one.serving}
+        led = {
+            partition.log_id: (partition, own)
+            for partition, own in self._compaction.passed()
+            if partition.serving
+        }
         self._asked_ms = {
             log_id: times for log_id, times in self._asked_ms.items() if log_id in led
         }
@@ -79,15 +83,15 @@ class Settling:
                 self._ask(partition, own)
 
     def _timed(self, partition: Partition, settled: Settled, own: Passed) -> Settled:
-        placed = self._env.table.partition_of(partition.log_id)
-        if placed is None:
+        topic = self._env.topic_of(partition.log_id)
+        if topic is None:
             return settled
-        kept_ms = placed[0].settings.tombstone_retention_ms
+        kept_ms = topic.settings.tombstone_retention_ms
         return settled.timed(own.last_tombstone, partition.time, kept_ms)
 
     def _may_ask(self, partition: Partition) -> bool:
         """Whether all members can answer. The longer they lag, the less often they are asked."""
-        if not all(one.takes_entries for one in partition.replica.progress.values()):
+        if not all(member.takes_entries for member in partition.replica.progress.values()):
             self._asked_ms.pop(partition.log_id, None)
             return False
         now_ms = self._env.now_ms
@@ -106,7 +110,10 @@ class Settling:
             request = AskCompacted(partition.log_id, member.incarnation, own.clean_to)
             answered = partial(self._answered, poll, member, len(members))
             env.call(
-                env.shard_of(member.node, partition.log_id), request, answered, wait_ms=CALL_MS
+                env.shard_of(member.node, partition.log_id),
+                request,
+                answered,
+                wait_ms=POLL_TIMEOUT_MS,
             )
 
     def handle(self, exchange: Exchange, request: AskCompacted) -> None:

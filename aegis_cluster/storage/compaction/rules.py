@@ -33,8 +33,8 @@ class Outcomes:
         if not batch.is_transactional:
             return False
         ranges = self._ranges.get(batch.producer_id, [])
-        place = bisect_left(ranges, (batch.base_offset, 0))
-        return place < len(ranges) and ranges[place][1] <= batch.base_offset
+        number = bisect_left(ranges, (batch.base_offset, 0))
+        return number < len(ranges) and ranges[number][1] <= batch.base_offset
 
 
 @dataclass(slots=True, kw_only=True)
@@ -80,7 +80,7 @@ class Scavenging(Rule):
         self, header: FrameHeader, batch: BatchHeader, records: list[Record], annotation: Bytes
     ) -> list[Record]:
         hidden = self._hidden_offsets(header, batch, annotation)
-        return [one for one in records if one.offset not in hidden] if hidden else records
+        return [record for record in records if record.offset not in hidden] if hidden else records
 
     def _hidden_offsets(
         self, header: FrameHeader, batch: BatchHeader, annotation: Bytes
@@ -89,21 +89,21 @@ class Scavenging(Rule):
             placed = decode_annotation(annotation)
         except CorruptRecord:
             return set()
-        if sum(one.count for one in placed) != batch.last_offset_delta + 1:
+        if sum(events.count for events in placed) != batch.last_offset_delta + 1:
             return set()
         below, before_ms = self.hidden.below, self.hidden.before_ms
-        found: set[int] = set()
+        offsets: set[int] = set()
         offset = batch.base_offset
-        for one in placed:
-            count = one.count
-            if header.time_ms < before_ms.get(one.stream, 0):
-                found.update(range(offset, offset + count))
+        for events in placed:
+            count = events.count
+            if header.time_ms < before_ms.get(events.stream, 0):
+                offsets.update(range(offset, offset + count))
             else:
-                gone = min(count, max(0, below.get(one.stream, 0) - one.first))
-                found.update(range(offset, offset + gone))
+                gone = min(count, max(0, below.get(events.stream, 0) - events.first))
+                offsets.update(range(offset, offset + gone))
             offset += count
-        if len(found) == batch.last_offset_delta + 1:
+        if len(offsets) == batch.last_offset_delta + 1:
             self.removed_events.update(
-                (one.stream, (one.first, header.index)) for one in placed if one.count
+                (events.stream, (events.first, header.index)) for events in placed if events.count
             )
-        return found
+        return offsets

@@ -129,7 +129,7 @@ def _hash(key: bytes) -> bytes:
 
 def _latest(disk: Disk, job: CompactionJob, decided: Outcomes) -> _Compacting:
     """Find the last offset of each key since the last compaction, up to the limit on keys."""
-    found = _Compacting(decided=decided, end=job.clean_to, job=job)
+    rule = _Compacting(decided=decided, end=job.clean_to, job=job)
     for spec in job.segments:
         if spec.after.offset <= job.clean_to:
             continue
@@ -140,24 +140,24 @@ def _latest(disk: Disk, job: CompactionJob, decided: Outcomes) -> _Compacting:
             batch = batch_header(payload)
             if batch.base_offset < job.clean_to:
                 continue
-            if len(found.last) >= job.keys_max:
-                return found
+            if len(rule.last) >= job.keys_max:
+                return rule
             if not (batch.is_control or batch.count == 0 or decided.is_aborted(batch)):
-                _note_keys(found, payload)
-            found.end = RecordOffset(batch.base_offset + batch.last_offset_delta + 1)
-        found.end = max(found.end, spec.after.offset)
-    return found
+                _note_keys(rule, payload)
+            rule.end = RecordOffset(batch.base_offset + batch.last_offset_delta + 1)
+        rule.end = max(rule.end, spec.after.offset)
+    return rule
 
 
-def _note_keys(found: _Compacting, payload: memoryview) -> None:
+def _note_keys(rule: _Compacting, payload: memoryview) -> None:
     try:
         columns = decode_columns(payload)
     except CorruptRecord:
-        found.leaves_some = True
+        rule.leaves_some = True
         return
     for key, offset in zip(columns.keys, columns.offsets, strict=True):
         if key is not None:
-            found.last[_hash(key)] = offset
+            rule.last[_hash(key)] = offset
 
 
 @dataclass(slots=True, kw_only=True)
@@ -169,7 +169,7 @@ class _Compacting(Rule):
     def kept(
         self, header: FrameHeader, batch: BatchHeader, records: list[Record], _: Bytes
     ) -> list[Record]:
-        kept = [one for one in records if self._is_needed(one)]
+        kept = [record for record in records if self._is_needed(record)]
         for record in kept:
             if record.value is None and record.key is not None:
                 self.last_tombstone = record.offset
@@ -208,14 +208,16 @@ class _Rewriting:
         """Write the files, and return the offset up to which the log is then compacted."""
         job, end = self._job, self._rule.end
         specs = [
-            one for one in job.segments if one.header.before.offset < end or one.after.offset == end
+            segment
+            for segment in job.segments
+            if segment.header.before.offset < end or segment.after.offset == end
         ]
         used = 0
-        for place, spec in enumerate(specs):
+        for number, spec in enumerate(specs):
             if used + (self._writer.size if self._writer else 0) + spec.end > job.room_bytes:
                 end = spec.header.before.offset  # the next compaction continues here
                 break
-            following = specs[place + 1 : place + 2]
+            following = specs[number + 1 : number + 2]
             if self._writer is not None:
                 self._writer.specs.append(spec)
             elif self._joins(spec, spec.end, following):
@@ -242,7 +244,7 @@ class _Rewriting:
         if shrinking.segment_ms is None:
             return True
         times = [
-            _file_of(self._disk, self._job, one).first_append_ms() for one in (first, *following)
+            _file_of(self._disk, self._job, spec).first_append_ms() for spec in (first, *following)
         ]
         return times[1] - times[0] < shrinking.segment_ms
 
@@ -350,10 +352,10 @@ def _frames(
     """Yield each checked frame of a segment, with its position and the offset after it."""
     segment = _file_of(disk, job, spec)
     scanner = FrameScanner(job.log_id, segment.file, segment_start(segment), spec.end)
-    position = scanner.place.position
-    while found := scanner.next():
-        meta, frame = found
+    position = scanner.boundary.position
+    while scanned := scanner.next():
+        meta, frame = scanned
         yield position, decode_header(frame), frame, meta.after.offset
         position += meta.size
-    if scanner.place.before != spec.after:
+    if scanner.boundary.before != spec.after:
         raise CorruptRecord("the segment does not end where the next begins", at=spec.after.index)

@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 WRITE_BYTES: Final = 1 * MIB
 
 
-def may_share_gap(job: CompactionJob, one: FrameHeader, following: FrameHeader) -> bool:
+def may_share_gap(job: CompactionJob, header: FrameHeader, following: FrameHeader) -> bool:
     """Whether one gap may stand for both frames.
 
     A gap has a single term, and Raft compares the terms of all frames that some member may lack.
     """
     held = job.shrinking.held if job.shrinking else 0
-    return one.term == following.term or following.index <= held
+    return header.term == following.term or following.index <= held
 
 
 class Writer:

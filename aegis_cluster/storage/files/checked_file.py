@@ -88,9 +88,9 @@ def decode_block(data: bytes, position: int, *, kind: str, path: str = "") -> tu
     covered = data[start:end]
     if end > len(data) or crc32c(_VERSION.pack(format_version, version) + covered) != crc:
         raise CorruptLog(f"{path}: checksum", path=path)
-    found = name.rstrip(b"\0").decode("ascii", "replace")
-    if found != kind:
-        raise CorruptLog(f"{path}: is a {found} file, want {kind}", path=path)
+    stored_kind = name.rstrip(b"\0").decode("ascii", "replace")
+    if stored_kind != kind:
+        raise CorruptLog(f"{path}: is a {stored_kind} file, want {kind}", path=path)
     return version, unpack_body(covered[_COVERED.size :]), end
 
 
@@ -133,9 +133,9 @@ def write_all_checked(disk: Disk, bodies: Mapping[str, Any], *, kind: str, versi
 
 def read_typed(disk: Disk, path: str, *, kind: str, version: int, shape: type[T]) -> T:
     """Return the body as a value of this type. Raises `CorruptLog`."""
-    found, body = read_checked(disk, path, kind=kind)
-    if found != version:
-        raise CorruptLog(f"{path}: unknown version {found} of a {kind} file", path=path)
+    stored_version, body = read_checked(disk, path, kind=kind)
+    if stored_version != version:
+        raise CorruptLog(f"{path}: unknown version {stored_version} of a {kind} file", path=path)
     with shape_of(path):
         return msgspec.convert(body, shape)
 

@@ -69,7 +69,7 @@ def write_manifest(disk: Disk, node_dir: str, entry: ManifestEntry) -> None:
 
 def write_manifests(disk: Disk, node_dir: str, entries: Iterable[ManifestEntry]) -> None:
     """Write manifest files. All are synced when this returns."""
-    bodies = {manifest_path(node_dir, one.log_id): one for one in entries}
+    bodies = {manifest_path(node_dir, entry.log_id): entry for entry in entries}
     write_all_checked(disk, bodies, kind=MANIFEST_KIND, version=MANIFEST_VERSION)
 
 

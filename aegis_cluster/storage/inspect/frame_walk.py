@@ -84,12 +84,12 @@ def _next_good(log_id: LogId, data: bytes, position: int) -> int:
     behind = _behind(data, position)
     if behind is not None and _is_good(log_id, data, behind):
         return behind
-    found = _LOOKS.search(data, position + 1 + _LOOKS_AT)
-    while found is not None:
-        candidate = found.start() - _LOOKS_AT
+    match = _LOOKS.search(data, position + 1 + _LOOKS_AT)
+    while match is not None:
+        candidate = match.start() - _LOOKS_AT
         if _is_good(log_id, data, candidate):
             return candidate
-        found = _LOOKS.search(data, found.start() + 1)
+        match = _LOOKS.search(data, match.start() + 1)
     return len(data)
 
 

@@ -13,7 +13,7 @@ from aegis_cluster.storage.files.manifest import (
 )
 from aegis_cluster.storage.inspect.segment import DISK, SegmentReport, inspect_segment
 from aegis_cluster.storage.inspect.shard import HANDLES, LIMITS
-from aegis_cluster.storage.log.segment import LogPlace, parse_segment_name, segment_name
+from aegis_cluster.storage.log.segment import LogHome, parse_segment_name, segment_name
 from aegis_cluster.storage.recovery.joined import replaced_segments
 from aegis_cluster.storage.recovery.judge import LogFiles
 from aegis_cluster.wire.frame import frame_index
@@ -56,7 +56,7 @@ class PartitionReport:
 
 def lone_replica(entry: ManifestEntry, directory: str) -> LogFiles:
     """Return the files of a log without the files of its shard."""
-    return LogFiles(entry, LogPlace(entry.log_id, DISK, directory, LIMITS, HANDLES))
+    return LogFiles(entry, LogHome(entry.log_id, DISK, directory, LIMITS, HANDLES))
 
 
 def replicas_of(node_dir: str, shards: list[ShardFiles]) -> list[LogFiles]:
@@ -68,19 +68,21 @@ def replicas_of(node_dir: str, shards: list[ShardFiles]) -> list[LogFiles]:
         if guessed is not None:
             entries.setdefault(guessed.log_id, guessed)
     return [
-        shards[one.log_id % len(shards)].files_of(one)
+        shards[entry.log_id % len(shards)].files_of(entry)
         if shards
-        else lone_replica(one, f"{node_dir}/{PARTITIONS_DIR}/{one.directory_name}")
-        for one in sorted(entries.values(), key=lambda one: (one.topic, one.partition, one.log_id))
+        else lone_replica(entry, f"{node_dir}/{PARTITIONS_DIR}/{entry.directory_name}")
+        for entry in sorted(
+            entries.values(), key=lambda entry: (entry.topic, entry.partition, entry.log_id)
+        )
     ]
 
 
 def segment_paths(replica: LogFiles) -> list[str]:
     """Return the paths of its segments, in order."""
-    directory = replica.place.directory
+    directory = replica.home.directory
     names = DISK.list_dir(directory) if DISK.exists(directory) else []
     bases = sorted(base for base in map(parse_segment_name, names) if base)
-    replaced = replaced_segments(replica.place, bases)
+    replaced = replaced_segments(replica.home, bases)
     return [f"{directory}/{segment_name(base)}" for base in bases if base not in replaced]
 
 
@@ -91,19 +93,19 @@ def inspect_replica(replica: LogFiles, *, frames: bool = False) -> PartitionRepo
     segments = [
         inspect_segment(path, entry.log_id, frames=frames) for path in segment_paths(replica)
     ]
-    used = [one for one in segments if one.frames]
+    used = [segment for segment in segments if segment.frames]
     return PartitionReport(
         topic=entry.topic,
         partition=entry.partition,
         group=entry.log_id,
-        directory=replica.place.directory,
+        directory=replica.home.directory,
         state="damaged" if damage is not None else _state(segments, replica.journal),
-        frames=sum(one.frames for one in segments),
-        records=sum(one.records for one in segments),
+        frames=sum(segment.frames for segment in segments),
+        records=sum(segment.records for segment in segments),
         first_index=used[0].first_index if used else None,
-        last_index=max((one.last_index or 0 for one in used), default=None),
+        last_index=max((segment.last_index or 0 for segment in used), default=None),
         start_offset=segments[0].base_offset if segments else None,
-        end_offset=max((one.end_offset or 0 for one in segments), default=None),
+        end_offset=max((segment.end_offset or 0 for segment in segments), default=None),
         durable_index=replica.journal.durable,
         checkpoint=_describe_state(replica.state),
         journal=journal,
@@ -115,16 +117,16 @@ def inspect_replica(replica: LogFiles, *, frames: bool = False) -> PartitionRepo
 
 def _state(segments: list[SegmentReport], journal: LogReplay) -> str:
     """Return the state of a log that is not damaged, based on the problems in its segments."""
-    reached = [problem.after_index for one in segments for problem in one.problems]
+    reached = [problem.after_index for segment in segments for problem in segment.problems]
     if any(index + 1 in journal.frames for index in reached):
         return "mendable"
     return "torn tail" if reached else "ok"
 
 
-def _describe_snapshot(found: Snapshot | None) -> dict[str, Any] | None:
-    if found is None:
+def _describe_snapshot(snapshot: Snapshot | None) -> dict[str, Any] | None:
+    if snapshot is None:
         return None
-    return {"index": found.at, "offset": found.point.offset, "term": found.point.term}
+    return {"index": snapshot.at, "offset": snapshot.point.offset, "term": snapshot.point.term}
 
 
 def _describe_state(state: LogState | None) -> dict[str, Any] | None:
@@ -139,7 +141,7 @@ def _describe_state(state: LogState | None) -> dict[str, Any] | None:
         "durable_offset": state.durable.offset,
         "commit_index": state.commit_index,
         "watermark": state.last.watermark,
-        "log_starts": [list(one) for one in state.log_starts],
+        "log_starts": [list(start) for start in state.log_starts],
         "damage": None if state.damage is None else _describe_damage(state.damage),
     }
 

@@ -50,7 +50,7 @@ class Loss(NamedTuple):
     end_offset: int | None
 
 
-class _Place(NamedTuple):
+class _Source(NamedTuple):
     term: int
     path: str
     """Empty if `data` is the frame itself."""
@@ -61,12 +61,12 @@ class _Place(NamedTuple):
 
 def salvage(replica: LogFiles) -> Iterator[SalvagedBatch | Loss]:
     """Yield the batches of a replica in log order, and the gaps between them."""
-    places = _newest(_all_places(replica))
+    sources = _newest(_all_sources(replica))
     expected: int = replica.first_index
     offset: int | None = 0 if expected == 1 else None
     hole: Loss | None = None
-    for index, place in places.items():
-        begins, offsets, batch = _content(replica.entry.log_id, place)
+    for index, source in sources.items():
+        begins, offsets, batch = _content(replica.entry.log_id, source)
         if begins > expected:
             start = hole.start_offset if hole else offset
             first = hole.first_index if hole else expected
@@ -100,49 +100,49 @@ def _lost_tail(
     return hole._replace(end_offset=state.durable.offset) if is_known else hole
 
 
-def _newest(places: dict[int, _Place]) -> dict[int, _Place]:
+def _newest(sources: dict[int, _Source]) -> dict[int, _Source]:
     """Sort by index, without frames of older leaders: terms never fall along a log."""
-    kept: dict[int, _Place] = {}
+    kept: dict[int, _Source] = {}
     term = 0
-    for index in sorted(places):
-        if places[index].term >= term:
-            kept[index] = places[index]
-            term = places[index].term
+    for index in sorted(sources):
+        if sources[index].term >= term:
+            kept[index] = sources[index]
+            term = sources[index].term
     return kept
 
 
-def _all_places(replica: LogFiles) -> dict[int, _Place]:
-    places: dict[int, _Place] = {}
+def _all_sources(replica: LogFiles) -> dict[int, _Source]:
+    sources: dict[int, _Source] = {}
     log_id = replica.entry.log_id
     for path in segment_paths(replica):
         for seen in frames_of(read_segment(path, log_id)):
             if isinstance(seen, SeenFrame):
-                _note(places, seen.header, path, seen.position)
+                _note(sources, seen.header, path, seen.position)
     journal = replica.journal
     if journal.open_cut is not None:
-        places = {index: place for index, place in places.items() if index < journal.open_cut}
+        sources = {index: source for index, source in sources.items() if index < journal.open_cut}
     for frame in journal.frames.values():
         data = bytes(frame)
         header = _proved(log_id, data)
         if header is not None:
-            places[header.index] = _Place(header.term, "", 0, header.size, data)
+            sources[header.index] = _Source(header.term, "", 0, header.size, data)
     for path in _put_aside(replica):
         file = DISK.open(path)
-        for found in walk(log_id, file.pread(file.size(), 0), 0, None):
-            if isinstance(found, Good):
-                _note(places, found.header, path, found.position)
-    return places
+        for part in walk(log_id, file.pread(file.size(), 0), 0, None):
+            if isinstance(part, Good):
+                _note(sources, part.header, path, part.position)
+    return sources
 
 
-def _note(places: dict[int, _Place], header: FrameHeader, path: str, position: int) -> None:
-    known = places.get(header.index)
+def _note(sources: dict[int, _Source], header: FrameHeader, path: str, position: int) -> None:
+    known = sources.get(header.index)
     if known is None or known.term < header.term:
-        places[header.index] = _Place(header.term, path, position, header.size)
+        sources[header.index] = _Source(header.term, path, position, header.size)
 
 
 def _put_aside(replica: LogFiles) -> list[str]:
     """Return the files with journal frames that recovery has saved for a damaged log."""
-    directory = replica.place.directory
+    directory = replica.home.directory
     return [
         f"{directory}/{name}"
         for name in (DISK.list_dir(directory) if DISK.exists(directory) else ())
@@ -157,9 +157,9 @@ def _proved(log_id: LogId, frame: bytes) -> FrameHeader | None:
         return None
 
 
-def _content(log_id: LogId, place: _Place) -> tuple[int, range | None, bytes | None]:
+def _content(log_id: LogId, source: _Source) -> tuple[int, range | None, bytes | None]:
     """Return the first index that a frame stands for, and its offsets and batch if it has any."""
-    data = place.data or DISK.open(place.path).pread(place.size, place.position)
+    data = source.data or DISK.open(source.path).pread(source.size, source.position)
     header = check_frame(log_id, data, previous_chain=None)
     if header.kind is FrameKind.GAP:
         gap = decode_gap(data, header)

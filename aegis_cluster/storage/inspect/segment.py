@@ -151,7 +151,7 @@ class Segment(NamedTuple):
 def read_segment(path: str, log_id: LogId | None) -> Segment:
     """Read a segment.
 
-    log_id: the log of its log; None takes the one in its header. Raises `CorruptLog` if neither is
+    log_id: the id of its log; None takes the one in its header. Raises `CorruptLog` if neither is
     known, and `OSError`.
     """
     file = DISK.open(path)
@@ -184,8 +184,8 @@ def frames_of(segment: Segment) -> Iterator[SeenFrame | Problem | int]:
     last_index = header.before.index if header is not None else 0
     last_term = header.before.term if header is not None else 0
     after_gap = header is None
-    for found in walk(segment.log_id, data, HEADER_BYTES, chain):
-        match found:
+    for part in walk(segment.log_id, data, HEADER_BYTES, chain):
+        match part:
             case Gap(position, end, reason):
                 yield Problem(position, end - position, reason, last_index)
                 after_gap = True
@@ -219,13 +219,13 @@ def inspect_segment(
     if segment.header is not None:
         report.compactions = segment.header.compactions
         report.base_offset = report.end_offset = segment.header.before.offset
-    for found in frames_of(segment):
-        if isinstance(found, SeenFrame):
-            report.note(found)
-        elif isinstance(found, Problem):
-            report.problems.append(found)
+    for seen in frames_of(segment):
+        if isinstance(seen, SeenFrame):
+            report.note(seen)
+        elif isinstance(seen, Problem):
+            report.problems.append(seen)
         else:
-            report.leftover_bytes = found
+            report.leftover_bytes = seen
     report.index = _inspect_index(path, segment, report)
     return report
 

@@ -50,7 +50,7 @@ def describe_shard(files: ShardFiles) -> dict[str, Any]:
     names = (*JOURNAL_NAMES, *(f"damaged-{name}" for name in JOURNAL_NAMES))
     return {
         "shard": files.shard,
-        "checkpoints": [_describe_slot(name, one) for name, one in files.slots.found.items()],
+        "checkpoints": [_describe_slot(name, slot) for name, slot in files.slots.contents.items()],
         "journals": [
             _describe_journal(files, name)
             for name in names
@@ -60,18 +60,18 @@ def describe_shard(files: ShardFiles) -> dict[str, Any]:
     }
 
 
-def _describe_slot(name: str, found: CheckpointState | CorruptLog | None) -> dict[str, Any]:
-    if found is None:
+def _describe_slot(name: str, content: CheckpointState | CorruptLog | None) -> dict[str, Any]:
+    if content is None:
         return {"file": name, "state": "empty"}
-    if not isinstance(found, CheckpointState):
-        return {"file": name, "state": "damaged", "reason": str(found)}
+    if not isinstance(content, CheckpointState):
+        return {"file": name, "state": "damaged", "reason": str(content)}
     return {
         "file": name,
         "state": "ok",
-        "sequence": found.sequence,
-        "generation": found.generation,
-        "round": found.round,
-        "groups": len(found.logs),
+        "sequence": content.sequence,
+        "generation": content.generation,
+        "round": content.round,
+        "groups": len(content.logs),
     }
 
 
@@ -79,16 +79,16 @@ def _describe_journal(files: ShardFiles, name: str) -> dict[str, Any]:
     path = f"{files.directory}/{name}"
     file = DISK.open(path)
     rounds = scan_journal(read_journal(file), file=path, generation_min=0)
-    newest = max((one.header.generation for one in rounds), default=None)
-    mine = [one for one in rounds if one.header.generation == newest]
+    newest = max((scanned.header.generation for scanned in rounds), default=None)
+    mine = [scanned for scanned in rounds if scanned.header.generation == newest]
     return {
         "file": name,
         "bytes": file.size(),
         "generation": newest,
-        "first_round": min((one.header.number for one in mine), default=None),
-        "last_round": max((one.header.number for one in mine), default=None),
+        "first_round": min((scanned.header.number for scanned in mine), default=None),
+        "last_round": max((scanned.header.number for scanned in mine), default=None),
         "rounds": len(mine),
-        "rounds_to_replay": sum(one.header.number > files.checkpoint.round for one in mine),
-        "unreadable_rounds": sum(one.body is None for one in mine),
-        "synced_up_to": max((one.header.synced_up_to for one in mine), default=None),
+        "rounds_to_replay": sum(scanned.header.number > files.checkpoint.round for scanned in mine),
+        "unreadable_rounds": sum(scanned.body is None for scanned in mine),
+        "synced_up_to": max((scanned.header.synced_up_to for scanned in mine), default=None),
     }

@@ -94,19 +94,19 @@ def pack_log(state: LogState) -> bytes:
 
 def encode_checkpoint(state: CheckpointState) -> bytes:
     """Return the bytes of a slot."""
-    place = (state.shard, state.shards, state.generation, state.round)
-    return join_checkpoint(state.sequence, place, [pack_log(one) for one in state.logs])
+    heading = (state.shard, state.shards, state.generation, state.round)
+    return join_checkpoint(state.sequence, heading, [pack_log(log) for log in state.logs])
 
 
 def join_checkpoint(
-    sequence: int, place: tuple[int, int, int, int], logs: Sequence[bytes]
+    sequence: int, heading: tuple[int, int, int, int], logs: Sequence[bytes]
 ) -> bytes:
     """Return the bytes of a slot from logs that are already encoded.
 
-    place: shard, number of shards, generation and round, as in `CheckpointState`.
+    heading: shard, number of shards, generation and round, as in `CheckpointState`.
     """
     packer = msgpack.Packer()
-    parts = [packer.pack_array_header(len(place) + 1), *map(packer.pack, place)]
+    parts = [packer.pack_array_header(len(heading) + 1), *map(packer.pack, heading)]
     body = b"".join([*parts, packer.pack_array_header(len(logs)), *logs])
     rest = _NUMBERS.pack(sequence, len(body)) + body
     return _HEAD.pack(_MAGIC, CHECKPOINT_VERSION, 0, _crc(CHECKPOINT_VERSION, rest)) + rest
@@ -154,25 +154,29 @@ class CheckpointSlots:
         self._disk = disk
         self._directory = directory
         self._files: list[File | None] = [None, None]
-        self.found: dict[str, CheckpointState | CorruptLog | None] = {}
+        self.contents: dict[str, CheckpointState | CorruptLog | None] = {}
         """The content of the slots by name. None if a slot is empty."""
 
     def _path(self, slot: int) -> str:
         return f"{self._directory}/{SLOT_NAMES[slot]}"
 
     def load(self) -> CheckpointState | None:
-        """Return the newest valid checkpoint. `found` then has the content of each slot."""
+        """Return the newest valid checkpoint. `contents` then has the content of each slot."""
         for slot, name in enumerate(SLOT_NAMES):
             if self._disk.exists(self._path(slot)):
                 file = self._files[slot] = self._disk.open(self._path(slot))
-                self.found[name] = _read_slot(file.pread(file.size(), 0))
-        good = [one for one in self.found.values() if isinstance(one, CheckpointState)]
+                self.contents[name] = _read_slot(file.pread(file.size(), 0))
+        good = [slot for slot in self.contents.values() if isinstance(slot, CheckpointState)]
         return max(good, key=lambda state: state.sequence, default=None)
 
     @property
     def errors(self) -> list[str]:
         """Descriptions of damaged slots."""
-        return [f"{name}: {one}" for name, one in self.found.items() if isinstance(one, CorruptLog)]
+        return [
+            f"{name}: {slot}"
+            for name, slot in self.contents.items()
+            if isinstance(slot, CorruptLog)
+        ]
 
     def prepare(self) -> None:
         """Create both files, so that writing a checkpoint adds no name to the directory."""
@@ -183,7 +187,7 @@ class CheckpointSlots:
 
     def file(self, sequence: int) -> File:
         """Return the file for the checkpoint with this sequence number."""
-        found = self._files[slot_of(sequence)]
-        if found is None:
+        file = self._files[slot_of(sequence)]
+        if file is None:
             raise CorruptLog("checkpoint slots are prepared first", path=self._directory)
-        return found
+        return file

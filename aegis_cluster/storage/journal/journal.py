@@ -182,7 +182,7 @@ def decode_round_header(data: Buffer, position: int) -> RoundHeader | None:
     return RoundHeader._make(_NUMBERS.unpack(numbers)[:7])
 
 
-class FoundRound(NamedTuple):
+class ScannedRound(NamedTuple):
     """A round with a valid header that was found in a file."""
 
     header: RoundHeader
@@ -207,12 +207,12 @@ def read_journal(file: File) -> bytes:
     return b"".join(pieces)
 
 
-def scan_journal(data: bytes, *, file: str, generation_min: int) -> list[FoundRound]:
+def scan_journal(data: bytes, *, file: str, generation_min: int) -> list[ScannedRound]:
     """Return every round of these generations in a file, including those after damaged ones.
 
     data: content of the file; zeros at its end may be missing.
     """
-    found: list[FoundRound] = []
+    rounds: list[ScannedRound] = []
     position = 0
     while position + HEADER_BYTES <= len(data):
         header = decode_round_header(data, position)
@@ -220,17 +220,17 @@ def scan_journal(data: bytes, *, file: str, generation_min: int) -> list[FoundRo
             position = _next_magic(data, position + 1)
             continue
         body = _body(data, position, header)
-        found.append(FoundRound(header, file, position, body))
+        rounds.append(ScannedRound(header, file, position, body))
         position += round_bytes(header.body_size, 0) if body is not None else SECTOR_BYTES
-    return found
+    return rounds
 
 
 def _next_magic(data: bytes, start: int) -> int:
     """Return the next sector that begins like a round, or the end of the file."""
-    place = data.find(_MAGIC, start)
-    while place >= 0 and place % SECTOR_BYTES:
-        place = data.find(_MAGIC, place + 1)
-    return place if place >= 0 else len(data)
+    position = data.find(_MAGIC, start)
+    while position >= 0 and position % SECTOR_BYTES:
+        position = data.find(_MAGIC, position + 1)
+    return position if position >= 0 else len(data)
 
 
 def _body(data: bytes, position: int, header: RoundHeader) -> memoryview | None:
@@ -243,26 +243,26 @@ def _body(data: bytes, position: int, header: RoundHeader) -> memoryview | None:
     return memoryview(body)
 
 
-def round_claims(found: FoundRound) -> list[Claim]:
+def round_claims(scanned: ScannedRound) -> list[Claim]:
     """Return the claims of a valid round: the segments that were synced directly."""
-    body = found.body
+    body = scanned.body
     invariant(body is not None, "only a good round is read")
-    end = found.header.claims * _CLAIM_BYTES
+    end = scanned.header.claims * _CLAIM_BYTES
     return [
         Claim(LogId(log_id), LogIndex(durable))
         for log_id, durable in _CLAIM.iter_unpack((body or b"")[:end])
     ]
 
 
-def round_items(found: FoundRound) -> Iterator[Item]:
+def round_items(scanned: ScannedRound) -> Iterator[Item]:
     """Yield the items of a valid round in order. Raises `CorruptLog`."""
-    body = found.body or memoryview(b"")
-    position = found.header.claims * _CLAIM_BYTES
-    for _ in range(found.header.items):
+    body = scanned.body or memoryview(b"")
+    position = scanned.header.claims * _CLAIM_BYTES
+    for _ in range(scanned.header.items):
         kind, size, log_id, number = _ITEM.unpack_from(body, position)
         position += _ITEM_BYTES
         if position + size > len(body):
-            raise CorruptLog("an item leaves its round", round=found.header.number)
+            raise CorruptLog("an item leaves its round", round=scanned.header.number)
         yield Item(ItemType(kind), LogId(log_id), number, body[position : position + size])
         position += size
 

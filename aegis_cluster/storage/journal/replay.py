@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex
 from aegis_cluster.storage.journal.journal import (
-    FoundRound,
     Item,
     ItemType,
+    ScannedRound,
     item_hard_state,
     item_reset,
     round_claims,
@@ -42,7 +42,7 @@ class JournalDamage(NamedTuple):
 class JournalFindings:
     """The rounds that recovery uses."""
 
-    rounds: tuple[FoundRound, ...]
+    rounds: tuple[ScannedRound, ...]
     """The rounds to replay, in order."""
     synced_up_to: int
     """Rounds up to this number were durable."""
@@ -53,7 +53,7 @@ class JournalFindings:
 
 
 def choose_rounds(
-    found: Iterable[FoundRound], checkpoint: CheckpointState, trusted: int | None = None
+    on_disk: Iterable[ScannedRound], checkpoint: CheckpointState, trusted: int | None = None
 ) -> JournalFindings:
     """Decide which rounds are replayed.
 
@@ -61,28 +61,28 @@ def choose_rounds(
     ignored even if they can be read, because the page cache may have bytes that never reached the
     disk.
     """
-    newest = sorted(found, key=lambda one: (one.header.number, one.header.generation))
-    by_number = {one.header.number: one for one in newest}
-    claims = [one.header.synced_up_to for one in by_number.values()]
+    newest = sorted(on_disk, key=lambda scanned: (scanned.header.number, scanned.header.generation))
+    by_number = {scanned.header.number: scanned for scanned in newest}
+    claims = [scanned.header.synced_up_to for scanned in by_number.values()]
     synced = max([checkpoint.round, *claims, trusted or 0])
-    chosen: list[FoundRound] = []
+    chosen: list[ScannedRound] = []
     number = checkpoint.round + 1
     while trusted is None or number <= trusted:
-        one = by_number.get(number)
-        if one is None or one.body is None:
+        scanned = by_number.get(number)
+        if scanned is None or scanned.body is None:
             break
-        chosen.append(one)
+        chosen.append(scanned)
         number += 1
     return JournalFindings(
         tuple(chosen),
         synced,
         _damage(by_number, number) if number <= synced else None,
-        max([checkpoint.generation, *(one.header.generation for one in newest)]),
+        max([checkpoint.generation, *(scanned.header.generation for scanned in newest)]),
         max([checkpoint.round, *by_number]),
     )
 
 
-def _damage(by_number: Mapping[int, FoundRound], number: int) -> JournalDamage:
+def _damage(by_number: Mapping[int, ScannedRound], number: int) -> JournalDamage:
     bad = by_number.get(number)
     return JournalDamage(number, bad.file if bad else "", bad.position if bad else 0)
 
@@ -116,12 +116,12 @@ def replay(findings: JournalFindings, checkpoint: CheckpointState) -> dict[LogId
     replays = {
         state.log_id: LogReplay(state.hard_state, state.durable.index) for state in checkpoint.logs
     }
-    for one in findings.rounds:
-        for claim in round_claims(one):
+    for scanned in findings.rounds:
+        for claim in round_claims(scanned):
             replayed = replays.setdefault(claim.log_id, LogReplay())
             replayed.durable = max(replayed.durable, claim.durable)
-        synced = one.header.number <= findings.synced_up_to
-        for item in round_items(one):
+        synced = scanned.header.number <= findings.synced_up_to
+        for item in round_items(scanned):
             _apply(replays.setdefault(item.log_id, LogReplay()), item, synced=synced)
     return replays
 

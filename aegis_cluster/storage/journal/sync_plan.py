@@ -33,8 +33,8 @@ class LogWork:
 
 def sync_plan(work: list[LogWork], limits: StoreLimits) -> set[LogId]:
     """Return the logs whose segments are synced directly. All others use the journal."""
-    able = [one for one in work if not one.forced and one.size >= limits.direct_log_bytes]
+    able = [log for log in work if not log.forced and log.size >= limits.direct_log_bytes]
     if not able:
         return set()
-    largest = sorted(able, key=lambda one: (-one.size, one.log_id))
-    return {one.log_id for one in largest[: limits.direct_logs]}
+    largest = sorted(able, key=lambda log: (-log.size, log.log_id))
+    return {log.log_id for log in largest[: limits.direct_logs]}

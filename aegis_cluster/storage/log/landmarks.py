@@ -53,20 +53,20 @@ class Landmarks:
         """Forget frames at or above `from_index`."""
         while self.terms and self.terms[-1][0] >= from_index:
             self.terms.pop()
-        self.log_starts = [one for one in self.log_starts if one[0] < from_index]
-        self.memberships = [one for one in self.memberships if one[0] < from_index]
+        self.log_starts = [mark for mark in self.log_starts if mark[0] < from_index]
+        self.memberships = [mark for mark in self.memberships if mark[0] < from_index]
 
     def forget_terms(self, upto: LogIndex) -> None:
         """Let all frames up to `upto` count as frames of its term."""
-        place = bisect_right(self.terms, upto, key=_index) - 1
-        if place > 0:
-            self.terms[: place + 1] = [(self.terms[0][0], self.terms[place][1])]
+        run = bisect_right(self.terms, upto, key=_index) - 1
+        if run > 0:
+            self.terms[: run + 1] = [(self.terms[0][0], self.terms[run][1])]
 
     def start_at(self, first: LogIndex) -> None:
         """Forget frames below `first`, except the newest membership, which stays in effect."""
-        place = bisect_right(self.terms, first, key=_index) - 1
-        if place >= 0:
-            self.terms[: place + 1] = [(first, self.terms[place][1])]
+        run = bisect_right(self.terms, first, key=_index) - 1
+        if run >= 0:
+            self.terms[: run + 1] = [(first, self.terms[run][1])]
         below = bisect_right(self.memberships, LogIndex(first - 1), key=_index)
         del self.memberships[: max(0, below - 1)]
 

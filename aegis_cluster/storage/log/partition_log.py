@@ -30,7 +30,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.ids import LogIndex, RecordOffset, Term
 from aegis_cluster.limits import PAGE_CACHE_STEP_BYTES
 from aegis_cluster.storage.log.landmarks import Landmarks, read_log_start
-from aegis_cluster.storage.log.scan import FrameScanner, Place, entry_place, segment_start
+from aegis_cluster.storage.log.scan import Boundary, FrameScanner, entry_boundary, segment_start
 from aegis_cluster.storage.log.segment import HEADER_BYTES, Segment
 from aegis_cluster.storage.log.tail_cache import FrameMeta, Tail, TailCache, read_meta
 from aegis_cluster.storage.types import LOG_BEGIN, Damage, LogPoint, ReadResult, SegmentHeader
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from aegis_cluster.storage.files.disk import File
-    from aegis_cluster.storage.log.segment import LogPlace
+    from aegis_cluster.storage.log.segment import LogHome
     from aegis_cluster.wire.frame import FrameHeader
 
 
@@ -219,9 +219,9 @@ class DirtyFiles:
 class PartitionLog:
     """The log of one replica. Indexes are inclusive, `end_offset` is exclusive."""
 
-    def __init__(self, place: LogPlace, cache: TailCache) -> None:
-        self.log_id = place.log_id
-        self.directory = place.directory
+    def __init__(self, home: LogHome, cache: TailCache) -> None:
+        self.log_id = home.log_id
+        self.directory = home.directory
         self.durable_index = LogIndex(0)
         """Frames up to this index survive a power loss of this node."""
         self.commit_index = LogIndex(0)
@@ -233,9 +233,9 @@ class PartitionLog:
         """The age of a segment's first frame, in ms, at which a new segment begins."""
         self.roll_bytes: int | None = None
         """The maximum size of segments, if it is smaller than the store's."""
-        self._disk = place.disk
-        self._limits = place.limits
-        self._handles = place.handles
+        self._disk = home.disk
+        self._limits = home.limits
+        self._handles = home.handles
         self._cache = cache
         self._tail = Tail()
         self.begin = LOG_BEGIN
@@ -258,7 +258,7 @@ class PartitionLog:
         self.cuts = 0
         """The number of times that frames at the end, or all frames, were replaced."""
         self._read_hint: tuple[int, Segment, LogIndex, int, bytes] | None = None
-        """The place where the last read ended, with the value of `cuts` at that time."""
+        """Where the last read ended, with the value of `cuts` at that time."""
 
     # State
 
@@ -333,7 +333,7 @@ class PartitionLog:
         meta = self._tail.meta(index)
         if meta is not None and meta.at == index:
             return meta.after
-        return self._place_after(index, self._segment_of(index)).before
+        return self._boundary_after(index, self._segment_of(index)).before
 
     def end_offset_at(self, index: LogIndex) -> RecordOffset:
         """Return the offset after a frame. For the commit index, this is the high watermark."""
@@ -366,19 +366,19 @@ class PartitionLog:
         is damaged or was dropped in the meantime, the frames before it are returned, and the next
         read raises the error.
         """
-        found = self.read(first, last, bytes_max)
-        parts, reached, left = [found.data], found.last, bytes_max - len(found.data)
-        has_gaps = found.may_have_gaps
+        piece = self.read(first, last, bytes_max)
+        parts, reached, left = [piece.data], piece.last, bytes_max - len(piece.data)
+        has_gaps = piece.may_have_gaps
         while reached < last and left > 0:
             try:
-                found = self.read(LogIndex(reached + 1), last, left)
+                piece = self.read(LogIndex(reached + 1), last, left)
             except (Corruption, OffsetOutOfRange):
                 break
-            left -= len(found.data)
+            left -= len(piece.data)
             if left < 0:
                 break  # a single frame that exceeds the remaining size
-            parts.append(found.data)
-            reached, has_gaps = found.last, has_gaps or found.may_have_gaps
+            parts.append(piece.data)
+            reached, has_gaps = piece.last, has_gaps or piece.may_have_gaps
         data = parts[0] if len(parts) == 1 else b"".join(parts)
         return ReadResult(data, first, reached, has_gaps)
 
@@ -395,10 +395,10 @@ class PartitionLog:
             if first < self.first_index or first > last:
                 raise self.out_of_range(first, last)
         cuts, segments = self.cuts, self.segments
-        place = _place_among(segments, first)
-        if place < 0:  # dropped by the owner's thread since the check above
+        number = _number_among(segments, first)
+        if number < 0:  # dropped by the owner's thread since the check above
             raise self.out_of_range(first, last)
-        segment = segments[place]
+        segment = segments[number]
         try:
             start, position, chain = self._nearest(segment, first)
             file = segment.file
@@ -438,24 +438,24 @@ class PartitionLog:
         self._read_hint = (ticket.cuts, ticket.segment, next_index, position, chain)
 
     def _segment_of(self, index: LogIndex) -> Segment:
-        place = _place_among(self.segments, index)
-        invariant(place >= 0, "a segment holds every index kept", index=index)
-        return self.segments[place]
+        number = _number_among(self.segments, index)
+        invariant(number >= 0, "a segment holds every index kept", index=index)
+        return self.segments[number]
 
-    def _place_after(self, index: LogIndex, segment: Segment) -> Place:
-        """Return the place after the frame `index` in a segment."""
+    def _boundary_after(self, index: LogIndex, segment: Segment) -> Boundary:
+        """Return the boundary after the frame `index` in a segment."""
         try:
             entry = segment.index.by_index(index)
-            place = entry_place(entry) if entry else segment_start(segment)
-            scanner = FrameScanner(self.log_id, segment.file, place, segment.end)
-            while scanner.place.before.index < index and scanner.next():
+            start = entry_boundary(entry) if entry else segment_start(segment)
+            scanner = FrameScanner(self.log_id, segment.file, start, segment.end)
+            while scanner.boundary.before.index < index and scanner.next():
                 pass
-            if scanner.place.before.index > index:
+            if scanner.boundary.before.index > index:
                 raise CorruptRecord("a gap is where a frame should end", want=index)
         except CorruptRecord as error:
             raise self._unreadable(segment, index, error) from error
-        invariant(scanner.place.before.index == index, "the walk arrives", want=index)
-        return scanner.place
+        invariant(scanner.boundary.before.index == index, "the walk arrives", want=index)
+        return scanner.boundary
 
     def _unreadable(self, segment: Segment, index: LogIndex, error: CorruptRecord) -> CorruptLog:
         return CorruptLog(
@@ -477,17 +477,17 @@ class PartitionLog:
         meta = self._tail.by_offset(offset)
         if meta is not None:
             return meta.at
-        for _, found in self._walk_from_offset(offset):
-            if found.after.offset > offset:
-                return found.at
+        for _, walked in self._walk_from_offset(offset):
+            if walked.after.offset > offset:
+                return walked.at
         raise CorruptLog(f"log {self.log_id}: no frame holds offset {offset}", group=self.log_id)
 
     def _walk_from_offset(self, offset: RecordOffset) -> Iterator[tuple[LogPoint, FrameMeta]]:
         segments = self.segments
-        place = bisect_right(segments, offset, key=_base_offset) - 1
-        for segment in segments[max(place, 0) :]:
+        number = bisect_right(segments, offset, key=_base_offset) - 1
+        for segment in segments[max(number, 0) :]:
             entry = segment.index.by_offset(offset)
-            yield from self._walk(segment, entry_place(entry) if entry else None)
+            yield from self._walk(segment, entry_boundary(entry) if entry else None)
         yield from self._walk_unwritten()
 
     def offset_of_time(self, time_ms: int) -> RecordOffset | None:
@@ -502,12 +502,14 @@ class PartitionLog:
         for segment in self.segments:
             if segment.max_time >= time_ms:
                 entry = segment.index.before_time(time_ms)
-                yield from self._walk(segment, entry_place(entry) if entry else None)
+                yield from self._walk(segment, entry_boundary(entry) if entry else None)
         yield from self._walk_unwritten()
 
-    def _walk(self, segment: Segment, place: Place | None) -> Iterator[tuple[LogPoint, FrameMeta]]:
+    def _walk(
+        self, segment: Segment, boundary: Boundary | None
+    ) -> Iterator[tuple[LogPoint, FrameMeta]]:
         """Yield the log's frames in one file, each with the state before it."""
-        start = place or segment_start(segment)
+        start = boundary or segment_start(segment)
         try:
             for at, meta in FrameScanner(self.log_id, segment.file, start, segment.end):
                 if meta.at > self._on_file:
@@ -536,11 +538,11 @@ class PartitionLog:
         metas: list[FrameMeta] = []
         point, size, is_plain = self.end, 0, True
         staged = list(frames)
-        for place, frame in enumerate(frames):
-            header = headers[place] if headers else decode_header(frame)
+        for number, frame in enumerate(frames):
+            header = headers[number] if headers else decode_header(frame)
             if header.kind is FrameKind.GAP:
-                staged[place] = self._gap_after(point, frame, header)
-            meta = read_meta(staged[place], point.offset, 0, header)
+                staged[number] = self._gap_after(point, frame, header)
+            meta = read_meta(staged[number], point.offset, 0, header)
             after = meta.after
             if meta.size != len(frame) or meta.first != point.index + 1 or after.term < point.term:
                 invariant(
@@ -629,8 +631,8 @@ class PartitionLog:
         point = self.written
         rolls = self._is_old(segment, op.metas[0])
         bytes_max = min(self._limits.segment_bytes, self.roll_bytes or self._limits.segment_bytes)
-        for place, meta in enumerate(op.metas):
-            frame = op.frames[place]
+        for number, meta in enumerate(op.metas):
+            frame = op.frames[number]
             if (
                 position + meta.size > bytes_max
                 or rolls
@@ -706,9 +708,9 @@ class PartitionLog:
         if op.from_index <= self.written.index:
             self._drop_segments_above(op.from_index)
             segment = self.segments[-1]
-            place = self._place_after(LogIndex(op.from_index - 1), segment)
-            self._cut_segment(segment, place, op.from_index)
-            self.written = place.before
+            boundary = self._boundary_after(LogIndex(op.from_index - 1), segment)
+            self._cut_segment(segment, boundary, op.from_index)
+            self.written = boundary.before
         self._set_on_file(self.written.index)
 
     def _drop_segments_above(self, index: LogIndex) -> None:
@@ -723,12 +725,12 @@ class PartitionLog:
         segment.remove()
         self.dirty.directory = True
 
-    def _cut_segment(self, segment: Segment, place: Place, from_index: LogIndex) -> None:
+    def _cut_segment(self, segment: Segment, boundary: Boundary, from_index: LogIndex) -> None:
         """Cut this segment before `from_index` and let it grow from there."""
         self._handles.pin(segment)
-        segment.file.truncate(place.position)
+        segment.file.truncate(boundary.position)
         segment.index.cut(from_index)
-        segment.grow_from(place.position, place.max_time, self._limits.index_interval_bytes)
+        segment.grow_from(boundary.position, boundary.max_time, self._limits.index_interval_bytes)
         self.dirty.add(segment.file)
 
     def _write_reset(self, op: ResetOp) -> None:
@@ -869,7 +871,7 @@ def _base_index(segment: Segment) -> LogIndex:
     return segment.base_index
 
 
-def _place_among(segments: Sequence[Segment], index: LogIndex) -> int:
+def _number_among(segments: Sequence[Segment], index: LogIndex) -> int:
     """Return the position of the segment with this index; -1 if all are newer."""
     return bisect_right(segments, index, key=_base_index) - 1
 

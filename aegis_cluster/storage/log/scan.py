@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _WINDOW_BYTES: Final = 1 * MIB
 
 
-class Place(NamedTuple):
+class Boundary(NamedTuple):
     """A position between two frames of a segment, with the state of the log there."""
 
     position: int
@@ -37,21 +37,21 @@ class Place(NamedTuple):
     """The largest timestamp in the segment before this position."""
 
 
-def segment_start(segment: Segment) -> Place:
-    """Return the place of a segment's first frame."""
-    return Place(HEADER_BYTES, segment.header.before, NO_TIME)
+def segment_start(segment: Segment) -> Boundary:
+    """Return the boundary before a segment's first frame."""
+    return Boundary(HEADER_BYTES, segment.header.before, NO_TIME)
 
 
-def entry_place(entry: IndexEntry) -> Place:
-    """Return the place of an entry's frame. The term before it is not known and not needed."""
+def entry_boundary(entry: IndexEntry) -> Boundary:
+    """Return the boundary before an entry's frame. The term there is not known, nor needed."""
     before = LogPoint(type(entry.index)(entry.index - 1), entry.term, entry.chain, entry.offset)
-    return Place(entry.position, before, entry.time)
+    return Boundary(entry.position, before, entry.time)
 
 
-def advance(place: Place, meta: FrameMeta) -> Place:
-    """Return the place after a frame."""
-    time = place.max_time if meta.time is None else max(place.max_time, meta.time)
-    return Place(place.position + meta.size, meta.after, time)
+def advance(boundary: Boundary, meta: FrameMeta) -> Boundary:
+    """Return the boundary after a frame."""
+    time = boundary.max_time if meta.time is None else max(boundary.max_time, meta.time)
+    return Boundary(boundary.position + meta.size, meta.after, time)
 
 
 class Window:
@@ -76,11 +76,11 @@ class Window:
 
 
 class FrameScanner:
-    """Reads and checks the frames of one file, starting at a place."""
+    """Reads and checks the frames of one file, starting at a boundary."""
 
-    def __init__(self, log_id: LogId, file: File, place: Place, end: int) -> None:
-        self.place = place
-        """The place after the last frame that was returned."""
+    def __init__(self, log_id: LogId, file: File, boundary: Boundary, end: int) -> None:
+        self.boundary = boundary
+        """The boundary after the last frame that was returned."""
         self._log_id = log_id
         self._window = Window(file, end)
         self._end = end
@@ -90,9 +90,9 @@ class FrameScanner:
 
         Raises `CorruptRecord` if the bytes are not the next frame.
         """
-        if self.place.position >= self._end:
+        if self.boundary.position >= self._end:
             return None
-        position, before = self.place.position, self.place.before
+        position, before = self.boundary.position, self.boundary.before
         start = self._window.at(position, FRAME_HEADER_BYTES)
         size = decode_header(self._window.data, start).size
         start = self._window.at(position, size)
@@ -101,12 +101,12 @@ class FrameScanner:
         if first_index(data, header, start) != before.index + 1:
             raise CorruptRecord("frame index", have=header.index, want=before.index + 1)
         meta = read_meta(data, before.offset, start)
-        self.place = advance(self.place, meta)
+        self.boundary = advance(self.boundary, meta)
         return meta, memoryview(data)[start : start + size]
 
-    def __iter__(self) -> Iterator[tuple[Place, FrameMeta]]:
-        """Yield each frame with the place before it."""
-        place = self.place
-        while found := self.next():
-            yield place, found[0]
-            place = self.place
+    def __iter__(self) -> Iterator[tuple[Boundary, FrameMeta]]:
+        """Yield each frame with the boundary before it."""
+        before = self.boundary
+        while scanned := self.next():
+            yield before, scanned[0]
+            before = self.boundary

@@ -101,7 +101,7 @@ def parse_segment_name(name: str) -> LogIndex | None:
 
 
 @dataclass(frozen=True, slots=True)
-class LogPlace:
+class LogHome:
     """The directory of a log, and what is needed to open it."""
 
     log_id: LogId
@@ -166,22 +166,22 @@ class Segment:
     @property
     def file(self) -> File:
         """The file handle, which is opened if needed. Raises `FileNotFoundError`."""
-        found = self._file
-        if found is None:
+        file = self._file
+        if file is None:
             self._require_names()
-            found = self._file = self.disk.open(self.path)
+            file = self._file = self.disk.open(self.path)
             self._handles.touch(self)
-        return found
+        return file
 
     @property
     def index(self) -> SparseIndex:
         """The sparse index, which is read if needed. Raises `FileNotFoundError`."""
-        found = self._index
-        if found is None:
+        index = self._index
+        if index is None:
             self._require_names()
-            found = self._index = self.load_index()
+            index = self._index = self.load_index()
             self._handles.touch(self)
-        return found
+        return index
 
     def _require_names(self) -> None:
         """Raise an error after `remove`, because another segment may have the same file names."""

@@ -1,4 +1,4 @@
-"""The sparse index of one segment, with the place and state of some of its frames.
+"""The sparse index of one segment, with the position and state of some of its frames.
 
 The idea: an entry has the position of a frame and the state *before* it: the next offset, the
 largest timestamp and the chain. So a read can start at any entry, and a `footer` entry at the end
@@ -82,9 +82,9 @@ class SparseIndex:
     def __len__(self) -> int:
         return len(self._packed) // ENTRY_BYTES
 
-    def __getitem__(self, place: int) -> IndexEntry:
-        invariant(0 <= place < len(self), "an entry that exists", place=place)
-        return IndexEntry._make(_ENTRY.unpack_from(self._packed, place * ENTRY_BYTES))
+    def __getitem__(self, slot: int) -> IndexEntry:
+        invariant(0 <= slot < len(self), "an entry that exists", place=slot)
+        return IndexEntry._make(_ENTRY.unpack_from(self._packed, slot * ENTRY_BYTES))
 
     @property
     def last(self) -> IndexEntry | None:
@@ -135,17 +135,17 @@ class SparseIndex:
         """Return the number of entries for frames at or below `index`."""
         return self._count_up_to(_INDEX_AT, index)
 
-    def _at(self, place: int) -> IndexEntry | None:
-        if place < 0:
+    def _at(self, slot: int) -> IndexEntry | None:
+        if slot < 0:
             return None
-        entry = self[place]
-        return self._at(place - 1) if entry.is_footer else entry
+        entry = self[slot]
+        return self._at(slot - 1) if entry.is_footer else entry
 
     def _count_up_to(self, field: int, value: int) -> int:
         read, packed = _NUMBER.unpack_from, self._packed
 
-        def number(place: int) -> int:
-            return int(read(packed, place * ENTRY_BYTES + field)[0])
+        def number(slot: int) -> int:
+            return int(read(packed, slot * ENTRY_BYTES + field)[0])
 
         return bisect_right(range(len(self)), value, key=number)
 

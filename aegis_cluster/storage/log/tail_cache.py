@@ -159,14 +159,14 @@ class Tail:
         self._metas = self._metas[head:]
         self._first = self._metas[0].first
         self._head = 0
-        self._has_gaps = self._has_gaps and any(one.kind is FrameKind.GAP for one in self._metas)
+        self._has_gaps = self._has_gaps and any(meta.kind is FrameKind.GAP for meta in self._metas)
 
     def meta(self, index: LogIndex) -> FrameMeta | None:
         """Return the description of the frame with this index, or None if it is not cached."""
-        metas, place = self._metas, self._slot(index)
-        if not 0 <= place < len(metas):
+        metas, slot = self._metas, self._slot(index)
+        if not 0 <= slot < len(metas):
             return None
-        meta = metas[place]
+        meta = metas[slot]
         return meta if meta.first <= index <= meta.at else None
 
     def by_offset(self, offset: RecordOffset) -> FrameMeta | None:
@@ -176,8 +176,8 @@ class Tail:
         """
         if not self._frames or offset < self._metas[self._head].after.offset:
             return None
-        place = bisect_right(self._metas, offset, lo=self._head, key=_end_offset)
-        return self._metas[place] if place < len(self._metas) else None
+        slot = bisect_right(self._metas, offset, lo=self._head, key=_end_offset)
+        return self._metas[slot] if slot < len(self._metas) else None
 
     def read(self, first: LogIndex, last: LogIndex, bytes_max: int) -> ReadResult | None:
         """Return frames from `first` on, or None if it is not cached.

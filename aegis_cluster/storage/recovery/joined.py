@@ -24,10 +24,10 @@ from aegis_cluster.storage.log.segment import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from aegis_cluster.storage.log.segment import LogPlace
+    from aegis_cluster.storage.log.segment import LogHome
 
 
-def replaced_segments(files: LogPlace, bases: Sequence[LogIndex]) -> set[LogIndex]:
+def replaced_segments(files: LogHome, bases: Sequence[LogIndex]) -> set[LogIndex]:
     """Return the segments that an earlier one includes. bases: their first indexes, in order."""
     replaced: set[LogIndex] = set()
     reached = NO_INDEX
@@ -39,7 +39,7 @@ def replaced_segments(files: LogPlace, bases: Sequence[LogIndex]) -> set[LogInde
     return replaced
 
 
-def _end_if_compacted(files: LogPlace, base: LogIndex) -> LogIndex:
+def _end_if_compacted(files: LogHome, base: LogIndex) -> LogIndex:
     """Return the last readable index of a segment that compaction has written; 0 for others."""
     file = files.disk.open(f"{files.directory}/{segment_name(base)}")
     try:
@@ -56,4 +56,4 @@ def _end_if_compacted(files: LogPlace, base: LogIndex) -> LogIndex:
     with suppress(Corruption):  # recovery reports it
         while scanner.next():
             pass
-    return scanner.place.before.index
+    return scanner.boundary.before.index

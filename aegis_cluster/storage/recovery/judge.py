@@ -30,14 +30,14 @@ from aegis_cluster.storage.files.snapshot import read_snapshot, snapshot_path
 from aegis_cluster.storage.journal.checkpoint import CheckpointSlots, CheckpointState, LogState
 from aegis_cluster.storage.journal.journal import (
     JOURNAL_NAMES,
-    FoundRound,
+    ScannedRound,
     read_journal,
     round_bytes,
     scan_journal,
 )
 from aegis_cluster.storage.journal.replay import LogReplay, choose_rounds, replay
 from aegis_cluster.storage.layout import shard_dir
-from aegis_cluster.storage.log.segment import LogPlace
+from aegis_cluster.storage.log.segment import LogHome
 from aegis_cluster.storage.recovery.log import LogRecovery
 from aegis_cluster.storage.types import Damage
 
@@ -57,10 +57,10 @@ class Trouble(NamedTuple):
 
 @dataclass(slots=True)
 class LogFiles:
-    """The place of one log, and the log's data in its shard's files."""
+    """The directory of one log, and the log's data in its shard's files."""
 
     entry: ManifestEntry
-    place: LogPlace
+    home: LogHome
     state: LogState | None = None
     """The log's state in the last checkpoint."""
     journal: LogReplay = field(default_factory=LogReplay)
@@ -75,10 +75,10 @@ class LogFiles:
 
         proves_all: read every frame, including those that the checkpoint covers.
         """
-        directory = self.place.directory
+        directory = self.home.directory
         troubles = [*self.troubles]
         try:
-            self.snapshot = read_snapshot(self.place.disk, directory, self.entry.log_id)
+            self.snapshot = read_snapshot(self.home.disk, directory, self.entry.log_id)
         except CorruptLog as error:
             troubles.append(Trouble(snapshot_path(directory), 0, str(error)))
         if self.snapshot is not None and not self.snapshot.installed:
@@ -97,7 +97,7 @@ class LogFiles:
         return log
 
     def _walk(self, ceiling: LogIndex | None, *, proves_all: bool) -> LogRecovery:
-        log = LogRecovery(self.place, self.state, self.journal, ceiling, proves_all=proves_all)
+        log = LogRecovery(self.home, self.state, self.journal, ceiling, proves_all=proves_all)
         log.run()
         return log
 
@@ -148,13 +148,13 @@ class ShardFiles:
             disk.sync_dir(f"{node_dir}/{name}")
         disk.sync_dir(self.directory)
         self.slots = CheckpointSlots(disk, self.directory)
-        found = self.slots.load()
-        self._states = {state.log_id: state for state in found.logs} if found else {}
+        newest = self.slots.load()
+        self._states = {state.log_id: state for state in newest.logs} if newest else {}
         self.entries, self._unreadable = self._read_manifests()
-        if found is None and self.entries:
+        if newest is None and self.entries:
             reason = "; ".join(["no checkpoint can be read", *self.slots.errors])
             self.troubles.append(Trouble(f"{self.directory}/checkpoint", 0, reason))
-        self.checkpoint = found or CheckpointState(0, shard, shards, 0, 0, ())
+        self.checkpoint = newest or CheckpointState(0, shard, shards, 0, 0, ())
         self.marker = self._read_marker()
         synced_round = self.marker.synced_round if self.marker else None
         self.rounds = choose_rounds(self._read_journals(), self.checkpoint, synced_round)
@@ -203,8 +203,8 @@ class ShardFiles:
             self.troubles.append(Trouble(marker_path(self.directory), 0, str(error)))
             return None
 
-    def _read_journals(self) -> list[FoundRound]:
-        found: list[FoundRound] = []
+    def _read_journals(self) -> list[ScannedRound]:
+        all_rounds: list[ScannedRound] = []
         generation = self.checkpoint.generation
         for name in JOURNAL_NAMES:
             path = f"{self.directory}/{name}"
@@ -212,12 +212,15 @@ class ShardFiles:
                 file = self.disk.open(path)
                 file.fdatasync()
                 rounds = scan_journal(read_journal(file), file=path, generation_min=generation)
-                ends = (one.position + round_bytes(one.header.body_size, 0) for one in rounds)
+                ends = (
+                    scanned.position + round_bytes(scanned.header.body_size, 0)
+                    for scanned in rounds
+                )
                 self.journal_ends[path] = max(ends, default=0)
-                found += rounds
+                all_rounds += rounds
             elif generation > 0:
                 self.troubles.append(Trouble(path, 0, "the journal is missing"))
-        return found
+        return all_rounds
 
     def files_of(self, entry: ManifestEntry) -> LogFiles:
         """Return everything that is needed to judge a log."""
@@ -236,7 +239,7 @@ class ShardFiles:
         directory = partition_dir(self.node_dir, entry)
         return LogFiles(
             entry,
-            LogPlace(log_id, self.disk, directory, self._limits, self._handles),
+            LogHome(log_id, self.disk, directory, self._limits, self._handles),
             state,
             journal,
             None if self.marker is None else journal.durable,

@@ -17,11 +17,11 @@ from aegis_cluster.errors import CorruptLog, CorruptRecord
 from aegis_cluster.ids import NO_INDEX, LogIndex
 from aegis_cluster.storage.journal.replay import LogReplay, contiguous
 from aegis_cluster.storage.log.landmarks import Landmarks
-from aegis_cluster.storage.log.scan import FrameScanner, Place, entry_place, segment_start
+from aegis_cluster.storage.log.scan import Boundary, FrameScanner, entry_boundary, segment_start
 from aegis_cluster.storage.log.segment import (
     ASIDE_SUFFIX,
     HEADER_BYTES,
-    LogPlace,
+    LogHome,
     Segment,
     decode_segment_header,
     encode_segment_header,
@@ -68,7 +68,7 @@ class LogRecovery:
 
     def __init__(
         self,
-        files: LogPlace,
+        files: LogHome,
         state: LogState | None,
         journal: LogReplay,
         ceiling: LogIndex | None = None,
@@ -180,19 +180,19 @@ class LogRecovery:
         if header is not None or base <= self._trusted or base != self.point.index + 1:
             return header
         file = self._files.disk.open(self._path(base))
-        begin = Place(HEADER_BYTES, self.point, NO_TIME)
+        begin = Boundary(HEADER_BYTES, self.point, NO_TIME)
         try:
-            found = FrameScanner(self._files.log_id, file, begin, file.size()).next()
+            first = FrameScanner(self._files.log_id, file, begin, file.size()).next()
         except CorruptRecord:
             return None
-        return None if found is None else SegmentHeader(self._files.log_id, self.point)
+        return None if first is None else SegmentHeader(self._files.log_id, self.point)
 
     def _walk(self) -> None:
         if self._state is not None and self._journal.reset is None:
             self.marks = Landmarks(self._state.log_starts, self._state.memberships)
             self.marks.cut(LogIndex(self._trusted + 1))
-        for place, base in enumerate(self._bases):
-            successor = self._bases[place + 1] if place + 1 < len(self._bases) else None
+        for number, base in enumerate(self._bases):
+            successor = self._bases[number + 1] if number + 1 < len(self._bases) else None
             segment = self._open(base)
             self.segments.append(segment)
             sealed = successor is not None and successor - 1 <= self._trusted
@@ -229,8 +229,8 @@ class LogRecovery:
         return True
 
     def _note_runs(self, index: SparseIndex) -> None:
-        for place in range(len(index)):
-            entry = index[place]
+        for slot in range(len(index)):
+            entry = index[slot]
             if not entry.is_footer:
                 self.marks.note_term(entry.index, entry.term)
 
@@ -245,7 +245,7 @@ class LogRecovery:
                 return
             if not self._wanted(index):
                 raise Stop(segment.path, segment.end, "the log was cut here")
-            if scanner.place.position >= size and successor is not None:
+            if scanner.boundary.position >= size and successor is not None:
                 missing = f"indexes {index} to {successor - 1} are missing"
                 raise Stop(segment.path, size, missing)
             self._step(segment, scanner, index, size)
@@ -258,8 +258,8 @@ class LogRecovery:
         header = self._known_header(base)
         return header is not None and header.before == self.point
 
-    def _scanner(self, segment: Segment, place: Place, size: int) -> FrameScanner:
-        return FrameScanner(self._files.log_id, segment.file, place, size)
+    def _scanner(self, segment: Segment, boundary: Boundary, size: int) -> FrameScanner:
+        return FrameScanner(self._files.log_id, segment.file, boundary, size)
 
     def _step(self, segment: Segment, scanner: FrameScanner, index: LogIndex, size: int) -> None:
         """Check one frame, from the journal if it has it, else from the segment.
@@ -268,44 +268,46 @@ class LogRecovery:
         the page cache may have bytes that are not on disk, and only a new write makes the system
         write them.
         """
-        place = scanner.place._replace(before=self.point)
+        boundary = scanner.boundary._replace(before=self.point)
         known = self._journal.frames.get(index)
         if known is None:
-            self._take_stored(segment, scanner, place)
+            self._take_stored(segment, scanner, boundary)
             return
-        if place.position + len(known) > size:
-            raise Stop(segment.path, place.position, "the file ends")
-        meta = self._check_known(known, place)
-        if self._patched_to != (segment, place.position):
-            self._patches.append(Patch(segment, place.position, []))
+        if boundary.position + len(known) > size:
+            raise Stop(segment.path, boundary.position, "the file ends")
+        meta = self._check_known(known, boundary)
+        if self._patched_to != (segment, boundary.position):
+            self._patches.append(Patch(segment, boundary.position, []))
         self._patches[-1].frames.append(known)
-        self._accept(segment, place, meta, known)
+        self._accept(segment, boundary, meta, known)
         self._patched_to = (segment, segment.end)
-        scanner.place = Place(segment.end, self.point, segment.max_time)
+        scanner.boundary = Boundary(segment.end, self.point, segment.max_time)
 
-    def _take_stored(self, segment: Segment, scanner: FrameScanner, place: Place) -> None:
+    def _take_stored(self, segment: Segment, scanner: FrameScanner, boundary: Boundary) -> None:
         try:
-            found = scanner.next()
+            scanned = scanner.next()
         except CorruptRecord as error:
-            raise Stop(segment.path, place.position, str(error)) from error
-        if found is None:
-            raise Stop(segment.path, place.position, "the file ends")
-        if found[0].at > self._journal.durable:
-            self._unsure.setdefault(segment, place.position)
-        self._accept(segment, place, *found)
+            raise Stop(segment.path, boundary.position, str(error)) from error
+        if scanned is None:
+            raise Stop(segment.path, boundary.position, "the file ends")
+        if scanned[0].at > self._journal.durable:
+            self._unsure.setdefault(segment, boundary.position)
+        self._accept(segment, boundary, *scanned)
 
-    def _check_known(self, frame: memoryview, place: Place) -> FrameMeta:
+    def _check_known(self, frame: memoryview, boundary: Boundary) -> FrameMeta:
         """Check that a frame of the journal continues the log."""
         try:
             check_frame(self._files.log_id, frame, previous_chain=self.point.chain)
             return read_meta(frame, self.point.offset)
         except CorruptRecord as error:
-            raise Stop("journal", place.position, str(error)) from error
+            raise Stop("journal", boundary.position, str(error)) from error
 
-    def _accept(self, segment: Segment, place: Place, meta: FrameMeta, frame: memoryview) -> None:
+    def _accept(
+        self, segment: Segment, boundary: Boundary, meta: FrameMeta, frame: memoryview
+    ) -> None:
         interval = self._files.limits.index_interval_bytes
-        segment.note_frame(place.position, self.point, meta, interval)
-        segment.end = place.position + meta.size
+        segment.note_frame(boundary.position, self.point, meta, interval)
+        segment.end = boundary.position + meta.size
         self._note_frame(meta, frame)
 
     def _note_frame(self, meta: FrameMeta, frame: memoryview) -> None:
@@ -336,43 +338,45 @@ class LogRecovery:
                     where.path if where else "", where.end if where else 0, "not what was synced"
                 )
 
-    def _start(self, segment: Segment, size: int) -> Place:
+    def _start(self, segment: Segment, size: int) -> Boundary:
         """Return the start of a segment's scan. The index keeps the earlier entries."""
         index = segment.load_index()
         segment.hold_index(index)
         known = 0 if self._proves_all else index.count_by_index(LogIndex(self._trusted + 1))
         for count in range(known, 0, -1):
             entry = index[count - 1]
-            if not entry.is_footer and self._verified(segment, entry_place(entry), size):
+            if not entry.is_footer and self._verified(segment, entry_boundary(entry), size):
                 index.keep(count - 1)
-                return self._enter(segment, entry_place(entry))
+                return self._enter(segment, entry_boundary(entry))
         index.keep(0)
         return self._enter(segment, segment_start(segment))
 
-    def _verified(self, segment: Segment, place: Place, size: int) -> bool:
+    def _verified(self, segment: Segment, boundary: Boundary, size: int) -> bool:
         """Whether the entry, and so everything before it, matches the file's content."""
-        if place.position > size:
+        if boundary.position > size:
             return False  # the end of the file was lost
         state = self._state
-        before = place.before
+        before = boundary.before
         if state is not None and self._ends_trust(before.index):
             return before.chain == state.durable.chain and before.offset == state.durable.offset
         try:
-            return self._scanner(segment, place, size).next() is not None
+            return self._scanner(segment, boundary, size).next() is not None
         except CorruptRecord:
             return False
 
-    def _enter(self, segment: Segment, place: Place) -> Place:
+    def _enter(self, segment: Segment, boundary: Boundary) -> Boundary:
         """Start at an entry. The term before it is that of the previous entry."""
         self._note_runs(segment.index)
         last = segment.index.last
         term = last.term if last else segment.header.before.term
-        before = place.before._replace(term=term)
+        before = boundary.before._replace(term=term)
         self.point = before
-        segment.grow_from(place.position, place.max_time, self._files.limits.index_interval_bytes)
+        segment.grow_from(
+            boundary.position, boundary.max_time, self._files.limits.index_interval_bytes
+        )
         if self._ends_trust(before.index):
             self._check_end_of_trust()
-        return place._replace(before=before)
+        return boundary._replace(before=before)
 
     def _end(self, stop: Stop) -> None:
         """Decide whether the end of the readable log is damage or a torn tail."""
@@ -478,8 +482,8 @@ class LogRecovery:
         return saved
 
     def _after(self, segment: Segment) -> Segment | None:
-        place = self.segments.index(segment) + 1
-        return self.segments[place] if place < len(self.segments) else None
+        following = self.segments.index(segment) + 1
+        return self.segments[following] if following < len(self.segments) else None
 
     def _cut_last(self, log: PartitionLog) -> None:
         for segment in dict.fromkeys((*self.rebuilt, *self.segments[-1:])):
@@ -516,7 +520,7 @@ def _trusted_index(
     return min(bounds)
 
 
-def salvage_frames(files: LogPlace, journal: LogReplay) -> None:
+def salvage_frames(files: LogHome, journal: LogReplay) -> None:
     """Save the journal's frames of a damaged log, because the journal will be overwritten."""
     if not journal.frames or not files.disk.exists(files.directory):
         return

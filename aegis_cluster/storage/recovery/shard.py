@@ -62,19 +62,19 @@ def recover_shard(shard: ShardFiles, cache: TailCache) -> list[RecoveredLog]:
     for name in shard.strays:
         quarantine(shard.disk, shard.node_dir, name)
     index_files: list[File] = []
-    logs = [_recover_log(shard.files_of(one), cache, index_files) for one in shard.entries]
+    logs = [_recover_log(shard.files_of(entry), cache, index_files) for entry in shard.entries]
     _sync(shard.disk, logs, index_files)
     if shard.troubles:
         _set_aside_journals(shard.disk, shard.directory)
     return logs
 
 
-def _recover_log(found: LogFiles, cache: TailCache, index_files: list[File]) -> RecoveredLog:
-    decided = found.decide()
-    place, state, journal, snapshot = found.place, found.state, found.journal, found.snapshot
-    log = PartitionLog(place, cache)
+def _recover_log(files: LogFiles, cache: TailCache, index_files: list[File]) -> RecoveredLog:
+    decided = files.decide()
+    home, state, journal, snapshot = files.home, files.state, files.journal, files.snapshot
+    log = PartitionLog(home, cache)
     if decided.damage is not None:
-        salvage_frames(place, journal)
+        salvage_frames(home, journal)
     index_files += decided.apply(log)
     if state is not None:
         log.commit_index = min(state.commit_index, log.last_index)
@@ -82,7 +82,7 @@ def _recover_log(found: LogFiles, cache: TailCache, index_files: list[File]) -> 
         log.commit_index = max(log.commit_index, snapshot.at)
     hard_state = _at_least(journal.hard_state, log.last_term)
     return RecoveredLog(
-        found.entry, log, hard_state, snapshot, _frozen(log, hard_state, state, journal)
+        files.entry, log, hard_state, snapshot, _frozen(log, hard_state, state, journal)
     )
 
 

@@ -48,12 +48,12 @@ class Leader:
             return "known"
         index, offset = len(self.log) + 1, self.end
         self.fold.appended(
-            decision.placed, index=LogIndex(index), offset=RecordOffset(offset), time_ms=index
+            decision.numbered, index=LogIndex(index), offset=RecordOffset(offset), time_ms=index
         )
-        count = sum(one.count for one in decision.placed)
-        self.log.append((offset, encode_annotation(decision.placed), count))
+        count = sum(one.count for one in decision.numbered)
+        self.log.append((offset, encode_annotation(decision.numbered), count))
         self.end += count
-        return decision.placed
+        return decision.numbered
 
     def commit(self, upto: int | None = None) -> None:
         last = len(self.log) if upto is None else min(upto, len(self.log))

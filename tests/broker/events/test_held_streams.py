@@ -36,13 +36,13 @@ class Log:
 
     def append(self, *appends: Append, by: ProducerId | None = None) -> Decision:
         decision = self.fold.decide(appends, transaction=by is not None)
-        if decision.placed:
+        if decision.numbered:
             index, offset = LogIndex(len(self.frames) + 1), RecordOffset(self.end)
             self.fold.appended(
-                decision.placed, index=index, offset=offset, time_ms=index, producer=by
+                decision.numbered, index=index, offset=offset, time_ms=index, producer=by
             )
-            count = sum(one.count for one in decision.placed)
-            self.frames.append((offset, encode_annotation(decision.placed), count, by, None))
+            count = sum(one.count for one in decision.numbered)
+            self.frames.append((offset, encode_annotation(decision.numbered), count, by, None))
             self.end += count
         return decision
 
@@ -95,7 +95,7 @@ def test_others_cannot_use_a_stream_that_a_transaction_holds() -> None:
             assert log.fold.is_held("a")
             log.fold = copy_of(log.fold)
         log.commit()
-    assert log.append(Append("c", ANY, ids(4))).placed
+    assert log.append(Append("c", ANY, ids(4))).numbered
     log.mark(ONE, committed=True)
     assert isinstance(log.append(Append("a", ANY, ids(2))).error, StreamHeld)
     log.commit()
@@ -103,7 +103,7 @@ def test_others_cannot_use_a_stream_that_a_transaction_holds() -> None:
     assert state is not None
     assert (state.version, state.index) == (0, 3)  # the marker's frame
     assert not log.fold.is_held("a")
-    assert log.append(Append("b", NO_STREAM, ids(3))).placed
+    assert log.append(Append("b", NO_STREAM, ids(3))).numbered
     assert log.append(Append("a", NO_STREAM, ids(1))).known  # a repeat with the same ids
 
 
@@ -113,7 +113,7 @@ def test_an_aborted_append_uses_up_no_version_and_no_id() -> None:
     log.append(Append("a", 0, ids(2, 3)), by=ONE)
     log.mark(ONE, committed=False)
     log.commit()
-    placed = log.append(Append("a", 0, ids(2))).placed
+    placed = log.append(Append("a", 0, ids(2))).numbered
     assert [(one.first, one.last) for one in placed] == [(1, 1)]
 
 
@@ -143,7 +143,7 @@ def test_a_lost_leadership_forgets_uncommitted_events() -> None:
     log.append(Append("a", ANY, ids(1)), by=ONE)
     log.fold.leadership_lost()
     log.frames.clear()
-    assert log.append(Append("a", NO_STREAM, ids(2))).placed
+    assert log.append(Append("a", NO_STREAM, ids(2))).numbered
 
 
 @pytest.mark.parametrize("seed", range(5))
