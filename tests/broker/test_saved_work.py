@@ -6,13 +6,14 @@ from typing import Any
 
 import pytest
 
-from aegis_cluster.broker import raft_messages
 from aegis_cluster.broker.groups.coordinator import EXPIRE_EVERY_MS
 from aegis_cluster.broker.replica.partition import FOLLOWER_APPLIES_FRAMES
 from aegis_cluster.broker.shard import IDLE_MS, IDLE_TICK_MS
 from aegis_cluster.broker.subscriptions.coordinator import STALL_MS
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.limits import RAFT_HEARTBEAT_TICKS, RAFT_TICK_MS
+from aegis_cluster.wire.messages.base import read
+from aegis_cluster.wire.messages.peers import SendRaft
 from aegis_cluster.wire.messages.records import Fetch, FetchItem
 from tests.broker.harness import Client, Cluster, Host, batch
 
@@ -65,7 +66,8 @@ def test_coordinators_do_not_take_an_idle_shard_for_a_stalled_one() -> None:
 @pytest.mark.parametrize(
     "item", [[-1, 0, []], [2**63, 0, []], [1, -2, []], [True, 0, []], [1, 0, "x"], [1, 0], 7]
 )
-def test_raft_messages_that_skip_the_conversion_are_checked_as_well(item: Any) -> None:
+def test_a_malformed_item_among_raft_messages_is_refused(item: Any) -> None:
     with pytest.raises(PeerViolation):
-        raft_messages._items([[[1, -1, []], item]])
-    assert raft_messages._items([[[1, -1, [8], "a later field"]]]) == [[1, -1, [8]]]
+        read(SendRaft, [[[1, -1, []], item]])
+    (item,) = read(SendRaft, [[[1, -1, [8], "a later field"]]]).messages
+    assert list(item) == [1, -1, [8]]
