@@ -66,7 +66,7 @@ CORES = (
     "broker/replica/producers.py",
     "basics/assignor.py",
     "basics/handover.py",
-    "broker/groups/rosters.py",
+    "broker/groups/hosted.py",
     "broker/subscriptions/dispatcher.py",
     "broker/subscriptions/queues.py",
     "broker/subscriptions/ranges.py",

@@ -64,7 +64,7 @@ from aegis_cluster.wire.descriptions import (
 from aegis_cluster.wire.frame import check_frame, decode_header, encode_data_frame, iter_frames
 from aegis_cluster.wire.gap import Gap, encode_gap, without_gaps
 from aegis_cluster.wire.hello import Hello
-from aegis_cluster.wire.messages import base, rosters
+from aegis_cluster.wire.messages import base, hosted
 from aegis_cluster.wire.payload import decode_key, decode_payload
 from aegis_cluster.wire.protocol import (
     PROTOCOL_VERSION,
@@ -110,7 +110,7 @@ def _sealed(batch: bytes) -> bytes:
 
 
 def _packed_change(rng: random.Random) -> bytes:
-    return compress(CODEC_OF_NAME[rosters.PACKING], msgpack.packb([value(rng), [], ["gone"]]))
+    return compress(CODEC_OF_NAME[hosted.PACKING], msgpack.packb([value(rng), [], ["gone"]]))
 
 
 def _commands(union: Any) -> Callable[[random.Random], bytes]:
@@ -373,8 +373,8 @@ DECODERS: Final[dict[str, Decoder]] = {
         FILE,
         [encode_batch(to_rows("s", [Event("Paid", {"a": 1}, metadata={"by": "x"})]))],
     ),
-    "packed change of a roster": Decoder(
-        rosters.Change.unpacked, WIRE, [], lambda rng: spoil(rng, _packed_change(rng))
+    "packed change of members": Decoder(
+        hosted.Change.unpacked, WIRE, [], lambda rng: spoil(rng, _packed_change(rng))
     ),
     "entry of the view": Decoder(
         MsgpackForPickle.loads,

@@ -201,7 +201,7 @@ def test_api_numbers_never_change() -> None:
     later = {name: 30 + number for number, name in enumerate(groups.split())}
     later |= {"COMPACTED": 19, "USER_SET": 25, "USER_REMOVE": 26, "USER_LIST": 27}
     later |= {"CLUSTER_VIEW": 40, "LEASE": 41}
-    later |= {"ROSTER_READ": 50, "ROSTER_KEEP": 51, "ROSTER_COMMIT": 52}
+    later |= {"MEMBERS_READ": 50, "MEMBERS_KEEP": 51, "HOSTED_COMMIT": 52}
     later |= {"FEED_FENCE": 60, "FEED_APPEND": 61, "FEED_READ": 62}
     later |= {"EVENT_APPEND": 70, "EVENT_READ": 71}
     subscriptions = "OPEN POLL REPORT SETTLE - LEAVE DESCRIBE LIST PARKED REPLAY DELETE BURY RESET"

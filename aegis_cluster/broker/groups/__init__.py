@@ -7,7 +7,7 @@ the group's coordinator. Members send heartbeats and commits, and get their assi
   replica.
 - `decisions`: pure functions that decide on heartbeats and changes of topics. The assignment
   comes from `basics.assignor`, and the steps towards it from `basics.handover`.
-- `rosters`: pure functions that decide on the groups whose members a gateway coordinates.
+- `hosted`: pure functions that decide on the groups whose members a gateway coordinates.
 - `forgetting`: removes what groups know of deleted topics.
 - `coordinator`: turns requests and timeouts into commands. `requests`: handles the clients'
   requests.

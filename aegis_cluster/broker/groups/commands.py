@@ -15,7 +15,7 @@ from aegis_cluster import versions
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.wire.commands import Command, CommandCodec
 from aegis_cluster.wire.messages.groups import places_from, places_to
-from aegis_cluster.wire.messages.rosters import Change
+from aegis_cluster.wire.messages.hosted import Change
 
 PARTITIONS_SHARED: Final = 65_536
 
@@ -141,8 +141,8 @@ class DropGroup(Command, frozen=True, tag="drop_group"):
     group: str
 
 
-class ChangeRoster(Command, frozen=True, tag="change_roster"):
-    """The next revision of a group's roster. host: "" if the roster has expired."""
+class ChangeMembers(Command, frozen=True, tag="change_roster"):
+    """The next revision of a group's hosted members. host: "" if they have expired."""
 
     group: str
     host: str
@@ -157,7 +157,7 @@ class ForgetTopics(Command, frozen=True, tag="forget_topics"):
     topics: tuple[str, ...]
 
 
-GroupChange = PutMember | DropMember | SetTarget | ChangeRoster | ForgetTopics
+GroupChange = PutMember | DropMember | SetTarget | ChangeMembers | ForgetTopics
 GroupCommand = GroupChange | CommitOffsets | PendOffsets | DropGroup
 
 

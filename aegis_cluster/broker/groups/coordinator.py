@@ -10,9 +10,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.command_log import CoordinatorAhead
-from aegis_cluster.broker.groups import decisions, rosters
+from aegis_cluster.broker.groups import decisions, hosted
 from aegis_cluster.broker.groups.commands import (
-    ChangeRoster,
+    ChangeMembers,
     CommitOffsets,
     DropGroup,
     Note,
@@ -27,7 +27,7 @@ from aegis_cluster.errors import GroupNotEmpty, GroupNotFound, NotReady, PeerVio
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset
 from aegis_cluster.limits import REBALANCE_TIMEOUT_MS
 from aegis_cluster.wire.messages.groups import places_from, places_to
-from aegis_cluster.wire.messages.rosters import PACKING
+from aegis_cluster.wire.messages.hosted import PACKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.wire.messages import groups as messages
-    from aegis_cluster.wire.messages.rosters import CommitHosted, KeepRoster
+    from aegis_cluster.wire.messages.hosted import CommitHosted, KeepMembers
 
 EXPIRE_EVERY_MS: Final = 100
 WAIT_SHARE: Final = 3
@@ -181,8 +181,8 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         self.sessions.last.pop(group, None)
         self.answer_at(self.append(group, [DropGroup(group)]), exchange, [])
 
-    def keep_roster(self, exchange: Exchange, request: KeepRoster, node: int) -> None:
-        """Store a gateway's change of a roster, or confirm that the gateway is still its host.
+    def keep_members(self, exchange: Exchange, request: KeepMembers, node: int) -> None:
+        """Store a gateway's change of members, or confirm that the gateway is still their host.
 
         node: this one. Refused with `MemberFenced`, `GroupNotEmpty`. Raises `NotLeader`.
         """
@@ -190,13 +190,13 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         try:
             if group.members:
                 raise _not_empty(name, group.size)
-            change = rosters.change_to_store(group.roster, request)
+            change = hosted.change_to_store(group.hosted, request)
         except Refused as refusal:
             self.refuse(name, exchange, refusal)
             return
         if change is not None:
             compression = PACKING if request.is_packed is True else "none"
-            self.append(name, [ChangeRoster(name, request.host, change)], compression)
+            self.append(name, [ChangeMembers(name, request.host, change)], compression)
         self._host_is_alive(name)
         if request.change is None:
             self.read(exchange, lambda: [node])
@@ -238,7 +238,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
                 self._remove(group, names)
         for group in [group for group, at_ms in self.sessions.hosts.items() if at_ms <= now_ms]:
             with suppress(Refused):
-                self.append(group, [ChangeRoster(group, "", self.fold.get(group).roster.expiry())])
+                self.append(group, [ChangeMembers(group, "", self.fold.get(group).hosted.expiry())])
                 del self.sessions.hosts[group]
 
     def close(self) -> None:
@@ -250,10 +250,10 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
     # ---- internals
 
     def _host_is_alive(self, group: str) -> None:
-        """Keep the roster for as long as one of its members may believe that it is one."""
-        roster = self.fold.get(group).roster
-        if roster.guests:
-            self.sessions.hosts[group] = self._now_ms + roster.timeout_ms
+        """Keep hosted members for as long as one of them may believe that it is a member."""
+        stored = self.fold.get(group).hosted
+        if stored.members:
+            self.sessions.hosts[group] = self._now_ms + stored.timeout_ms
         else:
             self.sessions.hosts.pop(group, None)
 
@@ -319,7 +319,7 @@ def _check_hosted(request: CommitHosted, group: Group) -> None:
     # Before KIP-447, a transaction names no member. Its producer's epoch is its only fence.
     is_anonymous = isinstance(request.producer_id, int) and not group.members
     if request.host:
-        rosters.check_commit(group.roster, request)
+        hosted.check_commit(group.hosted, request)
     elif group.size and not is_anonymous:
         raise _not_empty(group.name, group.size)
 

@@ -196,7 +196,7 @@ def _admit(
     """Add a new member, or replace the dead process of a member with the same name."""
     if beat.version != JOINING:
         raise fenced(beat.group, beat.member)
-    if decision.group.roster.guests:
+    if decision.group.hosted.members:
         raise MemberInUse(
             f"Kafka's clients are members of group {beat.group}, and a group has members of one"
             " kind at a time. Stop them first, or use another group.",

@@ -16,7 +16,7 @@ from aegis_cluster.broker.groups.decisions import Topic, Topics
 from aegis_cluster.errors import GroupNotFound, NotReady
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition, is_internal_topic
 from aegis_cluster.wire.messages import groups as messages
-from aegis_cluster.wire.messages import rosters
+from aegis_cluster.wire.messages import hosted
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING, NO_POSITION
 from aegis_cluster.wire.protocol import take_part
 
@@ -45,9 +45,9 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 messages.AskOffsets: self.answers(self._offsets),
                 messages.DescribeGroup: self.answers(self._describe),
                 messages.ListGroups: self.answers(self._list),
-                rosters.AskRoster: self.answers(self._roster),
-                rosters.KeepRoster: self._keep_roster,
-                rosters.CommitHosted: self.passes(GroupCoordinator.commit_hosted),
+                hosted.AskMembers: self.answers(self._members),
+                hosted.KeepMembers: self._keep_members,
+                hosted.CommitHosted: self.passes(GroupCoordinator.commit_hosted),
             },
             on_metadata=self.metadata_changed,
         )
@@ -85,22 +85,22 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def _node(self) -> int:
         return self._env.context.me.node
 
-    # ---- rosters
+    # ---- hosted members
 
-    def _keep_roster(self, exchange: Exchange, request: rosters.KeepRoster) -> None:
+    def _keep_members(self, exchange: Exchange, request: hosted.KeepMembers) -> None:
         coordinator = self.of(request)
         if request.is_packed is True:
-            request.change = rosters.Change.unpacked(take_part(exchange.parts, 0, "change"))
-        coordinator.keep_roster(exchange, request, self._node)
+            request.change = hosted.Change.unpacked(take_part(exchange.parts, 0, "change"))
+        coordinator.keep_members(exchange, request, self._node)
 
-    def _roster(
-        self, coordinator: GroupCoordinator, request: rosters.AskRoster
-    ) -> rosters.RosterState:
+    def _members(
+        self, coordinator: GroupCoordinator, request: hosted.AskMembers
+    ) -> hosted.MembersState:
         table = coordinator.fold.table
         group = table.get(request.group)
-        host, revision, heading, guests = group.roster
+        host, revision, heading, members = group.hosted
         about = self._node, request.group in table.groups, len(group.members)
-        return rosters.RosterState(*about, host, revision, heading, tuple(guests.values()))
+        return hosted.MembersState(*about, host, revision, heading, tuple(members.values()))
 
     # ---- offsets
 
@@ -173,10 +173,12 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             raise GroupNotFound(f"There is no group {request.group!r}.", group=request.group)
         members = tuple(self._member(coordinator, group, name) for name in sorted(group.members))
         epoch, last = group.epoch, coordinator.sessions.last.get(request.group, ())
-        if group.roster.guests:
+        if group.hosted.members:
             left_ms = max(0, coordinator.sessions.hosts.get(group.name, 0) - self._env.now_ms)
-            members = tuple(_guest(row, left_ms) for _, row in sorted(group.roster.guests.items()))
-            epoch = group.roster.heading.epoch
+            members = tuple(
+                _hosted_member(row, left_ms) for _, row in sorted(group.hosted.members.items())
+            )
+            epoch = group.hosted.heading.epoch
         return messages.GroupState(epoch, group.is_settled, self._node, members, tuple(last))
 
     def _list(self, coordinator: GroupCoordinator, _: messages.ListGroups) -> list[Any]:
@@ -185,7 +187,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 name,
                 group.size,
                 group.is_settled,
-                b"" if group.members else group.roster.heading.state,
+                b"" if group.members else group.hosted.heading.state,
             ]
             for name, group in sorted(coordinator.fold.table.groups.items())
         ]
@@ -213,9 +215,9 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         )
 
 
-def _guest(guest: rosters.Guest, left_ms: int) -> messages.MemberState:
-    """Describe a member of a roster. Only its gateway knows when it was last heard."""
-    about = guest.name, guest.client, guest.static, guest.epoch, guest.topics
-    partitions = guest.assigned, guest.revoking, guest.target
-    left_ms = min(left_ms, guest.timeout_ms)
-    return messages.MemberState(*about, *partitions, left_ms, True, guest.timeout_ms)
+def _hosted_member(member: hosted.HostedMember, left_ms: int) -> messages.MemberState:
+    """Describe a hosted member. Only its gateway knows when it was last heard."""
+    about = member.name, member.client, member.static, member.epoch, member.topics
+    partitions = member.assigned, member.revoking, member.target
+    left_ms = min(left_ms, member.timeout_ms)
+    return messages.MemberState(*about, *partitions, left_ms, True, member.timeout_ms)

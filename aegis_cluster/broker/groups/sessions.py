@@ -80,7 +80,7 @@ class Sessions:
         self.last: dict[str, Left] = {}
         """The last member that left each group, if it had not acknowledged any message."""
         self.hosts: dict[str, int] = {}
-        """When the roster of each group expires, unless its gateway is heard before."""
+        """When the hosted members of each group expire, unless their gateway is heard before."""
 
     def begin(self, group: str, member: GroupMember, now_ms: int, *, is_dead: bool) -> None:
         """Start the session of a member from the log. is_dead: its process has ended."""

@@ -15,7 +15,7 @@ from aegis_cluster.broker.command_log import FoldAhead
 from aegis_cluster.broker.groups.commands import (
     CODEC,
     NO_NOTE,
-    ChangeRoster,
+    ChangeMembers,
     CommitOffsets,
     DropGroup,
     DropMember,
@@ -32,8 +32,8 @@ from aegis_cluster.broker.groups.commands import (
     member_from_fields,
     member_to_fields,
 )
+from aegis_cluster.broker.groups.hosted import NONE_HOSTED, HostedMembers
 from aegis_cluster.broker.groups.positions import Committed, Positions, committed
-from aegis_cluster.broker.groups.rosters import NO_ROSTER, Roster
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import LogId, ProducerId, TopicPartition
 from aegis_cluster.limits import KIB
@@ -73,7 +73,7 @@ class Group:
     be lost.
     logs: the first partition's Raft log of each topic that the group has followed, when it last
     did.
-    roster: the members that a gateway coordinates. While it has any, `members` is empty.
+    hosted: the members that a gateway coordinates. While there are any, `members` is empty.
     """
 
     name: str
@@ -83,7 +83,7 @@ class Group:
     partitions: dict[str, int] = field(default_factory=dict)
     first_seen: dict[str, int] = field(default_factory=dict)
     logs: dict[str, LogId] = field(default_factory=dict)
-    roster: Roster = NO_ROSTER
+    hosted: HostedMembers = NONE_HOSTED
 
     def copy(self) -> Group:
         return Group(
@@ -94,19 +94,19 @@ class Group:
             dict(self.partitions),
             dict(self.first_seen),
             dict(self.logs),
-            self.roster,
+            self.hosted,
         )
 
     @property
     def size(self) -> int:
         """The number of members of either kind."""
-        return len(self.members) + len(self.roster.guests)
+        return len(self.members) + len(self.hosted.members)
 
     @property
     def is_settled(self) -> bool:
         """Whether every member holds exactly its target."""
-        if self.roster.guests:
-            return self.roster.heading.settled
+        if self.hosted.members:
+            return self.hosted.heading.settled
         return all(
             member.epoch == self.epoch
             and not member.revoking
@@ -125,8 +125,8 @@ class Group:
 
     def apply(self, command: GroupChange) -> None:
         match command:
-            case ChangeRoster(_, host, change):
-                self.roster = self.roster.after(host, change)
+            case ChangeMembers(_, host, change):
+                self.hosted = self.hosted.after(host, change)
             case PutMember(_, member):
                 self.members[member.name] = member
             case DropMember(_, name):
@@ -191,7 +191,7 @@ class GroupTable:
                 self._drop_pending(name, self.pending_partitions(name))
             case ForgetTopics():
                 self._forget(command)
-            case PutMember() | DropMember() | SetTarget() | ChangeRoster():
+            case PutMember() | DropMember() | SetTarget() | ChangeMembers():
                 self.group(command.group).apply(command)
 
     def group(self, name: str) -> Group:
@@ -326,7 +326,7 @@ def _slices(
     positions: list[tuple[str, Callable[[], bytes]]],
     pending: list[tuple[ProducerId, int, list[tuple[tuple[str, TopicPartition], Committed]]]],
 ) -> Iterator[list[Any]]:
-    for some in _cut(groups, SLICE_GROUPS, lambda group: group.roster.state_bytes):
+    for some in _cut(groups, SLICE_GROUPS, lambda group: group.hosted.state_bytes):
         yield [GROUPS, list(map(_group_to_fields, some))]
     packed: Iterator[list[Any]] = ([name, pack_now()] for name, pack_now in positions)
     for offsets in _cut(packed, len(positions), lambda row: len(row[1])):
@@ -380,7 +380,7 @@ def _group_to_fields(group: Group) -> list[Any]:
         dict(sorted(group.partitions.items())),
         dict(sorted(group.first_seen.items())),
         dict(sorted(group.logs.items())),
-        *([group.roster.to_fields()] if group.roster.revision else []),
+        *([group.hosted.to_fields()] if group.hosted.revision else []),
     ]
 
 
@@ -395,5 +395,5 @@ def _group_from_fields(fields: list[Any]) -> Group:
         dict(partitions),
         dict(first_seen),
         dict(later[0]) if later else {},
-        Roster.from_fields(later[1]) if later[1:] else NO_ROSTER,
+        HostedMembers.from_fields(later[1]) if later[1:] else NONE_HOSTED,
     )

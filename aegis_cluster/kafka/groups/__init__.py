@@ -1,7 +1,7 @@
 """Consumer groups of Kafka's clients, with one state for them and our own.
 
 The gateway of the coordinator's node runs a group's protocol. Before it answers, it stores the
-members in the group's log (`wire.messages.rosters`), where commits are checked against them. So
+members in the group's log (`wire.messages.hosted`), where commits are checked against them. So
 another gateway can go on with the same members and generation.
 
 - `classic`, `consumer`: the two protocols, as plain objects. `protocol`: what they share.

@@ -35,14 +35,14 @@ from aegis_cluster.kafka.messages.groups import (
     JoinGroupResponseMember,
     SyncGroupResponse,
 )
-from aegis_cluster.wire.messages.rosters import Guest
+from aegis_cluster.wire.messages.hosted import HostedMember
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.kafka.messages.groups import HeartbeatRequest, SyncGroupRequest
-    from aegis_cluster.wire.messages.rosters import Heading
+    from aegis_cluster.wire.messages.hosted import Heading
 
 PREPARING: Final = "PreparingRebalance"
 COMPLETING: Final = "CompletingRebalance"
@@ -64,9 +64,9 @@ class ClassicGroup(Group[ClassicMember]):
     kind = CLASSIC
     member_type = ClassicMember
 
-    def __init__(self, heading: Heading, guests: Iterable[Guest], now_ms: int) -> None:
+    def __init__(self, heading: Heading, rows: Iterable[HostedMember], now_ms: int) -> None:
         # One that has never been in a generation may not know its name, and would not come back.
-        super().__init__(heading, [guest for guest in guests if guest.epoch], now_ms)
+        super().__init__(heading, [row for row in rows if row.epoch], now_ms)
         before = Summary.read(heading.state)
         self._protocol_type, self._protocol = before.protocol_type, before.protocol
         self._leader = before.leader
@@ -194,19 +194,19 @@ class ClassicGroup(Group[ClassicMember]):
             times.append(self._gathers_until_ms or self._phase_ends_ms)
         return min(times, default=None)
 
-    # ---- the roster
+    # ---- what the coordinator stores
 
     def summary(self) -> Summary:
         return Summary(CLASSIC, self._phase, self._protocol_type, self._protocol, self._leader)
 
-    def guest(self, member: ClassicMember) -> Guest:
+    def row_of(self, member: ClassicMember) -> HostedMember:
         is_static, state = member.instance is not None, msgspec.msgpack.encode(member)
         about = member.name, member.generation, member.session_timeout_ms, str(member.client)
-        guest = Guest(*about, is_static, state=state)
+        row = HostedMember(*about, is_static, state=state)
         if member.protocol_type == CONSUMER:
-            guest.topics = consumer_format.topics_in(next(iter(member.protocols.values())))
-            guest.assigned = guest.target = consumer_format.partitions_in(member.assignment)
-        return guest
+            row.topics = consumer_format.topics_in(next(iter(member.protocols.values())))
+            row.assigned = row.target = consumer_format.partitions_in(member.assignment)
+        return row
 
     # ---- members
 
@@ -238,7 +238,7 @@ class ClassicGroup(Group[ClassicMember]):
             return False
         if member.name != known.name:
             # A new process has other data anyway, because it owns nothing.
-            is_same = self.guest(member).topics == self.guest(known).topics
+            is_same = self.row_of(member).topics == self.row_of(known).topics
             return self._phase == STABLE and is_same and self._vote() == self._protocol
         is_same = list(member.protocols.items()) == list(known.protocols.items())
         # A leader joins again when the topics have changed.

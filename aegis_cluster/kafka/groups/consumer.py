@@ -38,13 +38,13 @@ from aegis_cluster.kafka.messages.groups import (
 from aegis_cluster.kafka.names import fits
 from aegis_cluster.limits import KAFKA_GROUP_TOPICS_MAX, KAFKA_NAME_BYTES_MAX, TOPIC_NAME_CHARS_MAX
 from aegis_cluster.wire.messages.groups import Places, places_from, places_to
-from aegis_cluster.wire.messages.rosters import Guest
+from aegis_cluster.wire.messages.hosted import HostedMember
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from aegis_cluster.kafka.messages.groups import ConsumerGroupHeartbeatRequest
-    from aegis_cluster.wire.messages.rosters import Heading
+    from aegis_cluster.wire.messages.hosted import Heading
 
     Topics = Mapping[str, tuple[bytes, int]]
     """The id and the number of partitions of each topic, by name."""
@@ -133,8 +133,8 @@ class ConsumerGroup(Group[ConsumerMember]):
     kind = CONSUMER
     member_type = ConsumerMember
 
-    def __init__(self, heading: Heading, guests: Iterable[Guest], now_ms: int) -> None:
-        super().__init__(heading, guests, now_ms)
+    def __init__(self, heading: Heading, rows: Iterable[HostedMember], now_ms: int) -> None:
+        super().__init__(heading, rows, now_ms)
         self._topics: Topics | None = None
         """Those for which the targets were computed; None: the next heartbeat computes them."""
         self._reported: dict[str, Owned] = {}
@@ -215,15 +215,15 @@ class ConsumerGroup(Group[ConsumerMember]):
     def due_ms(self) -> int | None:
         return min([*self._deadlines.values(), *self._revokes_until_ms.values()], default=None)
 
-    # ---- the roster
+    # ---- what the coordinator stores
 
     def summary(self) -> Summary:
         is_stable = all(self._has_arrived(member) for member in self.members.values())
         phase = EMPTY if not self.members else STABLE if is_stable else RECONCILING
         return Summary(CONSUMER, phase, CONSUMER, self._assignor())
 
-    def guest(self, member: ConsumerMember) -> Guest:
-        return Guest(
+    def row_of(self, member: ConsumerMember) -> HostedMember:
+        return HostedMember(
             member.name,
             max(member.epoch, JOINS),
             member.session_timeout_ms,

@@ -3,7 +3,7 @@
 The idea: one task for each group takes the requests that have arrived, lets the protocol decide,
 sends the changed members to the coordinator, and only then gives out the answers. If anything goes
 wrong, the task ends and its members are told to look for their coordinator again. Whichever gateway
-they find begins with the stored roster.
+they find begins with the stored members.
 
 The rule it protects: no answer leaves before the coordinator has confirmed that this gateway is
 still the group's host, and has stored everything that the answer depends on.
@@ -37,7 +37,7 @@ from aegis_cluster.limits import (
     KAFKA_GROUPS_MAX,
     KIB,
 )
-from aegis_cluster.wire.messages.rosters import AskRoster, Change, KeepRoster
+from aegis_cluster.wire.messages.hosted import AskMembers, Change, KeepMembers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -129,9 +129,9 @@ class Hosts:
 
 
 class Host:
-    """One group at this gateway, from its roster on until it is empty or goes elsewhere.
+    """One group at this gateway, from its stored members on until it is empty or goes elsewhere.
 
-    token: the name of this host in the roster. numbers: for its commits.
+    token: the name of this host at the coordinator. numbers: for its commits.
     """
 
     group: Group[Any]
@@ -145,7 +145,7 @@ class Host:
         self._unanswered: set[asyncio.Future[Any]] = set()
         self._woken = asyncio.Event()
         self._stored: dict[str, tuple[Member | None, int]] = {}
-        """Each member as the roster has it, and its bytes there."""
+        """Each member as the coordinator has it, and its bytes there."""
         self._renew_at_ms = 0
 
     @property
@@ -215,28 +215,30 @@ class Host:
             async with asyncio.timeout(max(1, until_ms - self.now_ms) / 1000):
                 await self._woken.wait()
 
-    # ---- the roster
+    # ---- what the coordinator stores
 
     async def _load(self) -> None:
         cluster = self._gateway.cluster
-        roster = await ask_coordinator(cluster, AskRoster(self.name), cluster.now() + COORDINATOR_S)
-        await self._check_is_ours(roster.coordinator)
-        kind = (
-            ConsumerGroup if Summary.read(roster.heading.state).kind == CONSUMER else ClassicGroup
+        stored = await ask_coordinator(
+            cluster, AskMembers(self.name), cluster.now() + COORDINATOR_S
         )
-        self.group = kind(roster.heading, roster.guests, self.now_ms)
-        self._natives, self._heading = roster.natives, roster.heading
-        self._last_host, self._revision = roster.host, roster.revision
+        await self._check_is_ours(stored.coordinator)
+        kind = (
+            ConsumerGroup if Summary.read(stored.heading.state).kind == CONSUMER else ClassicGroup
+        )
+        self.group = kind(stored.heading, stored.members, self.now_ms)
+        self._natives, self._heading = stored.natives, stored.heading
+        self._last_host, self._revision = stored.host, stored.revision
         self._stored = {
-            guest.name: (self.group.members.get(guest.name), len(msgspec.msgpack.encode(guest)))
-            for guest in roster.guests
+            row.name: (self.group.members.get(row.name), len(msgspec.msgpack.encode(row)))
+            for row in stored.members
         }
 
     def _change(self) -> Change | None:
-        """Return what the roster lacks, which counts as stored from now on."""
+        """Return what the coordinator lacks, which counts as stored from now on."""
         group, stored = self.group, self._stored
         put = tuple(
-            group.guest(member)
+            group.row_of(member)
             for name, member in group.members.items()
             if name not in stored or stored[name][0] is not member
         )
@@ -247,8 +249,8 @@ class Host:
             return None
         for name in dropped:
             del stored[name]
-        for guest in put:
-            stored[guest.name] = group.members[guest.name], len(msgspec.msgpack.encode(guest))
+        for row in put:
+            stored[row.name] = group.members[row.name], len(msgspec.msgpack.encode(row))
         self._heading = heading
         return Change(heading, put, dropped)
 
@@ -281,7 +283,7 @@ class Host:
         cluster, members = self._gateway.cluster, self.group.members.values()
         timeout_ms = max((member.session_timeout_ms for member in members), default=0)
         self._renew_at_ms = self.now_ms + timeout_ms // RENEW_SHARE
-        request = KeepRoster(self.name, self.token, self._last_host, self._revision, change)
+        request = KeepMembers(self.name, self.token, self._last_host, self._revision, change)
         if parts:
             request.change, request.is_packed = None, True
         kept = await ask_coordinator(cluster, request, cluster.now() + COORDINATOR_S, parts=parts)

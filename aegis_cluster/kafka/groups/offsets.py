@@ -47,7 +47,7 @@ from aegis_cluster.kafka.transactions import steps
 from aegis_cluster.limits import KAFKA_OFFSET_NOTE_BYTES_MAX, TOPIC_NAME_CHARS_MAX
 from aegis_cluster.wire.messages.base import Place
 from aegis_cluster.wire.messages.groups import NO_POSITION, AskOffsets, GroupPosition
-from aegis_cluster.wire.messages.rosters import AskRoster, CommitHosted, NotedPosition
+from aegis_cluster.wire.messages.hosted import AskMembers, CommitHosted, NotedPosition
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -312,14 +312,14 @@ async def _delete(gateway: Gateway, group: str, partitions: list[TopicPartition]
     check_name(group)
     await gateway.state(Hosts).check_release(group)
     cluster = gateway.cluster
-    roster = await ask_coordinator(cluster, AskRoster(group), cluster.now() + COORDINATOR_S)
-    if not roster.exists:
+    stored = await ask_coordinator(cluster, AskMembers(group), cluster.now() + COORDINATOR_S)
+    if not stored.exists:
         raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND)
-    are_consumers = Summary.read(roster.heading.state).protocol_type == CONSUMER
-    if roster.natives or (roster.guests and not are_consumers):
+    are_consumers = Summary.read(stored.heading.state).protocol_type == CONSUMER
+    if stored.natives or (stored.members and not are_consumers):
         raise Refusal(ErrorCode.NON_EMPTY_GROUP)
-    read = {name for row in roster.guests for name in (*row.topics, *row.assigned, *row.target)}
-    sender = CommitHosted(group, roster.host if roster.guests else "", "", 0, 0, ())
+    read = {name for row in stored.members for name in (*row.topics, *row.assigned, *row.target)}
+    sender = CommitHosted(group, stored.host if stored.members else "", "", 0, 0, ())
     await _renew_topics(gateway)
     log_of = gateway.state(Topics).log_of
     unread = {at: Offset() for at in partitions if at.topic not in read or log_of(at) is None}

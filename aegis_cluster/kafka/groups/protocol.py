@@ -1,4 +1,4 @@
-"""What Kafka's two group protocols share: members with deadlines, and their rows in a roster."""
+"""What Kafka's two group protocols share: members with deadlines, and their stored rows."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import msgspec
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.names import fits
 from aegis_cluster.limits import GROUP_MEMBERS_MAX, KAFKA_NAME_BYTES_MAX
-from aegis_cluster.wire.messages.rosters import Heading
+from aegis_cluster.wire.messages.hosted import Heading
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from aegis_cluster.ids import TopicPartition
-    from aegis_cluster.wire.messages.rosters import Guest
+    from aegis_cluster.wire.messages.hosted import HostedMember
 
 EMPTY: Final = "Empty"
 STABLE: Final = "Stable"
@@ -48,7 +48,7 @@ class Sender(NamedTuple):
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True):
-    """The state in a roster's heading. New fields are only added at the end, with a default.
+    """The state in the stored heading. New fields are only added at the end, with a default.
 
     protocol: the one that classic members have agreed on, or the assignor.
     """
@@ -65,7 +65,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """The state in a roster's row. instance: the name of a static member (KIP-345)."""
+    """The state in a stored row. instance: the name of a static member (KIP-345)."""
 
     name: str
     instance: str | None
@@ -74,8 +74,8 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     rebalance_timeout_ms: int
 
     @classmethod
-    def read(cls, guest: Guest) -> Self:
-        return msgspec.msgpack.decode(guest.state, type=cls)
+    def read(cls, row: HostedMember) -> Self:
+        return msgspec.msgpack.decode(row.state, type=cls)
 
 
 M = TypeVar("M", bound=Member)
@@ -91,10 +91,10 @@ class Group(Generic[M]):
     kind: ClassVar[str]
     member_type: type[M]
 
-    def __init__(self, heading: Heading, guests: Iterable[Guest], now_ms: int) -> None:
-        """Go on from a roster. Each member gets a whole session timeout."""
+    def __init__(self, heading: Heading, rows: Iterable[HostedMember], now_ms: int) -> None:
+        """Go on from stored members. Each member gets a whole session timeout."""
         self.epoch = heading.epoch
-        self.members = {guest.name: self.member_type.read(guest) for guest in guests}
+        self.members = {row.name: self.member_type.read(row) for row in rows}
         self.answers: list[tuple[object, object]] = []
         self._deadlines: dict[str, int] = {}
         for member in self.members.values():
@@ -103,8 +103,8 @@ class Group(Generic[M]):
     def summary(self) -> Summary:
         raise NotImplementedError
 
-    def guest(self, member: M) -> Guest:
-        """Return the member's row in the roster."""
+    def row_of(self, member: M) -> HostedMember:
+        """Return the member as the coordinator stores it."""
         raise NotImplementedError
 
     def tick(self, now_ms: int) -> None:

@@ -44,11 +44,11 @@ from aegis_cluster.kafka.messages.groups import (
 )
 from aegis_cluster.kafka.rights import ON_GROUPS
 from aegis_cluster.wire.messages import groups as native
-from aegis_cluster.wire.messages.rosters import AskRoster
+from aegis_cluster.wire.messages.hosted import AskMembers
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
-    from aegis_cluster.wire.messages.rosters import Guest, RosterState
+    from aegis_cluster.wire.messages.hosted import HostedMember, MembersState
 
 DEAD: Final = "Dead"
 CONSUMER_MEMBER: Final = 1
@@ -109,20 +109,20 @@ async def describe_groups(
 
 
 async def _describe(gateway: Gateway, name: str, deadline: float) -> DescribedGroup:
-    roster = await _roster(gateway, name, deadline)
-    summary = Summary.read(roster.heading.state)
-    if roster.natives:
+    stored = await _members(gateway, name, deadline)
+    summary = Summary.read(stored.heading.state)
+    if stored.natives:
         state = await coordinators.describe_group(gateway.cluster, name, deadline)
         phase, members = STABLE if state.settled else PREPARING, list(map(_native, state.members))
         return DescribedGroup(0, name, phase, CONSUMER, UNIFORM, members)
-    if not roster.guests:
-        return DescribedGroup(0, name, EMPTY if roster.exists else DEAD, summary.protocol_type)
+    if not stored.members:
+        return DescribedGroup(0, name, EMPTY if stored.exists else DEAD, summary.protocol_type)
     if summary.kind == CONSUMER:  # for tools that know no other form
-        phase = STABLE if roster.heading.settled else PREPARING
-        members = list(map(_consumer_as_classic, roster.guests))
+        phase = STABLE if stored.heading.settled else PREPARING
+        members = list(map(_consumer_as_classic, stored.members))
         return DescribedGroup(0, name, phase, CONSUMER, summary.protocol, members)
     protocol = summary.protocol if summary.phase == STABLE else None
-    members = [_classic(ClassicMember.read(guest), protocol) for guest in roster.guests]
+    members = [_classic(ClassicMember.read(row), protocol) for row in stored.members]
     return DescribedGroup(0, name, summary.phase, summary.protocol_type, protocol or "", members)
 
 
@@ -132,9 +132,9 @@ def _classic(member: ClassicMember, protocol: str | None) -> DescribedGroupMembe
     return DescribedGroupMember(member.name, member.instance, *member.client.described, *data)
 
 
-def _consumer_as_classic(guest: Guest) -> DescribedGroupMember:
-    member = ConsumerMember.read(guest)
-    data = _as_consumer(member.topics, guest.assigned)
+def _consumer_as_classic(row: HostedMember) -> DescribedGroupMember:
+    member = ConsumerMember.read(row)
+    data = _as_consumer(member.topics, row.assigned)
     return DescribedGroupMember(member.name, member.instance, *member.client.described, *data)
 
 
@@ -157,7 +157,7 @@ async def consumer_group_describe(
     deadline, groups = gateway.cluster.now() + COORDINATOR_S, []
     for name in dict.fromkeys(request.group_ids):
         try:
-            group = _consumer_group(name, await _roster(gateway, name, deadline))
+            group = _consumer_group(name, await _members(gateway, name, deadline))
         except (Refusal, AegisError) as error:
             group = DescribedConsumerGroup(_code(error), refusal_of(error)[1], name)
         if request.include_authorized_operations:
@@ -166,17 +166,17 @@ async def consumer_group_describe(
     return ConsumerGroupDescribeResponse(groups=groups)
 
 
-def _consumer_group(name: str, roster: RosterState) -> DescribedConsumerGroup:
-    summary = Summary.read(roster.heading.state)
-    if roster.natives or summary.kind != CONSUMER:  # clients then ask for the classic form
+def _consumer_group(name: str, stored: MembersState) -> DescribedConsumerGroup:
+    summary = Summary.read(stored.heading.state)
+    if stored.natives or summary.kind != CONSUMER:  # clients then ask for the classic form
         raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND, f"There is no consumer group {name:.300}.")
     return DescribedConsumerGroup(
         group_id=name,
-        group_state=summary.phase if roster.guests else EMPTY,
-        group_epoch=roster.heading.epoch,
-        assignment_epoch=roster.heading.epoch,
+        group_state=summary.phase if stored.members else EMPTY,
+        group_epoch=stored.heading.epoch,
+        assignment_epoch=stored.heading.epoch,
         assignor_name=summary.protocol,
-        members=[_consumer(ConsumerMember.read(guest)) for guest in roster.guests],
+        members=[_consumer(ConsumerMember.read(row)) for row in stored.members],
     )
 
 
@@ -226,9 +226,9 @@ async def _delete(gateway: Gateway, name: str) -> ErrorCode:
     return ErrorCode.NONE
 
 
-async def _roster(gateway: Gateway, name: str, deadline: float) -> RosterState:
+async def _members(gateway: Gateway, name: str, deadline: float) -> MembersState:
     check_name(name, may_be_empty=True)
-    return await coordinators.ask_coordinator(gateway.cluster, AskRoster(name), deadline)
+    return await coordinators.ask_coordinator(gateway.cluster, AskMembers(name), deadline)
 
 
 def _code(error: Refusal | AegisError) -> ErrorCode:

@@ -141,7 +141,7 @@ class GroupPosition(Place):
     """A group's position in one partition.
 
     offset: the next one to read, `NO_POSITION` or `FROM_BEGINNING`. time_ms: time of the commit.
-    leader_epoch, note: see `rosters.NotedPosition`. is_pending: a transaction may still change it.
+    leader_epoch, note: see `hosted.NotedPosition`. is_pending: a transaction may still change it.
     """
 
     offset: Annotated[int, Meta(ge=FROM_BEGINNING)]
@@ -240,7 +240,7 @@ class DeleteGroup(GroupRequest[Nothing]):
 
 
 class ListedGroup(Message):
-    """A group. hosted: `rosters.Heading.state`, unless the group has members of its own."""
+    """A group. hosted: `hosted.Heading.state`, unless the group has members of its own."""
 
     name: Text
     members: Number

@@ -12,7 +12,7 @@ from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.classic import ClassicGroup, ClassicMember
 from aegis_cluster.kafka.groups.protocol import Client, Sender
 from aegis_cluster.kafka.messages import groups as m
-from aegis_cluster.wire.messages.rosters import Heading
+from aegis_cluster.wire.messages.hosted import Heading
 
 SESSION_MS, REBALANCE_MS = 10_000, 30_000
 
@@ -93,7 +93,7 @@ def test_a_static_leader_is_replaced_without_a_rebalance_and_its_old_process_is_
 
 def test_another_gateway_goes_on_in_the_same_generation():
     before = stable(member("a"), member("b"))
-    group = ClassicGroup(before.heading(), map(before.guest, before.members.values()), 50_000)
+    group = ClassicGroup(before.heading(), map(before.row_of, before.members.values()), 50_000)
     group.tick(50_000 + SESSION_MS - 1)
     assert beat(group, "a", 50_000) == ErrorCode.NONE
     assert group.sync("", m.SyncGroupRequest("g", 1, "b"), 50_000).assignment == b"b"
@@ -172,7 +172,7 @@ class World:
     def fail_over(self) -> None:
         group = self.group
         self.group = ClassicGroup(
-            group.heading(), map(group.guest, group.members.values()), self.now_ms
+            group.heading(), map(group.row_of, group.members.values()), self.now_ms
         )
         for one in self.processes:
             one.does = "join" if one.does == "wait" else one.does

@@ -19,7 +19,7 @@ from aegis_cluster.kafka.groups.consumer import (
 )
 from aegis_cluster.kafka.groups.protocol import Client, Sender
 from aegis_cluster.kafka.messages import groups as m
-from aegis_cluster.wire.messages.rosters import Heading
+from aegis_cluster.wire.messages.hosted import Heading
 
 REBALANCE_MS = 60_000
 A, B = b"a" * 16, b"b" * 16
@@ -125,7 +125,9 @@ def test_no_partition_has_two_readers_and_all_get_one(seed):
                 one.beat(group, topics, now_ms)
             processes[at] = Process(f"n{step}", one.instance, assignor)
         elif luck < 0.06:
-            group = ConsumerGroup(group.heading(), map(group.guest, group.members.values()), now_ms)
+            group = ConsumerGroup(
+                group.heading(), map(group.row_of, group.members.values()), now_ms
+            )
             for one in processes:
                 one.reported = None
         elif luck < 0.08:  # a topic is deleted, grows, or is created again
@@ -167,7 +169,7 @@ def test_an_earlier_epoch_counts_only_since_a_partition_was_last_given():
     shared, kept = first.epoch, first.owned
     group.heartbeat(m.ConsumerGroupHeartbeatRequest("g", "second", -1), Client("", ""), TOPICS, 0)
     settle(group, [first])
-    group = ConsumerGroup(group.heading(), map(group.guest, group.members.values()), 0)
+    group = ConsumerGroup(group.heading(), map(group.row_of, group.members.values()), 0)
     assert accepted(group, alone) == accepted(group, shared) == kept < everything
     assert accepted(group, first.epoch) == everything
     settle(group, [Process("first")])  # it was fenced, and has given up everything

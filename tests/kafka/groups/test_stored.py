@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from aegis_cluster.broker.groups.commands import CODEC, ChangeRoster, CommitOffsets, Note, Position
+from aegis_cluster.broker.groups.commands import CODEC, ChangeMembers, CommitOffsets, Note, Position
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup, ConsumerMember
-from aegis_cluster.wire.messages.rosters import Change, Heading
+from aegis_cluster.wire.messages.hosted import Change, Heading
 from tests.kafka.groups.test_classic import member, stable
 from tests.kafka.groups.test_consumer import Process, settle
 
@@ -21,14 +21,14 @@ def commands() -> list:
     consumers = ConsumerGroup(Heading(), (), 0)
     settle(consumers, [Process("m", "static", "range")])
     changes = [
-        Change(group.heading(), tuple(map(group.guest, group.members.values())), ("left",))
+        Change(group.heading(), tuple(map(group.row_of, group.members.values())), ("left",))
         for group in (stable(member("m", "static")), consumers)
     ]
     commit = CommitOffsets("g", "host", 1, (Position("t", 0, 7, 5),), (Note(3, "note"),))
-    return [*(ChangeRoster("g", "host", change) for change in changes), commit]
+    return [*(ChangeMembers("g", "host", change) for change in changes), commit]
 
 
-def test_rosters_of_both_protocols_and_commits_keep_their_bytes():
+def test_members_of_both_protocols_and_commits_keep_their_bytes():
     stored = golden("kafka-groups-v3.hex")
     assert list(map(CODEC.encode, commands())) == stored
     assert list(map(CODEC.decode, stored)) == commands()

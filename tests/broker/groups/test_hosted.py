@@ -1,4 +1,4 @@
-"""A roster fences gateways and their members, and outlives its coordinator but not its host."""
+"""Hosted members are fenced with their gateway, and outlive a coordinator but not their host."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from aegis_cluster.broker.groups.commands import (
     CODEC,
-    ChangeRoster,
+    ChangeMembers,
     CommitOffsets,
     Note,
     PendOffsets,
@@ -17,13 +17,13 @@ from aegis_cluster.errors import GroupNotEmpty, MemberFenced, MemberInUse
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.groups import Beat, DeleteGroup
-from aegis_cluster.wire.messages.rosters import (
-    AskRoster,
+from aegis_cluster.wire.messages.hosted import (
+    AskMembers,
     Change,
     CommitHosted,
-    Guest,
     Heading,
-    KeepRoster,
+    HostedMember,
+    KeepMembers,
     NotedPosition,
 )
 from tests.broker.groups.test_failover import TICK_MS, TIMEOUT_MS, Group, ready
@@ -44,8 +44,10 @@ def ask(group: Group, request):
 
 
 def at_epoch(epoch: int) -> Change:
-    guest = Guest("m", epoch, TIMEOUT_MS, "here", False, ("t",), {"t": (0, 1)}, state=b"\xff")
-    return Change(Heading(epoch, True, b"\0"), (guest,))
+    member = HostedMember(
+        "m", epoch, TIMEOUT_MS, "here", False, ("t",), {"t": (0, 1)}, state=b"\xff"
+    )
+    return Change(Heading(epoch, True, b"\0"), (member,))
 
 
 def commit(group: Group, host: str, epoch: int, offset: int, member: str = "m") -> None:
@@ -57,18 +59,18 @@ def commit(group: Group, host: str, epoch: int, offset: int, member: str = "m") 
 
 def test_only_the_last_host_commits_and_only_for_the_last_epoch(group):
     for _repeat in range(2):
-        ask(group, KeepRoster("g", "a", "", 0, at_epoch(1)))
+        ask(group, KeepMembers("g", "a", "", 0, at_epoch(1)))
     commit(group, "a", 1, 5)
     group.cluster.kill(group.coordinator)
-    roster = ask(group, AskRoster("g"))
-    assert (roster.host, roster.revision, roster.guests) == ("a", 1, at_epoch(1).put)
-    ask(group, KeepRoster("g", "b", "a", 1, Change(roster.heading)))
+    stored = ask(group, AskMembers("g"))
+    assert (stored.host, stored.revision, stored.members) == ("a", 1, at_epoch(1).put)
+    ask(group, KeepMembers("g", "b", "a", 1, Change(stored.heading)))
     for late in (None, at_epoch(2)):
         with pytest.raises(MemberFenced):
-            ask(group, KeepRoster("g", "a", "a", 1, late))
+            ask(group, KeepMembers("g", "a", "a", 1, late))
     with pytest.raises(MemberFenced, match="without this gateway"):
         commit(group, "a", 1, 6)
-    ask(group, KeepRoster("g", "b", "b", 2, at_epoch(2)))
+    ask(group, KeepMembers("g", "b", "b", 2, at_epoch(2)))
     with pytest.raises(MemberFenced, match="as of epoch 1"):
         commit(group, "b", 1, 6)
     with pytest.raises(MemberFenced, match="no member"):
@@ -79,11 +81,11 @@ def test_only_the_last_host_commits_and_only_for_the_last_epoch(group):
     assert group.position("t") == 8
 
 
-def test_guests_keep_our_members_out_until_their_host_has_been_silent_for_a_session(group):
+def test_hosted_members_keep_ours_out_until_their_host_has_been_silent_for_a_session(group):
     ticks = TIMEOUT_MS // TICK_MS
-    ask(group, KeepRoster("g", "a", "", 0, at_epoch(1)))
+    ask(group, KeepMembers("g", "a", "", 0, at_epoch(1)))
     group.cluster.tick(ticks // 2)
-    ask(group, KeepRoster("g", "a", "a", 1, None))
+    ask(group, KeepMembers("g", "a", "a", 1, None))
     group.cluster.tick(ticks - 20)
     group.cluster.kill(group.coordinator)
     group.cluster.elect(group.log_id)
@@ -97,21 +99,21 @@ def test_guests_keep_our_members_out_until_their_host_has_been_silent_for_a_sess
         commit(group, "a", 1, 6)
     group.beat()
     with pytest.raises(GroupNotEmpty):
-        ask(group, KeepRoster("g", "b", "", 2, at_epoch(2)))
+        ask(group, KeepMembers("g", "b", "", 2, at_epoch(2)))
 
 
-def test_rosters_and_notes_survive_the_log_and_snapshots():
+def test_members_and_notes_survive_the_log_and_snapshots():
     def rows(partition: int):
         return (Position("t", partition, 7, 5),), (Note(3, "nöte"),)
 
     table = GroupTable()
     for command in (
-        ChangeRoster("g", "a", at_epoch(1)),
+        ChangeMembers("g", "a", at_epoch(1)),
         CommitOffsets("g", "a", 1, *rows(0)),
         PendOffsets("g", "a", 2, 9, 0, *rows(1)),
     ):
         table.apply(CODEC.decode(CODEC.encode(command)), 0)
     copy = restarted(table)
     copy.end_transaction(9, 0, 0, committed=True)
-    assert copy.get("g").roster == ("a", 1, at_epoch(1).heading, {"m": at_epoch(1).put[0]})
+    assert copy.get("g").hosted == ("a", 1, at_epoch(1).heading, {"m": at_epoch(1).put[0]})
     assert [one.note for one in restarted(copy).positions("g").values()] == [(3, "nöte")] * 2

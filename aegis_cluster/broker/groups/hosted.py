@@ -14,85 +14,87 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.errors import MemberFenced, Throttled
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
 from aegis_cluster.wire.messages.base import read
-from aegis_cluster.wire.messages.rosters import Change, Guest, Heading
+from aegis_cluster.wire.messages.hosted import Change, Heading, HostedMember
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from aegis_cluster.wire.messages.rosters import CommitHosted, KeepRoster
+    from aegis_cluster.wire.messages.hosted import CommitHosted, KeepMembers
 
 
-class Roster(NamedTuple):
-    """host: the gateway that has changed it last. revision: counts the changes."""
+class HostedMembers(NamedTuple):
+    """host: the gateway that has changed them last. revision: counts the changes."""
 
     host: str
     revision: int
     heading: Heading
-    guests: Mapping[str, Guest]
+    members: Mapping[str, HostedMember]
 
     @property
     def timeout_ms(self) -> int:
-        """How long the roster outlives a silent host."""
-        return max((guest.timeout_ms for guest in self.guests.values()), default=0)
+        """How long the members outlive a silent host."""
+        return max((member.timeout_ms for member in self.members.values()), default=0)
 
     @property
     def state_bytes(self) -> int:
-        return sum(len(guest.state) for guest in self.guests.values())
+        return sum(len(member.state) for member in self.members.values())
 
-    def after(self, host: str, change: Change) -> Roster:
-        guests = {**self.guests, **{guest.name: guest for guest in change.put}}
+    def after(self, host: str, change: Change) -> HostedMembers:
+        members = {**self.members, **{member.name: member for member in change.put}}
         for name in change.dropped:
-            guests.pop(name, None)
-        return Roster(host, self.revision + 1, change.heading, guests)
+            members.pop(name, None)
+        return HostedMembers(host, self.revision + 1, change.heading, members)
 
     def expiry(self) -> Change:
-        """Return the change that removes all guests."""
-        return Change(self.heading, (), tuple(self.guests))
+        """Return the change that removes all members."""
+        return Change(self.heading, (), tuple(self.members))
 
     def to_fields(self) -> list[Any]:
-        """Return the roster as snapshots hold it."""
-        guests = [list(guest) for guest in self.guests.values()]
-        return [self.host, self.revision, list(self.heading), guests]
+        """Return the members as snapshots hold them."""
+        members = [list(member) for member in self.members.values()]
+        return [self.host, self.revision, list(self.heading), members]
 
     @classmethod
-    def from_fields(cls, fields: list[Any]) -> Roster:
+    def from_fields(cls, fields: list[Any]) -> HostedMembers:
         host, revision, heading, rows = fields
-        guests = [read(Guest, row) for row in rows]
-        return cls(host, revision, read(Heading, heading), {guest.name: guest for guest in guests})
+        members = [read(HostedMember, row) for row in rows]
+        return cls(
+            host, revision, read(Heading, heading), {member.name: member for member in members}
+        )
 
 
-NO_ROSTER: Final = Roster("", 0, Heading(), {})
+NONE_HOSTED: Final = HostedMembers("", 0, Heading(), {})
 
 
-def change_to_store(roster: Roster, request: KeepRoster) -> Change | None:
+def change_to_store(stored: HostedMembers, request: KeepMembers) -> Change | None:
     """Return the request's change, or None if it has none or is a repeat.
 
     Raises `MemberFenced`, `Throttled`.
     """
-    change, present = request.change, (roster.host, roster.revision)
+    change, present = request.change, (stored.host, stored.revision)
     if change is not None and present == (request.host, request.revision + 1):
         return None
     if present != (request.last_host, request.revision):
         raise _replaced(request.group)
-    if change is not None and len(roster.after(request.host, change).guests) > GROUP_MEMBERS_MAX:
+    if change is not None and len(stored.after(request.host, change).members) > GROUP_MEMBERS_MAX:
         raise Throttled(f"Group {request.group} has {GROUP_MEMBERS_MAX} members, the limit.")
     return change
 
 
-def check_commit(roster: Roster, request: CommitHosted) -> None:
-    """Raise `MemberFenced` unless the request comes from the host, for a guest at its epoch."""
+def check_commit(stored: HostedMembers, request: CommitHosted) -> None:
+    """Raise `MemberFenced` unless the request comes from the host, for a member at its epoch."""
     group, name = request.group, request.member
-    if roster.host != request.host:
+    if stored.host != request.host:
         raise _replaced(group)
     if not name:
         return
-    guest = roster.guests.get(name)
-    if guest is None:
+    member = stored.members.get(name)
+    if member is None:
         raise MemberFenced(f"Group {group} has no member {name}. Join again.", member=name)
-    if guest.epoch != request.epoch:
+    if member.epoch != request.epoch:
         raise MemberFenced(
             f"Member {name} of group {group} commits as of epoch {request.epoch}, and it is at"
-            f" {guest.epoch} by now.",
+            f" {member.epoch} by now.",
             stale=True,
         )
 

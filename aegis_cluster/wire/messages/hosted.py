@@ -1,7 +1,7 @@
 """Requests of a gateway that coordinates the members of a group for another protocol.
 
-That gateway is the group's *host*, and the members are its *guests*. The group's coordinator stores
-them in a *roster*, which is changed only by the host that knows its latest revision.
+That gateway is the group's *host*. The group's coordinator stores the members, and only the host
+that knows their latest revision may change them.
 """
 
 from typing import Annotated, Final
@@ -39,8 +39,8 @@ PACKING: Final = "zstd"
 """For large changes. Members mostly name the same topics, so these shrink to a hundredth."""
 
 
-class Guest(Message):
-    """A member of a roster.
+class HostedMember(Message):
+    """A member that a gateway coordinates.
 
     epoch: it commits with this one. timeout_ms: how long it believes that it is a member after its
     last heartbeat. state: what the next host needs, which the coordinator does not read. The other
@@ -60,8 +60,8 @@ class Guest(Message):
 
 
 class Heading(Message):
-    """What a roster says about the whole group. settled: no rebalance is under way. state: see
-    `Guest`."""
+    """What a host says about the whole group. settled: no rebalance is under way. state: see
+    `HostedMember`."""
 
     epoch: Number = 0
     settled: bool = True
@@ -69,10 +69,10 @@ class Heading(Message):
 
 
 class Change(Message):
-    """A new heading, the guests that are new or have changed, and the names of those that left."""
+    """A new heading, the members that are new or have changed, and the names of those that left."""
 
     heading: Heading
-    put: Annotated[tuple[Guest, ...], Meta(max_length=GROUP_MEMBERS_MAX)] = ()
+    put: Annotated[tuple[HostedMember, ...], Meta(max_length=GROUP_MEMBERS_MAX)] = ()
     dropped: Annotated[tuple[Text, ...], Meta(max_length=GROUP_MEMBERS_MAX)] = ()
 
     def packed(self) -> bytes:
@@ -84,15 +84,15 @@ class Change(Message):
         try:
             data = decompress(CODEC_OF_NAME[PACKING], bytes(part), before=0, after=0)
         except CorruptRecord as error:
-            raise PeerViolation("A packed change of a roster does not decompress.") from error
+            raise PeerViolation("A packed change of members does not decompress.") from error
         return read(cls, decode_fields(data, DECOMPRESSED_BYTES_MAX))
 
 
-class RosterState(Message):
-    """A group's roster.
+class MembersState(Message):
+    """A group's hosted members.
 
     coordinator: number of its node. exists: whether there is such a group. natives: the number of
-    members that are no guests.
+    members that are not hosted.
     """
 
     coordinator: Number
@@ -101,11 +101,11 @@ class RosterState(Message):
     host: Token
     revision: Number
     heading: Heading
-    guests: tuple[Guest, ...]
+    members: tuple[HostedMember, ...]
 
 
-class AskRoster(GroupRequest[RosterState]):
-    api = Api.ROSTER_READ
+class AskMembers(GroupRequest[MembersState]):
+    api = Api.MEMBERS_READ
     is_question = True
 
 
@@ -115,14 +115,14 @@ class Kept(Message):
     coordinator: Number
 
 
-class KeepRoster(GroupRequest[Kept]):
-    """Change a roster and become its host or, without a change, show that its host is alive.
+class KeepMembers(GroupRequest[Kept]):
+    """Change the members and become their host or, without a change, show that the host is alive.
 
-    host: chosen by a gateway each time that it takes up a group. last_host, revision: of the roster
-    as the sender knows it. is_packed: the change is the raw part instead; see `Change.packed`.
+    host: chosen by a gateway each time that it takes up a group. last_host, revision: as the
+    sender knows them. is_packed: the change is the raw part instead; see `Change.packed`.
     """
 
-    api = Api.ROSTER_KEEP
+    api = Api.MEMBERS_KEEP
     host: Annotated[Token, Meta(min_length=1)]
     last_host: Token
     revision: Number
@@ -143,13 +143,13 @@ class NotedPosition(Place):
 
 
 class CommitHosted(GroupRequest[Nothing]):
-    """Commit offsets for a guest; as the host, with an empty `member`; or, with an empty `host`,
+    """Commit offsets for a member; as the host, with an empty `member`; or, with an empty `host`,
     while the group has no members.
 
     number: rises with each commit of a host. producer_id, producer_epoch: see `CommitOffsets`.
     """
 
-    api = Api.ROSTER_COMMIT
+    api = Api.HOSTED_COMMIT
     knows_repeats = False
     host: Token
     member: Text
