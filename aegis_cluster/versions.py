@@ -221,6 +221,12 @@ HOME: Final = Addition(
 SEEN_LOGS: Final = Addition(
     "heartbeats of a group's members", "the newest log that the member has seen", 3, True
 )
+VERIFICATIONS: Final = Addition(
+    "the topic `aegis.cdc`",
+    "requests of verifications, their answers, and the last result",
+    3,
+    True,
+)
 FORGOTTEN_IDS: Final = Addition(
     "`_schemas`", "up to which id the records of removed schemas may be lost", 3, True
 )

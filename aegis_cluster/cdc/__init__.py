@@ -11,6 +11,7 @@ A change passes through these modules in this order:
   `subscription` selects among them.
 - `publisher` publishes a feed to other topics: `outbox` publishes a table's rows as messages, and
   `debezium` each table's changes in Debezium's form. `mirror` applies a feed to another database.
+- `verify` compares a feed and its mirrors with the live tables, and repairs them.
 
 `engine` offers all of this to programs, `configuration` reads a connector from a file, and
 `commands` lets other processes read a connector's status and send it commands.
@@ -46,6 +47,13 @@ from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.sqlite.source import SQLiteSource
 from aegis_cluster.cdc.subscription import ChangeSubscription, ChangeTransaction
 from aegis_cluster.cdc.values import UNCHANGED
+from aegis_cluster.cdc.verify.config import VerifyConfig
+from aegis_cluster.cdc.verify.report import (
+    Difference,
+    TableComparison,
+    VerifyProgress,
+    VerifyReport,
+)
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
 __all__ = [
@@ -60,6 +68,7 @@ __all__ = [
     "DebeziumConfig",
     "DebeziumPublisher",
     "Delete",
+    "Difference",
     "Insert",
     "Mirror",
     "MySQLLag",
@@ -76,6 +85,10 @@ __all__ = [
     "SnapshotProgress",
     "SourceError",
     "SourceUnavailable",
+    "TableComparison",
     "Truncate",
     "Update",
+    "VerifyConfig",
+    "VerifyProgress",
+    "VerifyReport",
 ]

@@ -171,6 +171,7 @@ class Control:
             "error": state.error,
             "warning": state.warning,
             "warnings": len(self._connector.warnings),
+            "verified": state.verified,
             "snapshot": None if progress is None else progress._asdict(),
             "commands": self._done,
             **await self._lag(),

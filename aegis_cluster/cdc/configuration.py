@@ -26,6 +26,9 @@
     tables = ["users"]              # default: all
     [[cdc.outbox]]                  # also publish a table's rows; see `OutboxConfig`
     topic = "events.{aggregatetype}"
+    [cdc.verify]                    # also compare feed and mirrors with the tables: `VerifyConfig`
+    every = "24h"
+    repair = false
 
 Paths are relative to the file. An unknown key or a bad value is an error that names it.
 """
@@ -45,6 +48,7 @@ from aegis_cluster.cdc.outbox import OutboxConfig
 from aegis_cluster.cdc.postgres.source import PostgresSource
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.sqlite.source import SQLiteSource
+from aegis_cluster.cdc.verify.config import VerifyConfig
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import ConfigError, Misuse
 
@@ -109,6 +113,7 @@ _KEYS: Final[_Keys] = {
     "keeps_max": (_is(str), 'how much of its log PostgreSQL may keep for the feed, as "50GB"'),
     "table": (_is(dict), "tables of settings: [cdc.table.users]"),
     "debezium": (_is(dict), "a table of settings: [cdc.debezium]"),
+    "verify": (_is(dict), "a table of settings: [cdc.verify]"),
     "mirror": (_are_sections, "tables of settings: [[cdc.mirror]]"),
     "outbox": (_are_sections, "tables of settings: [[cdc.outbox]]"),
 }
@@ -127,6 +132,12 @@ _OUTBOX_KEYS: Final[_Keys] = {
     "headers": (_are_texts_or_none, 'a list of columns: ["id", "type"]'),
     "snapshot": _SWITCH,
     "dead_letter": (_is(str), "a topic's name, in quotes"),
+}
+_VERIFY_KEYS: Final[_Keys] = {
+    "every": (_is(str), 'a duration: "24h"'),
+    "repair": _SWITCH,
+    "rows_per_second": (_is_count, "a number, 1 or more"),
+    "wait": (_is(str), 'a duration: "10m"'),
 }
 _TABLE_KEYS: Final[_Keys] = {
     "columns": (_are_texts, 'a list of columns: ["id", "name"]'),
@@ -174,6 +185,7 @@ class ConnectorConfig(NamedTuple):
     skip: Sequence[str] = ()
     mirrors: Sequence[MirrorConfig] = ()
     outboxes: Sequence[OutboxConfig] = ()
+    verify: VerifyConfig | None = None
 
 
 def load_connector(file: Path) -> ConnectorConfig:
@@ -188,6 +200,9 @@ def load_connector(file: Path) -> ConnectorConfig:
         debezium = values.get("debezium")
         if debezium is not None:
             debezium = DebeziumConfig(**_checked("cdc.debezium", debezium, _DEBEZIUM_KEYS))
+        verify = values.get("verify")
+        if verify is not None:
+            verify = VerifyConfig(**_checked("cdc.verify", verify, _VERIFY_KEYS))
         return ConnectorConfig(
             _source(file.parent, values),
             topic,
@@ -199,6 +214,7 @@ def load_connector(file: Path) -> ConnectorConfig:
                 for section in _sections(values, "mirror", _MIRROR_KEYS)
             ],
             outboxes=_outboxes(_sections(values, "outbox", _OUTBOX_KEYS)),
+            verify=verify,
         )
     except (ConfigError, Misuse) as error:
         raise ConfigError(f"{file}: {error}") from error
@@ -239,6 +255,13 @@ def _mirror(directory: Path, settings: dict[str, Any], source: str) -> MirrorCon
         raise ConfigError("`cdc.mirror.target` is the source, so its changes would have no end.")
     name = address if address.startswith(SQLITE) else address.rpartition("@")[2].partition("?")[0]
     return MirrorConfig(name, target, settings.get("tables", ["*"]), settings.get("skip", ()))
+
+
+def target_at(address: str) -> Target:
+    """Return the target with an address as in `cdc.mirror.target`. Raises `ConfigError`."""
+    if not address.startswith((SQLITE, *POSTGRES)):
+        raise ConfigError(f"The mirror's address is unknown; allowed: {_MIRROR_KEYS['target'][1]}.")
+    return _mirror(Path(), {"target": address}, "").target
 
 
 def _outboxes(sections: Sequence[dict[str, Any]]) -> list[OutboxConfig]:

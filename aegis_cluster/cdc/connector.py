@@ -18,7 +18,7 @@ import time
 import uuid
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.tasks import Tasks, meanwhile
@@ -29,6 +29,7 @@ from aegis_cluster.cdc.envelope import rows_of
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.cdc.record_size import fitted
 from aegis_cluster.cdc.source import PartitionPoint, SourceBatch
+from aegis_cluster.cdc.verify.checkpoints import Checkpoints
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.errors import (
     AegisError,
@@ -80,7 +81,8 @@ class ConnectorState:
     is_current: whether it has read all changes so far. changes: the number of changes sent since it
     started. last_ms: the source's time of the newest one. error: the last failure, after which it
     retries. warning: all problems that last, such as a table that is not captured, or too much log
-    that the database keeps for it.
+    that the database keeps for it. verified: the result of the last regular verification, with
+    `verdict`, `wrong` (a number of rows), `tables`, `reason` and `time_ms`.
     """
 
     role: str = "starting"
@@ -89,6 +91,7 @@ class ConnectorState:
     last_ms: int = 0
     error: str | None = None
     warning: str | None = None
+    verified: dict[str, Any] | None = None
 
 
 class Connector:
@@ -119,6 +122,7 @@ class Connector:
         self._info = info
         self._tracker = tracker or Tracker(info.name, {})
         source.on_tables = self._tracker.settings.look
+        self.checkpoints = Checkpoints(engine, source, info.name, self._tracker)
         # Up to four batches are in memory: being read, waiting, merged, and being sent.
         self._rows_max = max(1, buffer_size // 4)
 
@@ -228,10 +232,10 @@ class Connector:
     async def _copy(self, feed: FeedLog, points: list[PartitionPoint], lease: Lease | None) -> None:
         """Send each batch while the next ones are read."""
         sender = _Sender(self._engine, feed, points, self._skips)
-        ahead = _Ahead(self._source, self._rows_max)
+        ahead = _Ahead(self.checkpoints, self._rows_max)
         try:
             while True:
-                batch = self._tracker.tracked(await ahead.take())
+                batch = self.checkpoints.passing(self._tracker.tracked(await ahead.take()))
                 await self._save_copies()
                 if lease is not None:
                     lease.check()
@@ -239,7 +243,9 @@ class Connector:
                 if batch.token is not None:
                     await self._source.confirm(batch.token)
                 self._note(batch)
+                await self.checkpoints.sent(batch)
         finally:
+            self.checkpoints.interrupt()
             await ahead.close()
 
     async def _load_copies(self) -> None:
@@ -288,7 +294,7 @@ class _Ahead:
     """Reads batches while the connector sends, and merges those that are waiting. So a slower feed
     gets larger and fewer frames."""
 
-    def __init__(self, source: Source, rows_max: int) -> None:
+    def __init__(self, source: Checkpoints, rows_max: int) -> None:
         self._source, self._rows_max = source, rows_max
         self._batches: deque[SourceBatch] = deque()
         self._rows = 0

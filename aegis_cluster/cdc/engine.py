@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import weakref
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.options import given
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
 from aegis_cluster.cdc.column_filter import Tracker
 from aegis_cluster.cdc.commands import SNAPSHOT, Control, command, tables_of
@@ -22,11 +23,15 @@ from aegis_cluster.cdc.outbox import OutboxConfig, OutboxRouter
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.source import table_names
 from aegis_cluster.cdc.subscription import ChangeSubscription
+from aegis_cluster.cdc.verify.config import VerifyConfig
+from aegis_cluster.cdc.verify.requests import ConnectorLink, Responder, digest_of
+from aegis_cluster.cdc.verify.schedule import verify_regularly
+from aegis_cluster.cdc.verify.verification import Verification
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig
 from aegis_cluster.errors import ConfigError, Misuse, SourceUnavailable, TopicExists
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Coroutine, Iterator, Sequence
     from typing import Self
 
     from aegis_cluster.cdc.connector import ConnectorState
@@ -34,6 +39,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.mirror.mirror import Target
     from aegis_cluster.cdc.progress import SnapshotProgress
     from aegis_cluster.cdc.source import Source
+    from aegis_cluster.cdc.verify.report import VerifyProgress, VerifyReport
     from aegis_cluster.engine import StreamingEngine
 
 FEED_KIND: Final = "cdc"
@@ -62,7 +68,8 @@ class CDCEngine:
     or pattern: `operations`, `include_old_values`, `columns`, `masks`, `where` and `snapshot` of a
     `CDCConfig`. Values that are left out or masked here are not written to the feed. skip: the
     ids of rows and events to go on without, which errors have named, or patterns such as
-    `"files:*"`. Each skipped change is recorded (`skipped`).
+    `"files:*"`. Each skipped change is recorded (`skipped`). verify: the connector verifies the
+    feed, and the mirrors that this engine runs, at the interval `every`; see `state.verified`.
     """
 
     def __init__(
@@ -74,6 +81,7 @@ class CDCEngine:
         topic: TopicConfig | None = None,
         tables: Mapping[str, CDCConfig] | None = None,
         skip: str | Sequence[str] = (),
+        verify: VerifyConfig | None = None,
     ) -> None:
         self._engine = arguments.engine(engine, "CDCEngine")
         if not hasattr(source, "confirm"):
@@ -82,6 +90,8 @@ class CDCEngine:
                 " MySQLSource(…)."
             )
         self._skip = skip_ids(skip)
+        self._verify = None if verify is None else given(VerifyConfig, verify, {})
+        self._mirrors = weakref.WeakSet[Mirror]()
         self._source = source
         self._captures = connector
         self._topic = topic or TopicConfig()
@@ -181,6 +191,53 @@ class CDCEngine:
                 await pauses.wait()  # the connector is restarting
         await command(self._engine, self.feed, SNAPSHOT, table)
 
+    async def verify(
+        self,
+        /,
+        tables: str | Sequence[str] | None = None,
+        config: VerifyConfig | None = None,
+        *,
+        mirrors: Target | Mirror | Sequence[Target | Mirror] = (),
+        on_progress: Callable[[VerifyProgress], object] = lambda _: None,
+        **options: Any,
+    ) -> VerifyReport:
+        """Compare the feed with the live tables, while the application goes on writing.
+
+            report = await cdc.verify("users", repair=True)
+
+        The connector may run in any process; without one, nothing is certain. tables: names or
+        patterns; None: all that are captured. config, options: a `VerifyConfig`, or its fields as
+        keywords. mirrors: compare these with the tables, too. Raises `ConfigError` for an unknown
+        table or if the connector has other `tables` than this engine, `SourceError`,
+        `SourceUnavailable`, `TopicNotFound`.
+        """
+        config = given(VerifyConfig, config, options)
+        names = None if tables is None else table_names(tables)
+        listed = mirrors if isinstance(mirrors, (list, tuple)) else [mirrors]
+        targets: list[Any] = [getattr(mirror, "target", mirror) for mirror in listed]
+        if not all(hasattr(target, "twin") for target in targets):
+            raise Misuse(
+                f"mirrors is {mirrors!r:.60}; give a SQLiteTarget(…) or PostgresTarget(…)."
+            )
+        engine, source, tracker = self._engine, self._source, Tracker(self.feed, self._tables)
+        link = ConnectorLink(
+            engine, source, self._connector, digest_of(self._tables), config.wait_s
+        )
+        verification = Verification(engine, source, tracker, link, config, on_progress)
+        return await verification.run(names, [*{t.name: t for t in targets}.values()])
+
+    def _verifying(self, connector: Connector) -> Iterator[Coroutine[Any, Any, None]]:
+        """Yield what a connector does for verifications."""
+        if not self._engine.is_embedded and hasattr(self._source, "probe"):
+            yield Responder(self._engine, self._source, connector, digest_of(self._tables)).run()
+        if self._verify is not None:
+
+            async def verify() -> VerifyReport:
+                mirrors = [mirror for mirror in self._mirrors if mirror.is_entered]
+                return await self.verify(config=self._verify, mirrors=mirrors)
+
+            yield verify_regularly(self._engine, self.feed, connector, verify, self._verify.every_s)
+
     def progress(self) -> SnapshotProgress | None:
         """Return the progress of the snapshot that this process's connector makes, or None."""
         return self._source.progress()
@@ -227,7 +284,9 @@ class CDCEngine:
         target: a `SQLiteTarget` or a `PostgresTarget`. tables: as in `subscribe`. skip: the ids of
         changes to go on without if the target refuses them, as in `CDCEngine`.
         """
-        return Mirror(self._engine, self.feed, target, table_names(tables), skip_ids(skip))
+        mirror = Mirror(self._engine, self.feed, target, table_names(tables), skip_ids(skip))
+        self._mirrors.add(mirror)
+        return mirror
 
     def outbox(self, config: OutboxConfig | None = None) -> OutboxRouter:
         """Publish the rows of an outbox table as messages, exactly once.
@@ -280,7 +339,8 @@ class CDCEngine:
 
     async def _run(self, connector: Connector) -> None:
         try:
-            await connector.run()
+            async with meanwhile(*self._verifying(connector)):
+                await connector.run()
         except Exception as error:  # noqa: BLE001 - `stopped` and subscriptions raise it
             self._failure = error
         finally:

@@ -62,6 +62,17 @@ class PartitionPoint(NamedTuple):
     mark: bytes
 
 
+class Room(NamedTuple):
+    """A point between two batches, at which a source has returned all changes up to a `log_end`.
+
+    position: the first of the positions that it has set aside for rows that are sent again. given:
+    describes the transactions that it has returned, for its probe (`verify.probe.Probe.sees`).
+    """
+
+    position: tuple[int, int]
+    given: str = ""
+
+
 def marks_of(points: Sequence[PartitionPoint], decoder: msgspec.msgpack.Decoder[T]) -> dict[int, T]:
     """Return the marks of those partitions that have one. Raises `SourceError` if they are not in
     the decoder's form."""
@@ -88,7 +99,7 @@ class SourceBatch:
     mark: stored by every partition that gets changes of this batch. only: the partitions that still
     lack these changes; None: any may lack them. token: the argument for `confirm`. more: whether
     the source had further changes at the time of reading. position: every partition stores this
-    position and the mark, even without changes.
+    position and the mark, even without changes. checkpoint: see `verify.checkpoints`.
     """
 
     changes: Sequence[Change] = ()
@@ -97,11 +108,12 @@ class SourceBatch:
     token: Any = None
     position: tuple[int, int] | None = None
     more: bool = True
+    checkpoint: Any = None
 
     @property
     def is_plain(self) -> bool:
         """Whether the batch consists of changes alone, so that it may be merged with others."""
-        return self.mark is None and self.only is None and self.position is None
+        return (self.mark, self.only, self.position, self.checkpoint) == (None,) * 4
 
 
 class Source(Protocol):

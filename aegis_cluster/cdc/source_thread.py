@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, cast
 
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.cdc.source import SourceBatch
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.progress import SnapshotProgress
+    from aegis_cluster.cdc.source import Room
 
 IDLE_S: Final = 0.5
 """A `read` without changes returns after this time, in seconds."""
@@ -36,6 +37,17 @@ class Database(Protocol):
         """See `Source.progress`. Any thread may call it."""
 
     def close(self) -> None: ...
+
+
+class Checkpointed(Protocol):
+    """A database whose feed can be verified."""
+
+    def log_end(self) -> Any:
+        """Return a place in the log after all transactions that are committed now."""
+
+    def room_after(self, end: Any, count: int) -> Room | None:
+        """Set `count` positions aside, if all changes up to a `log_end` were returned, no
+        transaction is partly returned, and no table waits to be read. Otherwise return None."""
 
 
 class LogReader(Database, Protocol):
@@ -81,6 +93,15 @@ class SourceThread(Generic[D]):
     def progress(self) -> SnapshotProgress | None:
         """See `Source.progress`."""
         return None if self._database is None else self._database.progress()
+
+    async def log_end(self) -> Any:
+        """See `Database.log_end`."""
+        return await self._run(cast("Checkpointed", self._opened()).log_end)
+
+    async def room_after(self, end: Any, count: int) -> Room | None:
+        """See `Database.room_after`. Call it between two `read`s."""
+        database = cast("Checkpointed", self._opened())
+        return await self._run(lambda: database.room_after(end, count))
 
     async def close(self) -> None:
         """See `Source.close`."""

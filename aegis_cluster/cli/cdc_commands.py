@@ -1,9 +1,10 @@
-"""`aegis cdc run | status | snapshot | stop`: connectors, each in a process of its own."""
+"""`aegis cdc run | status | snapshot | verify | stop`: connectors, each in a process of its own."""
 
 from __future__ import annotations
 
 import asyncio
 import signal
+import time
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,11 +16,12 @@ from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.bars import Bars
-from aegis_cluster.cli.connection import Found, on_cluster, until_stopped
+from aegis_cluster.cli.cdc_verify import EXIT_CODES, Steps, as_data, show_report
+from aegis_cluster.cli.connection import Found, json_option, on_cluster, until_stopped
 from aegis_cluster.cli.explain.findings import counted, seconds
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.tables import size
-from aegis_cluster.cli.terminal import note, say
+from aegis_cluster.cli.terminal import note, say, write_json
 from aegis_cluster.errors import RequestTimeout, SourceError
 
 if TYPE_CHECKING:
@@ -76,6 +78,7 @@ async def run(engine: StreamingEngine, config: ConnectorConfig, skip: tuple[str,
       [[cdc.mirror]]                  # also keep a copy
       target = "sqlite:copy.db"
       [[cdc.outbox]]                  # also publish the rows of the table `outbox`
+      [cdc.verify]                    # also verify the feed and its mirrors once a day
       [cdc.debezium]                  # also publish in Debezium's format
 
     \b
@@ -85,7 +88,12 @@ async def run(engine: StreamingEngine, config: ConnectorConfig, skip: tuple[str,
     from aegis_cluster.cdc import CDCEngine
 
     async with CDCEngine(
-        engine, config.source, topic=config.topic, tables=config.tables, skip=[*config.skip, *skip]
+        engine,
+        config.source,
+        topic=config.topic,
+        tables=config.tables,
+        skip=[*config.skip, *skip],
+        verify=config.verify,
     ) as capture:
         async with meanwhile(_report(capture), *_followers(capture, config, skip)):
             await until_stopped(capture.stopped(), by=(signal.SIGTERM,))
@@ -217,6 +225,9 @@ def _described(one: dict[str, Any]) -> str:
         if snapshot is not None:
             of = "" if snapshot["estimate"] is None else f" of about {snapshot['estimate']:,}"
             parts.append(f"reading {snapshot['table']}: {snapshot['rows']:,}{of} rows")
+    if verified := one.get("verified"):
+        age_ms = max(0, time.time_ns() // 1_000_000 - verified["time_ms"])
+        parts.append(f"verified {seconds(age_ms)} ago: {verified['verdict']}")
     parts += filter(None, (one["error"], one.get("warning")))
     return f"{one['feed']}: {role} ({one['holder']}); {'; '.join(parts)}"
 
@@ -278,6 +289,75 @@ async def _until_read(
             if not mine and not (progress and progress["waiting"]) and state.get("is_current"):
                 return
         await asyncio.sleep(LOOK_S)
+
+
+@cdc.command()
+@click.argument("config", type=UserPath(dir_okay=False, path_type=Path), callback=_connector)
+@click.argument("tables", nargs=-1)
+@click.option("--mirror", is_flag=True, help="Also compare the mirrors that CONFIG has.")
+@click.option(
+    "--target",
+    "targets",
+    multiple=True,
+    metavar="ADDRESS",
+    help='Also compare the mirror in this database: "sqlite:copy.db" or "postgresql://…".',
+)
+@click.option("--repair", is_flag=True, help="Send the rows that differ again, and check that.")
+@click.option(
+    "--rows-per-second",
+    type=click.IntRange(1),
+    help="The most rows to read from a database in a second.  [default: as in CONFIG, or 50000]",
+)
+@click.option(
+    "--keys-max", type=click.IntRange(0), default=100, help="The most keys to name for a table."
+)
+@click.option(
+    "--wait",
+    metavar="DURATION",
+    help="How long to wait for those that are behind.  [default: as in CONFIG, or 10m]",
+)
+@json_option
+@on_cluster(with_json=False)
+async def verify(
+    engine: StreamingEngine,
+    config: ConnectorConfig,
+    tables: tuple[str, ...],
+    mirror: bool,
+    targets: tuple[str, ...],
+    as_json: bool,
+    **options: Any,
+) -> int:
+    """Compare the feed with the live tables, or with those named TABLES, and name what differs.
+
+    CONFIG is the file of the connector, which has to run somewhere. The application may go on
+    writing. The exit code is 0 if all is equal or was repaired, 3 if rows differ, and 4 if
+    something cannot be known.
+
+    \b
+    Examples:
+      aegis cdc verify shop.toml
+      aegis cdc verify shop.toml users --mirror --repair
+    """
+    from aegis_cluster.cdc import CDCEngine, VerifyConfig
+    from aegis_cluster.cdc.configuration import target_at
+
+    if mirror and not config.mirrors and not targets:
+        raise click.UsageError("CONFIG has no [[cdc.mirror]]; name a mirror by --target ADDRESS.")
+    mirrors = [*(own.target for own in config.mirrors if mirror), *map(target_at, targets)]
+    chosen = {name: value for name, value in options.items() if value is not None}
+    settings = replace(config.verify or VerifyConfig(), **chosen)
+    await _one_feed(engine, config.source.name)
+    reader = CDCEngine(engine, config.source, connector=False, tables=config.tables)
+    with Bars("rows") as bars:
+        steps = Steps(bars)
+        report = await reader.verify(
+            tables or None, settings, mirrors=mirrors, on_progress=steps.show
+        )
+    if as_json:
+        write_json(as_data(report))
+    else:
+        show_report(report, is_repair=settings.repair)
+    return EXIT_CODES[report.verdict]
 
 
 @cdc.command()

@@ -11,6 +11,7 @@ from aegis_cluster.sync.engine import StreamingEngine, parts
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    from aegis_cluster.cdc.mirror.target import Target
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.client.topics import TopicConfig
 
@@ -41,6 +42,11 @@ class Mirror(Job[cdc.Mirror]):
     def applied(self) -> int:
         """See `aegis_cluster.cdc.Mirror.applied`."""
         return self._inner.applied
+
+    @property
+    def target(self) -> Target:
+        """See `aegis_cluster.cdc.Mirror.target`."""
+        return self._inner.target
 
 
 class OutboxRouter(Job[cdc.OutboxRouter]):
@@ -73,6 +79,7 @@ class CDCEngine(Job[cdc.CDCEngine]):
     """See `aegis_cluster.cdc.CDCEngine`; uses an engine of `aegis_cluster.sync`."""
 
     snapshot = blocking(cdc.CDCEngine.snapshot)
+    verify = blocking(cdc.CDCEngine.verify)
     skipped = blocking(cdc.CDCEngine.skipped)
     stopped = blocking(cdc.CDCEngine.stopped)
     wait = blocking(cdc.CDCEngine.wait)
@@ -91,15 +98,22 @@ class CDCEngine(Job[cdc.CDCEngine]):
         topic: TopicConfig | None = None,
         tables: Mapping[str, cdc.CDCConfig] | None = None,
         skip: str | Sequence[str] = (),
+        verify: cdc.VerifyConfig | None = None,
     ) -> None:
         """See `aegis_cluster.cdc.CDCEngine`."""
         portal, inner = parts(engine)
         made = cdc.CDCEngine(
-            inner, source, connector=connector, topic=topic, tables=tables, skip=skip
+            inner, source, connector=connector, topic=topic, tables=tables, skip=skip, verify=verify
         )
         super().__init__(portal, made)
         self._again = lambda: CDCEngine(
-            engine, source, connector=connector, topic=topic, tables=tables, skip=skip
+            engine,
+            source,
+            connector=connector,
+            topic=topic,
+            tables=tables,
+            skip=skip,
+            verify=verify,
         )
 
     @property

@@ -83,6 +83,16 @@ class Mirror(FeedFollower):
         self._is_open = False
         self._moved = asyncio.Event()
 
+    @property
+    def target(self) -> Target:
+        """The database to which it applies the feed."""
+        return self._target
+
+    @property
+    def is_entered(self) -> bool:
+        """Whether its `async with` block runs."""
+        return self._thread is not None
+
     async def close(self) -> None:
         """Stop the mirror. Applied changes stay."""
         await super().close()

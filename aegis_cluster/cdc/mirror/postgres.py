@@ -15,6 +15,7 @@ from aegis_cluster.cdc.mirror.target import HOLE, OFFSETS, Target
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.postgres.connection import connect, library
 from aegis_cluster.cdc.postgres.types import FORMS
+from aegis_cluster.cdc.source import CHUNK_BYTES
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
@@ -115,6 +116,54 @@ class PostgresTarget(Target):
             if isinstance(error, lost) if code is None else code.startswith(_PASSING):
                 raise SourceUnavailable(f"The target does not answer: {text}") from error
             raise SourceError(f"The target refused a change: {text}.{_hint(code)}") from error
+
+    @property
+    def name(self) -> str:
+        """See `Target`."""
+        try:
+            parts = library().extensions.parse_dsn(self._dsn)
+        except library().Error:
+            parts = {}  # `open` says what is wrong
+        server = ":".join(parts[part] for part in ("host", "port") if part in parts)
+        return f"{server}/{parts.get('dbname', '')}.{self._schema}"
+
+    def twin(self) -> PostgresTarget:
+        """See `Target`."""
+        return PostgresTarget(self._dsn, schema=self._schema, triggers=self._triggers)
+
+    @contextlib.contextmanager
+    def reading(self) -> Iterator[None]:
+        """See `Target`."""
+        with self._explained(), self._connection:
+            yield
+
+    def present(self, table: str, columns: Sequence[str]) -> list[str]:
+        """See `Target`."""
+        self._known.pop(table, None)
+        with contextlib.suppress(SourceError):  # there is no such table
+            self.prepare(table, (), ())
+            return [name for name in columns if name in self._known[table].types]
+        return []
+
+    def stored(self, table: str, rows: Sequence[Mapping[str, Any]]) -> list[Sequence[Any]]:
+        """See `Target`. Values are texts, since not every type has an equality."""
+        bound = [self.bound(table, row) for row in rows]
+        row = f"({', '.join(f'({hole})::text' for hole in bound[0][0])})"
+        values = [value for _, of_row in bound for value in of_row]
+        return self.ask(f"VALUES {', '.join([row] * len(rows))}", *values)
+
+    def pieces(
+        self, table: str, columns: Sequence[str], rows_max: int
+    ) -> Iterator[Sequence[Sequence[Any]] | None]:
+        """See `Target`."""
+        listed = ", ".join(f"{quoted(name)}::text" for name in columns)
+        with self._connection.cursor("aegis_cdc_verify") as cursor:
+            cursor.execute(f"SELECT {listed} FROM {self.named(table)}")
+            count = 1
+            while rows := cursor.fetchmany(count):
+                yield rows
+                size = sum(len(value or "") for row in rows for value in row)
+                count = max(1, min(rows_max, 4 * count, CHUNK_BYTES * count // (size + 1)))
 
     def counted(self, table: str) -> frozenset[str]:
         """See `Target`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import os
 import sqlite3
 from datetime import date, datetime, time
 from decimal import Decimal
@@ -13,7 +14,8 @@ from uuid import UUID
 
 from aegis_cluster.cdc.mirror.target import HOLE, OFFSETS, Target
 from aegis_cluster.cdc.names import quoted, without_case
-from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES, holes, unique_constraints
+from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES, describe, holes, unique_constraints
+from aegis_cluster.cdc.sqlite.table_rows import pieces_of, text_of
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
+_STORED: Final = "temp.aegis_cdc_stored"
 _INTEGERS: Final = range(-(2**63), 2**63)
 
 
@@ -158,6 +161,52 @@ class SQLiteTarget(Target):
                 f"The target's table {table} has no primary key on {', '.join(key)}; add a unique"
                 " index on that, and start again."
             )
+
+    @property
+    def name(self) -> str:
+        """See `Target`."""
+        return str(self._path)
+
+    def twin(self) -> SQLiteTarget:
+        """See `Target`."""
+        if not os.path.isfile(self._path):
+            raise SourceError(f"There is no mirror at {self._path}.")
+        return SQLiteTarget(self._path)
+
+    def reading(self) -> contextlib.AbstractContextManager[object]:
+        """See `Target`. Each query is a transaction of its own."""
+        self._connection.text_factory = text_of
+        return self._explained()
+
+    def present(self, table: str, columns: Sequence[str]) -> list[str]:
+        """See `Target`."""
+        names = {without_case(column.name) for column in self._columns(table)}
+        return [name for name in columns if names and without_case(name) in {*names, *ROWID_NAMES}]
+
+    def stored(self, table: str, rows: Sequence[Mapping[str, Any]]) -> list[Sequence[Any]]:
+        """See `Target`. The rows pass through a table whose columns have the same affinities."""
+        columns = ", ".join(f"{quoted(name)} AS c{number}" for number, name in enumerate(rows[0]))
+        self.ask(f"CREATE TEMP TABLE {_STORED} AS SELECT {columns} FROM {quoted(table)} LIMIT 0")
+        self.ask("BEGIN")
+        try:
+            for row in rows:
+                bound, values = self.bound(table, row)
+                self.execute(f"INSERT INTO {_STORED} VALUES ({', '.join(bound)})", values)
+            return self.ask(f"SELECT * FROM {_STORED} ORDER BY rowid")
+        finally:
+            self._connection.rollback()
+            self.ask(f"DROP TABLE {_STORED}")
+
+    def pieces(
+        self, table: str, columns: Sequence[str], rows_max: int
+    ) -> Iterator[Sequence[Sequence[Any]] | None]:
+        """See `Target`."""
+        ((name,),) = self.ask(f"SELECT name FROM pragma_table_list({HOLE})", table)
+        described = describe(self._connection, name)
+        indexes = {without_case(column): 1 + n for n, column in enumerate(described.columns)}
+        wanted = [indexes.get(without_case(column), 0) for column in columns]  # 0: the rowid
+        for rows in pieces_of(self._connection, described, rows_max):
+            yield rows and [[row[index] for index in wanted] for row in rows]
 
     def spelled(self, name: str) -> str:
         """See `Target`."""

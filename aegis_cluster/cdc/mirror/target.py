@@ -8,7 +8,7 @@ from aegis_cluster.cdc.names import quoted
 
 if TYPE_CHECKING:
     import contextlib
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
 HOLE: Final = "\0"
 """The placeholder for a value in a statement. No identifier contains it."""
@@ -62,6 +62,31 @@ class Target(Protocol):
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
+
+    # ---- for verifications
+
+    @property
+    def name(self) -> str:
+        """The target's name for people, without a password."""
+
+    def twin(self) -> Target:
+        """Return another target for the same database. Raises `SourceError` if there is none."""
+
+    def reading(self) -> contextlib.AbstractContextManager[object]:
+        """Return a context for queries, which does not keep a mirror from writing."""
+
+    def present(self, table: str, columns: Sequence[str]) -> list[str]:
+        """Return those of some columns that a table has."""
+
+    def stored(self, table: str, rows: Sequence[Mapping[str, Any]]) -> list[Sequence[Any]]:
+        """Return what `pieces` would yield for these rows, which all have the same columns."""
+
+    def pieces(
+        self, table: str, columns: Sequence[str], rows_max: int
+    ) -> Iterator[Sequence[Sequence[Any]] | None]:
+        """Yield the values of all rows, some rows at a time, and None while the table is locked."""
+
+    # ---- names and offsets
 
     def spelled(self, name: str) -> str:
         """Return a form of the name that is equal for names which the target treats as equal."""

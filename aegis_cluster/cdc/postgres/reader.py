@@ -29,10 +29,17 @@ from aegis_cluster.cdc.postgres.output import Output, Token
 from aegis_cluster.cdc.postgres.publication import Publication
 from aegis_cluster.cdc.postgres.retention import Kept, PostgresLag, concern, given_up, kept
 from aegis_cluster.cdc.postgres.slot import SlotStream
-from aegis_cluster.cdc.postgres.snapshot import ANNOUNCED, READING, Progress
-from aegis_cluster.cdc.postgres.stream import ChangeStream, PutBack
+from aegis_cluster.cdc.postgres.snapshot import ANNOUNCED, READING, Progress, unseen
+from aegis_cluster.cdc.postgres.stream import PREFIX, ChangeStream, PutBack
 from aegis_cluster.cdc.postgres.table_watch import TableWatch
-from aegis_cluster.cdc.source import CHUNK_BYTES, CHUNK_ROWS_MAX, NEW_FEED, READ_AGAIN, SourceBatch
+from aegis_cluster.cdc.source import (
+    CHUNK_BYTES,
+    CHUNK_ROWS_MAX,
+    NEW_FEED,
+    READ_AGAIN,
+    Room,
+    SourceBatch,
+)
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
 if TYPE_CHECKING:
@@ -359,6 +366,21 @@ class Reader:
     def is_busy(self) -> bool:
         """See `LogReader.is_busy`."""
         return self._snapshots.is_busy
+
+    def log_end(self) -> int:
+        """See `Database.log_end`. The message makes the server send all that precedes it."""
+        ((lsn,),) = self._ask("SELECT pg_logical_emit_message(true, %s, '')::text", PREFIX)
+        self._watch.look_at = 0.0  # the stream does not show all that was altered
+        return lsn_of(lsn)
+
+    def room_after(self, end: int, count: int) -> Room | None:
+        """See `Database.room_after`."""
+        stream, output = self._stream, self._output
+        is_past = stream.end_lsn >= end and stream.is_between and output.is_settled
+        if not is_past or output.batches or self.is_busy or not self._watch.look_at:
+            return None
+        positions = [output.next() for _ in range(count)]
+        return Room(positions[0] if positions else output.position, unseen(self._ask, stream.given))
 
     def is_left(self) -> bool:
         """See `LogReader.is_left`. A server that is shutting down closes its connections."""

@@ -30,6 +30,7 @@ from aegis_cluster.limits import FEED_MARK_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from aegis_cluster.cdc.postgres.connection import Ask
     from aegis_cluster.cdc.postgres.rows import TableRows
     from aegis_cluster.cdc.source import PartitionPoint
 
@@ -74,6 +75,12 @@ class Seen(NamedTuple):
         """Whether the snapshot does not see one of these committed transactions."""
         running = {one % _XID for one in self.running}
         return bool(running) and any(xid in running for xid in given)
+
+
+def unseen(ask: Ask, transactions: Iterable[int]) -> str:
+    """Return those of some committed transactions that readers do not see yet, as a text."""
+    seen = Seen.parse(ask("SELECT pg_current_snapshot()::text")[0][0])
+    return " ".join(str(xid) for xid in transactions if not seen.sees(xid))
 
 
 class Window:

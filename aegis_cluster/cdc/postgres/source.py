@@ -21,6 +21,7 @@ from aegis_cluster.cdc.postgres.connection import (
     library,
 )
 from aegis_cluster.cdc.postgres.output import Token
+from aegis_cluster.cdc.postgres.probe import PostgresProbe
 from aegis_cluster.cdc.postgres.reader import Options, Reader
 from aegis_cluster.cdc.postgres.retention import PostgresLag, concern, given_up, kept
 from aegis_cluster.cdc.source_thread import LogSource
@@ -132,6 +133,10 @@ class PostgresSource(LogSource[Reader]):
             ask("SELECT pg_drop_replication_slot(%s)", self._slot)
             log.warning(given_up(self._slot, have))
         return None
+
+    def probe(self, opened: contextlib.ExitStack) -> PostgresProbe:
+        """Open the database for a verification. opened: gets what has to be closed."""
+        return PostgresProbe(self._options, opened)
 
     async def _interrupt(self) -> None:
         await super()._interrupt()

@@ -34,11 +34,13 @@ from aegis_cluster.cdc.progress import SnapshotProgress
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
     CHUNK_ROWS_MAX,
+    Room,
     SourceBatch,
     not_captured,
     replace_warnings,
 )
 from aegis_cluster.cdc.source_thread import SourceThread
+from aegis_cluster.cdc.sqlite.probe import SQLiteProbe
 from aegis_cluster.cdc.sqlite.schema import (
     LOG,
     SCHEMAS,
@@ -49,16 +51,22 @@ from aegis_cluster.cdc.sqlite.schema import (
     columns_max,
     describe,
     first_name,
-    holes,
     late_triggers,
     leads_back,
     log_columns,
-    places,
     rows_sql,
     trigger_sql,
     triggers_on,
     user_tables,
     widen_log,
+)
+from aegis_cluster.cdc.sqlite.table_rows import (
+    estimate,
+    image_of,
+    order_of,
+    rows_between,
+    size_of,
+    text_of,
 )
 from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
@@ -179,6 +187,10 @@ class SQLiteSource(SourceThread["_Database"]):
         """See `Source.snapshot`."""
         await self._run(lambda: self._opened().read_again(table))
 
+    def probe(self, opened: contextlib.ExitStack) -> SQLiteProbe:
+        """Open the database for a verification. opened: gets what has to be closed."""
+        return SQLiteProbe(self._path, self._choice, opened)
+
     def _explained(self, error: Exception) -> AegisError | None:
         if isinstance(error, sqlite3.OperationalError):
             if "locked" in str(error) or "busy" in str(error):
@@ -219,7 +231,7 @@ class _Database:
         self._connection = sqlite3.connect(
             path, isolation_level=None, timeout=BUSY_S, check_same_thread=False
         )
-        self._connection.text_factory = lambda raw: raw.decode("utf-8", "surrogateescape")
+        self._connection.text_factory = text_of
         self._schemas: dict[int, Table] = {}
         self._seen = 0
         """The last id that was read from the log."""
@@ -536,7 +548,7 @@ class _Database:
         with contextlib.closing(cursor):
             for row in cursor:
                 found.append(row)
-                size += _size_of(row)
+                size += size_of(row)
                 if size > CHUNK_BYTES:
                     break
         self._untrimmed_bytes += size
@@ -556,8 +568,8 @@ class _Database:
                 yield RowChange(self._source(table.name), "t", (number, 0), ts_ms, None)
                 continue
             half = len(values) // 2
-            before = _image(table, values[:half], old_rowid) if op in ("u", "d") else None
-            after = _image(table, values[half:], new_rowid) if op in ("c", "u") else None
+            before = image_of(table, values[:half], old_rowid) if op in ("u", "d") else None
+            after = image_of(table, values[half:], new_rowid) if op in ("c", "u") else None
             source = self._source(table.name)
             yield from changes_of_row(source, op, (number, 0), ts_ms, before, after)
 
@@ -594,7 +606,8 @@ class _Database:
                 self._pending.pop(0)
                 return SourceBatch()
             try:
-                found, more = self._rows_of(table, chunk, bounded=again)
+                end, most = chunk.end if again else None, min(self._rows_max, CHUNK_ROWS_MAX)
+                found, more = rows_between(self._connection, table, chunk.after, end, most)
             except sqlite3.DatabaseError as error:
                 if isinstance(error, sqlite3.OperationalError):
                     raise
@@ -602,11 +615,10 @@ class _Database:
                     f"SQLite cannot read table {table.name!r} of {self._name}: {error}. Mend it, or"
                     " leave it out (exclude=[…])."
                 ) from error
-        rows = [_image(table, columns, number) for number, *columns in found]
+        rows = [image_of(table, columns, number) for number, *columns in found]
         self._lacking = frozenset()
         if rows and not again:
-            last_row = rows[-1].values
-            chunk.end = [found[-1][0]] if table.rowid else [last_row[name] for name in table.key]
+            chunk.end = order_of(table, found[-1])
         done = None if more or again else snapshot
         if done is not None:
             self._pending.pop(0)
@@ -618,7 +630,7 @@ class _Database:
             changes[-1] = replace(changes[-1], is_last=True)
         if self._rows_of_snapshot != snapshot:
             self._rows_of_snapshot, self._rows_done = snapshot, 0
-            self._rows_estimate = self._estimate(table)
+            self._rows_estimate = estimate(self._connection, table)
         self._rows_done += len(rows)
         mark = chunk.mark()
         # Without a mark, the table is read from its beginning after a crash.
@@ -639,35 +651,18 @@ class _Database:
     def _token(self) -> _Token:
         return _Token(self._seen, self._done)
 
-    def _rows_of(self, table: Table, chunk: _Chunk, *, bounded: bool) -> tuple[list[Any], bool]:
-        """Return the rows of a chunk, and whether more may follow."""
-        place = f"({', '.join(places(table))})"
-        where, values = [], []
-        for sign, end in ((">", chunk.after), ("<=", chunk.end if bounded else None)):
-            if end is not None:
-                bound, given = holes(end)
-                where.append(f"{place} {sign} ({', '.join(bound)})")
-                values += given
-        condition = f" WHERE {' AND '.join(where)}" if where else ""
-        cursor = self._run(rows_sql(table, condition), *values)
-        found: list[Any] = []
-        size, most = 0, min(self._rows_max, CHUNK_ROWS_MAX)
-        with contextlib.closing(cursor):
-            for row in cursor:
-                if not bounded and (len(found) >= most or size > CHUNK_BYTES):
-                    return found, True
-                found.append(row)
-                size += _size_of(row)
-        return found, False
-
     def _read_change(self, table: Table, row: Image) -> RowChange:
-        """Return the change for a row of a snapshot, with a position above all earlier ones."""
+        """Return the change for a row of a snapshot."""
+        source = self._source(table.name)
+        return RowChange(source, SNAPSHOT_OP, self._next(), _now_ms(), row.key, None, row.values)
+
+    def _next(self) -> tuple[int, int]:
+        """Return a position above all earlier ones, and below the log's next entry."""
         major = max(self._seen, self._floor[0])
         above = self._floor[1] if major == self._floor[0] else 1
         self._minor = max(self._minor, above) + 1
         self._floor = (major, self._minor)
-        source = self._source(table.name)
-        return RowChange(source, SNAPSHOT_OP, self._floor, _now_ms(), row.key, None, row.values)
+        return self._floor
 
     def read_again(self, name: str) -> None:
         """See `Source.snapshot`."""
@@ -690,12 +685,23 @@ class _Database:
         done, estimate = (self._rows_done, self._rows_estimate) if begun else (0, None)
         return SnapshotProgress(table.name, done, estimate, len(pending) - 1)
 
-    def _estimate(self, table: Table) -> int | None:
-        """Estimate the number of rows by the highest rowid, since counting would read all rows."""
-        if table.rowid is None:
+    # ---- checkpoints
+
+    def log_end(self) -> int:
+        """See `Database.log_end`."""
+        self._data_version = -1
+        return int(self._one(f"SELECT max(id) FROM {LOG} WHERE op <> '{_CANDIDATE}'") or 0)
+
+    def room_after(self, end: int, count: int) -> Room | None:
+        """See `Database.room_after`."""
+        is_altered = self._pragma("schema_version") != self._schema_version
+        if self._seen < end or self._group_end is not None or self._pending or is_altered:
             return None
-        found = self._one(f"SELECT max({table.rowid}) FROM {quoted(table.name)}")
-        return None if found is None else max(0, int(found))
+        # New triggers may have logged a request for a snapshot after `end`.
+        if self._one(f"{_NEWS} AND op IN ('{_START}', '{_GONE}') LIMIT 1", self._seen):
+            return None
+        positions = [self._next() for _ in range(count)]
+        return Room(positions[0] if positions else self._floor)
 
     # ---- confirmed changes
 
@@ -783,19 +789,6 @@ class _Database:
         except BaseException:
             self._connection.rollback()
             raise
-
-
-def _image(table: Table, columns: Sequence[Any], rowid: int | None) -> Image:
-    # The log may have more columns than the table, and an old entry may have fewer.
-    values = dict(zip(table.columns, columns, strict=False))
-    key = {name: values[name] for name in table.key}
-    if table.rowid is not None and (not key or None in key.values()):
-        key[table.rowid] = rowid
-    return Image(key, values)
-
-
-def _size_of(columns: Sequence[Any]) -> int:
-    return sum(len(value) if isinstance(value, (str, bytes)) else 8 for value in columns)
 
 
 def _now_ms() -> int:

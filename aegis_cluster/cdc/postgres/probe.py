@@ -1,0 +1,97 @@
+"""Reads PostgreSQL's tables for a verification, in the same way as a snapshot does."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import TYPE_CHECKING
+
+from aegis_cluster.cdc.envelope import SNAPSHOT_OP
+from aegis_cluster.cdc.postgres.catalogue import Catalogue
+from aegis_cluster.cdc.postgres.connection import asking, connect_reader
+from aegis_cluster.cdc.postgres.publication import Publication
+from aegis_cluster.cdc.postgres.rows import Moment, copied
+from aegis_cluster.cdc.postgres.snapshot import unseen
+from aegis_cluster.cdc.postgres.table_reader import Altered, TableReader, key_of
+from aegis_cluster.cdc.verify.probe import ALTERED, LiveTable, Probe, Unreadable
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterator, Sequence
+
+    from aegis_cluster.cdc.envelope import Change
+    from aegis_cluster.cdc.events import ChangeSource
+    from aegis_cluster.cdc.postgres.basis import Name
+    from aegis_cluster.cdc.postgres.reader import Options
+    from aegis_cluster.cdc.postgres.snapshot import Target
+
+
+class PostgresProbe(Probe):
+    """See `Probe`."""
+
+    def __init__(self, options: Options, opened: contextlib.ExitStack) -> None:
+        """opened: gets the connections."""
+        control, self._reading = (
+            opened.enter_context(contextlib.closing(connect_reader(options.dsn))) for _ in range(2)
+        )
+        self._ask = asking(control)
+        self._catalogue = Catalogue(
+            self._ask, options.database, options.feed, options.tables,
+            Publication(self._ask, options.slot), {},
+        )  # fmt: skip
+        self._oids: dict[Name, int] = {}
+
+    def tables(self) -> list[LiveTable]:
+        """See `Probe`."""
+        tables = self._catalogue.look()
+        self._oids = {name: table.basis.oid for name, table in tables.items()}
+        estimates = dict(self._ask("SELECT oid, reltuples::int8 FROM pg_class WHERE reltuples > 0"))
+        return [
+            LiveTable(
+                self._catalogue.source(name), tuple(table.basis.named), table.basis.key,
+                estimates.get(table.basis.oid),
+            )
+            for name, table in tables.items()
+        ]  # fmt: skip
+
+    def wants(self, source: ChangeSource) -> bool:
+        """See `Probe`."""
+        return self._catalogue.is_wanted((source.schema, source.table))
+
+    def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
+        """See `Probe`."""
+        return not unseen(self._ask, map(int, given.split()))
+
+    def pieces(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
+        """See `Probe`."""
+        reader = TableReader(self._reading, self._ask, self._catalogue, rows_max)
+        target = reader.target(self._oids.get(table.name, 0), table.name, None)
+        try:
+            for lines in (_chunks if target.key else _whole)(reader, target):
+                change, moment = target.rows.change, Moment(0, time.time_ns() // 1_000_000, None)
+                rows = (
+                    change(SNAPSHOT_OP, (0, 0), moment, None, copied(row)) for row in lines or ()
+                )
+                yield None if lines is None else [*rows]
+        except Altered:
+            raise Unreadable(ALTERED) from None
+
+
+def _chunks(reader: TableReader, target: Target) -> Iterator[list[bytes] | None]:
+    while True:
+        with reader.locked(target, ()) as seen:
+            lines = None if seen is None else reader.chunk(target, None)
+        if lines == []:
+            return
+        if lines is not None:
+            target.after = key_of(target, lines[-1])
+            reader.adapt(lines)
+        yield lines
+
+
+def _whole(reader: TableReader, target: Target) -> Iterator[list[bytes] | None]:
+    while True:
+        with reader.locked(target, ()) as seen:
+            if seen is not None:
+                yield from reader.pages(target)
+                return
+        yield None

@@ -1,0 +1,160 @@
+"""Finds points between a connector's batches at which the feed has all that was committed.
+
+A request notes where the database's log ends. Once the source has passed that end, is between two
+transactions and makes no snapshot, an empty batch follows the others through the connector. When it
+is sent, so is everything before it.
+
+Such a batch may have rows that were read beside the stream. Those whose keys the stream has changed
+since their `Watch` began are left out at the last moment. So a row never replaces a newer one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from aegis_cluster.cdc.envelope import EncodedChange
+from aegis_cluster.cdc.source import SourceBatch
+from aegis_cluster.errors import SourceUnavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from aegis_cluster.cdc.column_filter import Tracker
+    from aegis_cluster.cdc.envelope import Change
+    from aegis_cluster.cdc.source import Room
+    from aegis_cluster.engine import StreamingEngine
+
+WARNINGS_MAX: Final = 100
+
+
+class Checkpoint(NamedTuple):
+    """A point in a feed. offsets: the end of each partition. given: see `Room`. copies: the full
+    names of the tables that the connector leaves out as copies of masked ones. warnings: those of
+    the source, such as about tables that it cannot capture."""
+
+    offsets: list[int]
+    given: str = ""
+    copies: Sequence[str] = ()
+    warnings: Sequence[str] = ()
+
+
+@dataclass(eq=False)
+class Watch:
+    """Notes which keys of one table stay unchanged in the stream. table: schema and name."""
+
+    table: tuple[str, str]
+    unchanged: set[bytes | None]
+
+
+@dataclass(eq=False)
+class _Request:
+    answer: asyncio.Future[Checkpoint]
+    rows: Sequence[Change]
+    watch: Watch | None
+    end: Any = None
+    """Where the log ended after the request was made; None: that is not known yet."""
+    room: Room | None = None
+
+
+@dataclass
+class Checkpoints:
+    """Stands between a connector and its source."""
+
+    _engine: StreamingEngine
+    _source: Any
+    _feed: str
+    tracker: Tracker
+    _requests: list[_Request] = field(default_factory=list)
+    _watches: list[Watch] = field(default_factory=list)
+    _more: bool = True
+
+    async def reach(self, rows: Sequence[Change] = (), watch: Watch | None = None) -> Checkpoint:
+        """Wait until the feed has all that is committed now. rows: are sent then, if `watch` has
+        seen no change of their keys. Raises `SourceUnavailable` if the connector starts again."""
+        request = _Request(asyncio.get_running_loop().create_future(), rows, watch)
+        self._requests.append(request)
+        try:
+            return await request.answer
+        finally:
+            self._requests.remove(request)
+
+    @contextlib.contextmanager
+    def watching(self, table: tuple[str, str], keys: set[bytes | None]) -> Iterator[Watch]:
+        """Watch some keys of a table while the block runs."""
+        watch = Watch(table, keys)
+        self._watches.append(watch)
+        try:
+            yield watch
+        finally:
+            self._watches.remove(watch)
+
+    # ---- for the connector
+
+    async def read(self) -> SourceBatch:
+        """Return the source's next batch, or the batch of a request whose time has come."""
+        for request in [request for request in self._requests if request.room is None]:
+            if request.end is None:
+                request.end = await self._source.log_end()
+            request.room = await self._source.room_after(request.end, len(request.rows))
+            if request.room is not None:
+                return SourceBatch(more=self._more, checkpoint=request)
+        batch: SourceBatch = await self._source.read()
+        self._more = batch.more
+        return batch
+
+    def passing(self, batch: SourceBatch) -> SourceBatch:
+        """Note a batch that is about to be sent, with its masks applied. Returns the batch to
+        send."""
+        for watch in self._watches:
+            for change in batch.changes:
+                if (change.source.schema, change.source.table) != watch.table:
+                    continue
+                if change.is_everywhere:
+                    watch.unchanged.clear()
+                else:
+                    watch.unchanged.discard(change.record_key)
+        request = batch.checkpoint
+        if request is None or request.watch is None:
+            return batch
+        first, second = request.room.position
+        rows = [row for row in request.rows if row.record_key in request.watch.unchanged]
+        changes = [self._at(row, (first, second + number)) for number, row in enumerate(rows)]
+        if changes:
+            changes[-1].as_last()
+        return replace(batch, changes=changes)
+
+    def _at(self, row: Change, position: tuple[int, int]) -> EncodedChange:
+        envelope = msgspec.json.decode(row.record_value(self._feed, row.ts_ms))
+        envelope["source"].update(lsn=position[0], sequence=position[1])
+        envelope.pop("last", None)
+        value = msgspec.json.encode(envelope)
+        return EncodedChange(row.source, row.op, position, row.ts_ms, row.record_key, value)
+
+    async def sent(self, batch: SourceBatch) -> None:
+        """Note that a batch is in the feed, before the next one is sent."""
+        request = batch.checkpoint
+        if request is not None:
+            offsets = await feed_ends(self._engine, self._feed)
+            copies = [source.full_name for source in self.tracker.settings.copies.originals]
+            warnings = [*self._source.warnings.copy().values()][:WARNINGS_MAX]
+            if not request.answer.done():
+                request.answer.set_result(Checkpoint(offsets, request.room.given, copies, warnings))
+
+    def interrupt(self) -> None:
+        """Note that the connector has stopped sending. Another one may send changes meanwhile."""
+        for watch in self._watches:
+            watch.unchanged.clear()
+        for request in self._requests:
+            if not request.answer.done():
+                request.answer.set_exception(SourceUnavailable("The connector starts again."))
+
+
+async def feed_ends(engine: StreamingEngine, feed: str) -> list[int]:
+    """Return the end of each partition."""
+    offsets = await engine.offsets(feed)
+    return [offsets[partition].high_watermark for partition in sorted(offsets)]

@@ -1,0 +1,42 @@
+"""The options of a verification."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics import arguments
+from aegis_cluster.basics.options import BOOLEAN, Options, integer, option, seconds
+
+if TYPE_CHECKING:
+    from aegis_cluster.basics.quantities import Span
+
+_YEAR_MS: Final = 365 * 86_400_000
+
+
+@dataclass(frozen=True, slots=True)
+class VerifyConfig(Options):
+    """The options of a verification.
+
+    repair: send the rows that differ again. rows_per_second: the most rows that are read from the
+    database, or from a mirror, in a second. keys_max: the most keys that a report names for each
+    table; all are counted and repaired. wait: how long to wait for a connector or a mirror that is
+    behind. every: the interval at which a connector verifies its feed by itself, for
+    `CDCEngine(verify=…)`. Raises `ConfigError`.
+    """
+
+    repair: bool = option(BOOLEAN, False)
+    rows_per_second: int = option(integer(1, arguments.WHOLE_MAX), 50_000)
+    keys_max: int = option(integer(0, arguments.WHOLE_MAX), 100)
+    wait: Span | float = option(seconds(1, _YEAR_MS), "10m")
+    every: Span | float = option(seconds(1, _YEAR_MS), "24h")
+
+    @property
+    def wait_s(self) -> float:
+        """`wait` in seconds."""
+        return float(self._plain("wait", 600_000)) / 1000
+
+    @property
+    def every_s(self) -> float:
+        """`every` in seconds."""
+        return float(self._plain("every", 86_400_000)) / 1000

@@ -1,0 +1,222 @@
+"""Compares the rows of a mirror with those of the tables, and deletes its extra ones.
+
+A target has types of its own, so it converts each row of a table to what it would have stored. Rows
+of the table count +1 and rows of the mirror -1; what does not add up to zero differs. The mirror is
+read after it has passed the first checkpoint. Keys that the feed has changed between the two
+checkpoints are left out, since the mirror writes these rows anew.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import msgpack
+
+from aegis_cluster.cdc.envelope import encode_row_key, event_from
+from aegis_cluster.cdc.events import halves
+from aegis_cluster.cdc.names import is_table, quoted
+from aegis_cluster.cdc.values import JsonText
+from aegis_cluster.cdc.verify.report import CHANGED, EXTRA, MISSING
+from aegis_cluster.cdc.verify.spill import Suspect, differing, shortened
+
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+
+    from aegis_cluster.cdc.mirror.target import Target
+    from aegis_cluster.cdc.verify.feed_rows import Record
+    from aegis_cluster.cdc.verify.spill import Compared
+
+
+class MirrorRows:
+    """The rows of one mirror and of its tables. Only one thread uses it."""
+
+    def __init__(self, spill: sqlite3.Connection, number: int, target: Target, feed: str) -> None:
+        """target: is open. number: distinguishes the mirrors in the file."""
+        self.name = target.name
+        self.target = target
+        self.tables: dict[tuple[str, str], Compared] = {}
+        """The tables that are being compared."""
+        self.emptied: set[int] = set()
+        """Those that the feed has truncated meanwhile."""
+        self.behind, self.moved_at = 0, 0.0
+        """The number of records that the mirror lacked at the last look, and since when."""
+        self._spill, self._feed = spill, feed
+        self._rows, self._wrong, self._moved = (f"{n}{number}" for n in ("rows", "wrong", "moved"))
+        self._present: dict[int, list[str]] = {}
+        """The compared columns that each table has in the target."""
+        spill.executescript(
+            f"CREATE TABLE {self._rows} (key, row, sign, record_key);"
+            f"CREATE TABLE {self._wrong} (tbl, key, live, had, more, less, record_key,"
+            " PRIMARY KEY (tbl, key)) WITHOUT ROWID;"
+            f"CREATE TABLE {self._moved} (tbl, key, PRIMARY KEY (tbl, key)) WITHOUT ROWID"
+        )
+
+    def offsets(self, table: Compared) -> dict[int, int] | None:
+        """Return the next offset that is applied to a table, by partition. None: the target has
+        only other tables of the feed. The caller has a transaction."""
+        offsets: dict[int, int] = {}
+        has_others = False
+        for (key, partition), offset in self.target.offsets(self._feed).items():
+            if partition < 0:
+                continue
+            if is_table(table.live.source, [key[len(self._feed) + 1 :] or "*"]):
+                offsets[partition] = max(offset, offsets.get(partition, 0))
+            else:
+                has_others = True
+        return None if has_others and not offsets else offsets
+
+    # ---- one table
+
+    def begin(self, table: Compared) -> None:
+        """Begin to compare a table."""
+        self.tables[table.live.name] = table
+        self.emptied.discard(table.number)
+        with self.target.reading():
+            self._present[table.number] = self.target.present(table.live.name[1], _names(table))
+        self._spill.execute(f"DELETE FROM {self._rows}")
+        for name in (self._wrong, self._moved):
+            self._spill.execute(f"DELETE FROM {name} WHERE tbl = ?", (table.number,))
+
+    def add(self, table: Compared, records: Sequence[Record]) -> None:
+        """Add rows that were read from the table."""
+        rows = self._stored(table, [row for record in records for row in _rows_in(record)])
+        self._count(table, rows, 1, [key for _, key, _ in records])
+
+    def read(self, table: Compared, rows_max: int) -> Generator[Sequence[Any] | None]:
+        """Add the mirror's rows, and yield them piece by piece."""
+        present = self._present[table.number]
+        with self.target.reading():
+            for piece in (
+                self.target.pieces(table.live.name[1], present, rows_max) if present else ()
+            ):
+                rows = [dict(zip(present, values, strict=True)) for values in piece or ()]
+                self._count(table, rows, -1, [None] * len(rows))
+                yield piece
+
+    def end(self, table: Compared) -> None:
+        """Find the rows that differ, once all were added."""
+        self._spill.execute(
+            f"INSERT INTO {self._wrong} SELECT ?, key, max(iif(n > 0, row, NULL)),"
+            " max(iif(n < 0, row, NULL)), sum(max(n, 0)), sum(max(-n, 0)), max(record_key) FROM"
+            f" (SELECT key, row, sum(sign) AS n, max(record_key) AS record_key FROM {self._rows}"
+            " GROUP BY key, row HAVING n <> 0) GROUP BY key",
+            (table.number,),
+        )
+
+    def _stored(self, table: Compared, rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+        """Return rows as the target would have them. Values of columns that it lacks stay."""
+        present = self._present[table.number]
+        lacking = [name for name in _names(table) if name not in present]
+        stored: Sequence[Sequence[Any]] = [()] * len(rows)
+        if present and rows:
+            given = [{name: row.get(name) for name in present} for row in rows]
+            with self.target.reading():
+                stored = self.target.stored(table.live.name[1], given)
+        return [
+            dict(zip(present, values, strict=True))
+            | {name: _plain(row[name]) for name in lacking if row.get(name) is not None}
+            for row, values in zip(rows, stored, strict=True)
+        ]
+
+    def _count(
+        self, table: Compared, rows: Iterable[Mapping[str, Any]], sign: int, keys: Iterable[Any]
+    ) -> None:
+        self._spill.executemany(
+            f"INSERT INTO {self._rows} VALUES (?, ?, {sign}, ?)",
+            [
+                (_key(table, row), _packed(shortened(map(row.get, table.columns))), key)
+                for row, key in zip(rows, keys, strict=True)
+            ],
+        )
+
+    def apply(self, records: Iterable[Record]) -> None:
+        """Note changes of the feed that follow the first checkpoint."""
+        rows: dict[tuple[str, str], list[Mapping[str, Any]]] = {}
+        for record in records:
+            source = record[2]["source"]
+            table = self.tables.get((source.get("schema") or "", source["table"]))
+            if table is not None and record[2]["op"] == "t":
+                self.emptied.add(table.number)
+            elif table is not None:
+                rows.setdefault(table.live.name, []).extend(
+                    {name: row.get(name) for name in table.live.key or table.columns}
+                    for row in _rows_in(record)
+                )
+        for name, changed in rows.items():
+            table = self.tables[name]
+            self._spill.executemany(
+                f"INSERT OR IGNORE INTO {self._moved} VALUES (?, ?)",
+                [(table.number, _key(table, row)) for row in self._stored(table, changed)],
+            )
+
+    def _differing(self, table: Compared, condition: str = "") -> sqlite3.Cursor:
+        return self._spill.execute(
+            f"SELECT key, live, had, more, less, record_key FROM {self._wrong} WHERE tbl = ? AND"
+            f" (tbl, key) NOT IN {self._moved}{condition}",
+            (table.number,),
+        )
+
+    def suspects(self, table: Compared) -> Iterator[Suspect]:
+        """Yield the rows that differ."""
+        for key, live, had, more, less, record_key in self._differing(table):
+            shown = dict(zip(table.live.key or table.columns, _unpacked(key), strict=True))
+            shown = json.loads(record_key or encode_row_key(shown))
+            if live and had:
+                columns = differing(table.columns, _unpacked(live), _unpacked(had))
+                yield Suspect(CHANGED, shown, columns, record_key)
+            else:
+                yield Suspect(MISSING if live else EXTRA, shown, (), record_key, rows=more or less)
+
+    def has_extra(self, table: Compared) -> bool:
+        """Whether there are rows that only the mirror has."""
+        return self._differing(table, " AND live IS NULL LIMIT 1").fetchone() is not None
+
+    def delete_extra(self, table: Compared, target: Target) -> None:
+        """Delete the rows that only the mirror has. target: a twin in its transaction. All
+        changes that it has were noted."""
+        name = table.live.name[1]
+        if table.number in self.emptied or not target.present(name, table.live.key):
+            return
+        for packed, *_ in self._differing(table, " AND live IS NULL"):
+            # A target takes `JsonText` as it is, whatever the column's type.
+            values = (JsonText(v) if isinstance(v, str) else v for v in _unpacked(packed))
+            key = dict(zip(table.live.key, values, strict=True))
+            if None in key.values():
+                target.delete_equal(name, key)
+                continue
+            holes, bound = target.bound(name, key)
+            where = (f"{quoted(column)} = {hole}" for column, hole in zip(key, holes, strict=True))
+            target.write(f"DELETE FROM {target.named(name)} WHERE {' AND '.join(where)}", bound)
+
+
+def _names(table: Compared) -> list[str]:
+    return [*dict.fromkeys((*table.live.key, *table.columns))]
+
+
+def _rows_in(record: Record) -> Iterator[Mapping[str, Any]]:
+    """Yield the old and the new row of a change, each with its key."""
+    _, key, envelope = record
+    change = event_from(envelope, None if key is None else key.encode(), json_as_text=True)
+    return ({**row, **(change.key or {})} for row in halves(change) if row is not None)
+
+
+def _plain(value: Any) -> Any:
+    return value if isinstance(value, (str, bytes, float)) else str(value)
+
+
+def _key(table: Compared, row: Mapping[str, Any]) -> bytes:
+    if table.live.key:
+        return _packed([row.get(name) for name in table.live.key])
+    return _packed(shortened(map(row.get, table.columns)))
+
+
+def _packed(values: list[Any]) -> bytes:
+    data: bytes = msgpack.packb(values, unicode_errors="surrogateescape")
+    return data
+
+
+def _unpacked(data: bytes) -> list[Any]:
+    values: list[Any] = msgpack.unpackb(data, unicode_errors="surrogateescape")
+    return values

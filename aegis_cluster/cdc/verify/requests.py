@@ -1,0 +1,233 @@
+"""Asks a feed's connector for checkpoints and repairs, in this process or in another one.
+
+Requests and answers are messages of the topic `aegis.cdc`. Each is deleted at once, as a `stop` is,
+so only those who are listening read it. A request is repeated until it is answered: that finds a
+connector that has taken over, and the reply to a repeated request shows that it is still at work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+import uuid
+import zlib
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.cdc.commands import TOPIC
+from aegis_cluster.cdc.control_topic import POLL_S, make_topic
+from aegis_cluster.cdc.verify.checkpoints import Checkpoint
+from aegis_cluster.cdc.verify.resend import resend
+from aegis_cluster.client.message import Message, Offset
+from aegis_cluster.client.read.subscribe_config import SubscribeConfig
+from aegis_cluster.errors import AegisError, ConfigError, SourceError, SourceUnavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from aegis_cluster.cdc.connector import Connector
+    from aegis_cluster.cdc.selection import CDCConfig
+    from aegis_cluster.cdc.source import Source
+    from aegis_cluster.engine import StreamingEngine
+
+REPEAT_S: Final = 2.0
+SILENT_S: Final = 15.0
+"""Without a reply for this time, no connector runs. A takeover is quicker."""
+_AGAIN: Final = Backoff(0.05, 2.0)
+_NO_CONNECTOR: Final = "No connector runs, so changes may be on their way; start one."
+_BEHIND: Final = "The connector is behind or reads tables, for longer than `wait`."
+
+
+class Unanswered(Exception):
+    """The connector has not done what it was asked for. The argument says why."""
+
+
+class Reach(msgspec.Struct, tag="checkpoint"):
+    """Asks for a `Checkpoint`."""
+
+
+class Resend(msgspec.Struct, tag="resend"):
+    """See `resend`."""
+
+    table: tuple[str, str]
+    keys: dict[str, str | None]
+    rows_per_second: int
+
+
+class Snapshot(msgspec.Struct, tag="snapshot"):
+    """Asks for a snapshot of a table."""
+
+    table: str
+
+
+Request = Reach | Resend | Snapshot
+
+
+async def carry_out(request: Request, connector: Connector, source: Source) -> Any:
+    """Do what a request asks of a connector that runs. Raises `SourceError`,
+    `SourceUnavailable`."""
+    if isinstance(request, Reach):
+        return await connector.checkpoints.reach()
+    if isinstance(request, Snapshot):
+        return await source.snapshot(request.table)
+    return await resend(connector, source, request.table, request.keys, request.rows_per_second)
+
+
+def digest_of(tables: Mapping[str, CDCConfig]) -> int:
+    """Return a number that differs if the settings of tables differ, apart from their functions."""
+    described = [
+        (
+            name, sorted(map(str, settings.operations or ())), sorted(settings.columns or ()),
+            sorted((n, m if isinstance(m, str) else "") for n, m in settings.masks.items()),
+            settings.where is None, settings.snapshot, settings.include_old_values,
+        )
+        for name, settings in tables.items()
+    ]  # fmt: skip
+    return zlib.crc32(repr(described).encode())
+
+
+async def _publish(engine: StreamingEngine, key: str, payload: Any) -> None:
+    plain = msgspec.json.decode(msgspec.json.encode(payload))  # a payload has no tuples
+    messages = [Message(key=key, payload=plain), Message(key=key, payload=None)]
+    await engine.publish_many(TOPIC, messages)
+
+
+async def _from_now(engine: StreamingEngine) -> SubscribeConfig:
+    await make_topic(engine)
+    return SubscribeConfig(start=Offset.at((await engine.offsets(TOPIC))[0].high_watermark))
+
+
+@dataclass
+class ConnectorLink:
+    """The asking side. _connector: that of this process, or None. _digest: see `digest_of`."""
+
+    _engine: StreamingEngine
+    _source: Source
+    _connector: Connector | None
+    _digest: int
+    _wait_s: float
+
+    async def checkpoint(self) -> Checkpoint:
+        """Return a point at which the feed has all that is committed now. Raises `Unanswered`, and
+        `ConfigError` if the connector has other settings for tables."""
+        waiting = asyncio.timeout(self._wait_s)
+        try:
+            async with waiting:
+                return Checkpoint(*await self.ask(Reach()))
+        except TimeoutError:
+            if not waiting.expired():
+                raise
+            raise Unanswered(_BEHIND) from None
+
+    async def ask(self, request: Request) -> Any:
+        """Return the result of a request. Raises the errors of `checkpoint`."""
+        pauses, connector = Pauses(_AGAIN), self._connector
+        until = time.monotonic() + SILENT_S
+        while connector is not None and connector.state.role in ("running", "starting"):
+            if connector.state.role == "running":
+                try:
+                    return await carry_out(request, connector, self._source)
+                except SourceUnavailable as error:
+                    if time.monotonic() > until + self._wait_s:
+                        raise Unanswered(str(error)) from error
+                except SourceError as error:
+                    raise Unanswered(str(error)) from error
+            elif time.monotonic() > until + self._wait_s:
+                raise Unanswered(f"The connector cannot start: {connector.state.error}")
+            await pauses.wait()
+        if self._engine.is_embedded:
+            raise Unanswered(_NO_CONNECTOR)
+        return await self._ask_elsewhere(request)
+
+    async def _ask_elsewhere(self, request: Request) -> Any:
+        engine, name = self._engine, f"{self._source.name}/{uuid.uuid4().hex[:12]}"
+        # Half of `wait` at most, so that a missing connector is not taken for a slow one.
+        silent_s = min(SILENT_S, self._wait_s / 2) if isinstance(request, Reach) else SILENT_S
+        async with engine.subscribe(TOPIC, await _from_now(engine)) as subscriber:
+            heard_at, repeat_at = time.monotonic(), 0.0
+            while time.monotonic() < heard_at + silent_s:
+                if time.monotonic() >= repeat_at:
+                    await _publish(engine, f"ask/{name}", request)
+                    repeat_at = time.monotonic() + min(REPEAT_S, silent_s / 3)
+                for message in await subscriber.poll(timeout=min(POLL_S, silent_s / 3)):
+                    answer = message.payload
+                    if message.key != f"answer/{name}" or not isinstance(answer, dict):
+                        continue
+                    heard_at = time.monotonic()
+                    if answer.get("settings") != self._digest:
+                        raise ConfigError(
+                            "The connector that runs has other settings for tables (columns, masks,"
+                            " operations), so equal rows would differ. Verify with its settings."
+                        )
+                    if "error" in answer:
+                        raise Unanswered(answer["error"])
+                    if "result" in answer:
+                        return answer["result"]
+        raise Unanswered(_NO_CONNECTOR)
+
+
+class Responder:
+    """The connector's side, which answers other processes while it runs."""
+
+    def __init__(
+        self, engine: StreamingEngine, source: Source, connector: Connector, digest: int
+    ) -> None:
+        self._engine, self._source, self._connector = engine, source, connector
+        self._digest = digest
+        self._tasks = Tasks()
+        self._working: dict[str, tuple[asyncio.Task[None], float]] = {}
+        """By a request's name, its task and the time when it was last repeated."""
+
+    async def run(self) -> None:
+        """Answer until cancelled, and retry after failures."""
+        pauses = Pauses(_AGAIN)
+        try:
+            while True:
+                try:
+                    await self._listen()
+                except AegisError as error:
+                    await pauses.wait(error)
+        finally:
+            await self._tasks.close()
+
+    async def _listen(self) -> None:
+        async with self._engine.subscribe(TOPIC, await _from_now(self._engine)) as subscriber:
+            while True:
+                for message in await subscriber.poll(timeout=REPEAT_S):
+                    kind, _, name = str(message.key).partition("/")
+                    is_ours = (kind, name.rpartition("/")[0]) == ("ask", self._source.name)
+                    if is_ours and message.payload and self._connector.state.role == "running":
+                        await self._take(name, message.payload)
+                for name, (task, asked_at) in list(self._working.items()):
+                    if time.monotonic() > asked_at + 2 * SILENT_S:  # nobody waits for it
+                        task.cancel()
+                        del self._working[name]
+
+    async def _take(self, name: str, payload: Any) -> None:
+        task, _ = self._working.get(name, (None, 0.0))
+        task = task or self._tasks.start(self._work(name, payload))
+        self._working[name] = task, time.monotonic()
+        await self._answer(name)
+
+    async def _work(self, name: str, payload: Any) -> None:
+        with contextlib.suppress(AegisError):  # the request is repeated
+            try:
+                request = msgspec.convert(payload, Request)
+                result = await carry_out(request, self._connector, self._source)
+            except SourceUnavailable:
+                self._working.pop(name, None)
+                raise
+            except (AegisError, ValueError, TypeError) as error:
+                await self._answer(name, error=str(error))
+            else:
+                await self._answer(name, result=result)
+            return  # a repetition that has crossed the answer must not begin the work again
+        self._working.pop(name, None)
+
+    async def _answer(self, name: str, **content: Any) -> None:
+        await _publish(self._engine, f"answer/{name}", {"settings": self._digest, **content})
