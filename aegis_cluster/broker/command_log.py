@@ -189,12 +189,12 @@ class Coordinator(Generic[F]):
         self.partition.on_commit(index, refuse, exchange.refuse, own=False)
 
     def accepts(
-        self, exchange: Exchange, producer: ProducerId, epoch: int, what: str, turn: int = 0
+        self, exchange: Exchange, producer: ProducerId, epoch: int, what: str, serial: int = 0
     ) -> bool:
         """Whether a producer's transaction may still write here. If not, its request is refused
-        with `ProducerFenced`. what: the group or subscription. turn: see `wire.markers`."""
+        with `ProducerFenced`. what: the group or subscription. serial: see `wire.markers`."""
         producers = self.partition.state.producers
-        has_ended = producers.has_ended(producer, epoch, turn)
+        has_ended = producers.has_ended(producer, epoch, serial)
         if has_ended:
             known, index = producers.epoch_of(producer)
             why = f"The transaction of epoch {epoch} has already ended in {what}."

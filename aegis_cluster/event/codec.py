@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.errors import CorruptRecord, MessageTooLarge, Misuse, UnsupportedPayload
 from aegis_cluster.event.model import Event
 from aegis_cluster.event.subjects import ERASED
-from aegis_cluster.limits import BATCH_BYTES_MAX
+from aegis_cluster.limits import BATCH_BYTES_MAX, RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.event_frames import EVENT_ID_BYTES, decode_annotation
 from aegis_cluster.wire.payload import PAYLOAD_HEADER, decode_payload, encode_payload
 
@@ -36,7 +36,6 @@ SUBJECT_HEADER: Final = "event-subject"
 SEALED_HEADER: Final = "event-sealed"
 """Replaces the header with the type of a payload in encrypted events, so that readers without the
 key get the data as bytes."""
-RECORD_OVERHEAD_BYTES: Final = 4_096
 FRAMING_BYTES: Final = 100
 """The bytes of one event in a batch besides its contents, including the names of its headers."""
 _new_event: Final = Event.__new__
@@ -70,13 +69,13 @@ def checked_size(records: Sequence[Row], info: TopicInfo) -> int:
         for _, content in headers:
             size += len(content or b"")
         together += size + FRAMING_BYTES
-        if size > limit + RECORD_OVERHEAD_BYTES:
+        if size > limit + RECORD_EXTRA_BYTES_MAX:
             raise MessageTooLarge(
                 f"An event of about {size} bytes is over the limit of {limit} of {info.name}.",
                 have=size,
                 at_most=limit,
             )
-    if together + RECORD_OVERHEAD_BYTES > BATCH_BYTES_MAX:
+    if together + RECORD_EXTRA_BYTES_MAX > BATCH_BYTES_MAX:
         raise MessageTooLarge(
             f"The events of an append take about {together} bytes in a partition, over the limit of"
             f" {BATCH_BYTES_MAX}. Append fewer at a time.",

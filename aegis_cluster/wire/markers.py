@@ -5,8 +5,8 @@ one higher than that of the transaction that it ends (KIP-890), so late batches 
 are fenced.
 
 Kafka's producers keep their epoch over many transactions. Their markers have that epoch, and the
-number of the transaction within it, its *turn*, as the batch's sequence number. Other markers have
-the sequence number -1.
+number of the transaction within it, its *serial*, as the batch's sequence number. Other markers
+have the sequence number -1.
 
     key    int16 version (0), int16 kind (0 abort, 1 commit)
     value  int16 version (0), int32 term of the coordinator that wrote it
@@ -37,19 +37,19 @@ class Marker(NamedTuple):
     """The end of a transaction in one partition.
 
     producer_epoch: the producer's epoch from now on, one higher than in the transaction.
-    turn: if not 0, the epoch stays instead, and this is the number of the transaction within it.
+    serial: if not 0, the epoch stays instead, and this is the number of the transaction within it.
     """
 
     producer_id: int
     producer_epoch: int
     committed: bool
     coordinator_term: int
-    turn: int = 0
+    serial: int = 0
 
     @property
     def ended_epoch(self) -> int:
         """The epoch in which the transaction has written."""
-        return self.producer_epoch if self.turn else self.producer_epoch - 1
+        return self.producer_epoch if self.serial else self.producer_epoch - 1
 
 
 def encode_marker(marker: Marker, timestamp_ms: int) -> bytes:
@@ -60,7 +60,7 @@ def encode_marker(marker: Marker, timestamp_ms: int) -> bytes:
         [(timestamp_ms, _KEY.pack(0, kind), value, [])],
         producer_id=marker.producer_id,
         producer_epoch=marker.producer_epoch,
-        base_sequence=marker.turn or -1,
+        base_sequence=marker.serial or -1,
         attributes=CONTROL_BIT | TRANSACTIONAL_BIT,
     )
 
@@ -82,9 +82,11 @@ def decode_marker(batch: Bytes) -> Marker:
             base_offset=header.base_offset,
             have=kind,
         )
-    return Marker(header.producer_id, header.producer_epoch, kind == _COMMIT, term, turn_of(header))
+    return Marker(
+        header.producer_id, header.producer_epoch, kind == _COMMIT, term, serial_of(header)
+    )
 
 
-def turn_of(marker: BatchHeader) -> int:
-    """Return `Marker.turn` from the header of a marker's batch."""
+def serial_of(marker: BatchHeader) -> int:
+    """Return `Marker.serial` from the header of a marker's batch."""
     return max(marker.base_sequence, 0)

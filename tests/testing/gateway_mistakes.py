@@ -147,7 +147,7 @@ def an_earlier_epoch_counts_for_partitions_that_were_given_up(patch):
 
 
 def an_aborted_commit_is_answered_as_done(patch):
-    edit(patch, steps._end_turn, "outcome.committed and request", "request")
+    edit(patch, steps._end_latest, "outcome.committed and request", "request")
 
 
 def the_commit_of_a_fenced_producer_is_answered_as_done(patch):
@@ -155,11 +155,11 @@ def the_commit_of_a_fenced_producer_is_answered_as_done(patch):
 
 
 def an_abort_commits(patch):
-    edit(patch, steps._end_turn, "*identity, request.committed", "*identity, True")
+    edit(patch, steps._end_latest, "*identity, request.committed", "*identity, True")
 
 
 def offsets_are_taken_for_a_group_that_never_joined_the_transaction(patch):
-    edit(patch, steps.open_turn, "all(part.place != partition for part in state.parts)", "False")
+    edit(patch, steps.open_serial, "all(part.place != partition for part in state.parts)", "False")
 
 
 def a_group_never_joins_the_transaction(patch):
@@ -195,7 +195,7 @@ def an_abort_of_nothing_lets_a_late_write_in(patch):
 
 
 def a_takeover_is_taken_for_the_result_of_an_end(patch):
-    edit(patch, Transaction.has_just_left, "bool(self.turn)", "bool(self.outcomes)")
+    edit(patch, Transaction.has_just_left, "bool(self.serial)", "bool(self.outcomes)")
 
 
 # The registry

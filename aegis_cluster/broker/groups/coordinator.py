@@ -149,18 +149,18 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         session = request.host if request.member else ""
         command = CommitOffsets(request.group, session, request.number, positions, notes)
         check = partial(_check_hosted, request)
-        self._commit(exchange, _within(request, command), check, request.turn)
+        self._commit(exchange, _within(request, command), check, request.serial)
 
     def _commit(
         self,
         exchange: Exchange,
         command: CommitOffsets | PendOffsets,
         check: Callable[[Group], None],
-        turn: int = 0,
+        serial: int = 0,
     ) -> None:
         if isinstance(command, PendOffsets):
             what = f"group {command.group}"
-            if not self.accepts(exchange, command.producer, command.epoch, what, turn):
+            if not self.accepts(exchange, command.producer, command.epoch, what, serial):
                 return
         try:
             check(self.fold.get(command.group))

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.network.exchange import Results
 from aegis_cluster.errors import AegisError, InvalidTopic, MessageTooLarge, PeerViolation
+from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.batch import (
     BATCH_HEADER_BYTES,
     BatchHeader,
@@ -41,8 +42,6 @@ if TYPE_CHECKING:
 
 FEED_KIND: Final = "cdc"
 """The kind of topics that are change feeds."""
-RECORD_OVERHEAD_BYTES: Final = 4_096
-"""The most that the key, headers and framing of a record may add to the largest message."""
 
 
 class ProduceCall(Results):
@@ -202,7 +201,7 @@ def check_batch(batch: bytes, max_message_bytes: int) -> BatchHeader:
     """Check a client's batch before it is appended. Raises `MessageTooLarge`."""
     header = check_client_batch(batch)
     single = header.last_offset_delta == 0
-    allowed = max_message_bytes + BATCH_HEADER_BYTES + RECORD_OVERHEAD_BYTES
+    allowed = max_message_bytes + BATCH_HEADER_BYTES + RECORD_EXTRA_BYTES_MAX
     if single and len(batch) > allowed:
         raise MessageTooLarge(
             f"A message of about {len(batch)} bytes is over the topic's limit of"

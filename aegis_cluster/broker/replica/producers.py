@@ -42,7 +42,7 @@ from aegis_cluster.limits import (
     PRODUCERS_PER_PARTITION_MAX,
 )
 from aegis_cluster.wire.layout import CONTROL_BIT, TRANSACTIONAL_BIT
-from aegis_cluster.wire.markers import turn_of
+from aegis_cluster.wire.markers import serial_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -83,14 +83,14 @@ class ProducerState:
     """The number of snapshots started before this object was created. Only later ones share it."""
     open_since: RecordOffset | None = None
     """The first offset of its open transaction in `epoch`; None if it has none here."""
-    turn: int = 0
-    """The turn of its last marker in `epoch`; 0 unless it keeps its epoch."""
+    serial: int = 0
+    """The serial of its last marker in `epoch`; 0 unless it keeps its epoch."""
     index: LogIndex = NO_INDEX
     """The index of its newest entry, which may be uncommitted."""
 
     def copy(self, captures: int = 0) -> ProducerState:
         batches = deque(self.batches, PRODUCER_WINDOW_BATCHES)
-        return ProducerState(self.epoch, batches, captures, self.open_since, self.turn)
+        return ProducerState(self.epoch, batches, captures, self.open_since, self.serial)
 
 
 class Aborted(NamedTuple):
@@ -185,16 +185,16 @@ class ProducerTable:
         producer = ProducerId(marker.producer_id)
         ahead = self._overlay.get(producer)
         state = ahead or self._table.get(producer)
-        if state is None or (state.epoch, state.turn) < (marker.producer_epoch, marker.turn):
+        if state is None or (state.epoch, state.serial) < (marker.producer_epoch, marker.serial):
             return None
         return ahead.index if ahead is not None else NO_INDEX
 
-    def has_ended(self, producer: ProducerId, epoch: int, turn: int) -> bool:
+    def has_ended(self, producer: ProducerId, epoch: int, serial: int) -> bool:
         """Whether this transaction or a later one has its marker here, committed or not."""
         state = self._overlay.get(producer) or self._table.get(producer)
         if state is None:
             return False
-        return state.epoch > epoch or (state.epoch == epoch and 0 < turn <= state.turn)
+        return state.epoch > epoch or (state.epoch == epoch and 0 < serial <= state.serial)
 
     def epoch_of(self, producer: ProducerId) -> tuple[int, LogIndex]:
         """Return a producer's newest epoch here (-1: unknown), and the index that it depends on.
@@ -220,7 +220,7 @@ class ProducerTable:
             self._overlay[producer] = state
         state.index = index
         if batch.attributes & CONTROL_BIT:
-            _end(state, batch.producer_epoch, turn_of(batch))
+            _end(state, batch.producer_epoch, serial_of(batch))
         else:
             _record(state, batch, index=index, offset=offset, time_ms=time_ms)
 
@@ -246,7 +246,7 @@ class ProducerTable:
         first = self._open.pop(producer, None)
         if first is not None and not marker.committed:
             self._aborted.append(Aborted(producer, first, offset))
-        _end(state, marker.producer_epoch, marker.turn)
+        _end(state, marker.producer_epoch, marker.serial)
         self._applied(producer, index)
 
     def _own_state(self, producer: ProducerId, epoch: int) -> ProducerState:
@@ -354,7 +354,7 @@ class ProducerTable:
             if later and later[0] != NOT_OPEN:
                 state.open_since = self._open[producer] = RecordOffset(later[0])
             if len(later) > 1:
-                state.turn = later[1]
+                state.serial = later[1]
 
     def add_aborted(self, piece: list[Any]) -> None:
         """Add one piece of `aborted_slices`."""
@@ -376,7 +376,7 @@ def _slices(items: list[tuple[ProducerId, ProducerState]]) -> Iterator[list[Any]
                 state.epoch,
                 list(state.batches),
                 NOT_OPEN if state.open_since is None else state.open_since,
-                *([state.turn] if state.turn else []),
+                *([state.serial] if state.serial else []),
             ]
             for producer, state in items[start : start + SLICE_PRODUCERS]
         ]
@@ -401,7 +401,7 @@ def _judge(state: ProducerState | None, batch: BatchHeader) -> Decision:
         return APPEND if batch.base_sequence == 0 else Decision(error=_gap(0, batch))
     if not state.batches:  # a marker has started this epoch
         return APPEND if batch.base_sequence == 0 else Decision(error=_gap(0, batch))
-    if transactional != (state.open_since is not None or state.turn > 0):
+    if transactional != (state.open_since is not None or state.serial > 0):
         return Decision(error=_mixed(batch))
     last = _last_sequence(batch)
     for known in state.batches:
@@ -416,7 +416,7 @@ def _record(
 ) -> None:
     if batch.producer_epoch > state.epoch:
         state.epoch = batch.producer_epoch
-        state.turn = 0
+        state.serial = 0
         state.batches.clear()
     if batch.attributes & TRANSACTIONAL_BIT and state.open_since is None:
         state.open_since = offset
@@ -424,11 +424,11 @@ def _record(
     state.batches.append(KnownBatch(first, _last_sequence(batch), offset, index, time_ms))
 
 
-def _end(state: ProducerState, epoch: int, turn: int) -> None:
-    """Apply a marker, which ends the open transaction and, without a turn, its epoch."""
-    if epoch > state.epoch or not turn:
+def _end(state: ProducerState, epoch: int, serial: int) -> None:
+    """Apply a marker, which ends the open transaction and, without a serial, its epoch."""
+    if epoch > state.epoch or not serial:
         state.batches.clear()
-    state.epoch, state.turn = epoch, turn
+    state.epoch, state.serial = epoch, serial
     state.open_since = None
 
 

@@ -98,9 +98,9 @@ def _too_late(
     A marker that raises the epoch excludes the batch by itself. One that keeps it does not.
     """
     try:
-        turn = read(Verified, reply.fields).turn
+        serial = read(Verified, reply.fields).serial
     except AegisError as error:
         return error
-    if turn and partition.state.producers.has_ended(producer, epoch, turn):
+    if serial and partition.state.producers.has_ended(producer, epoch, serial):
         return NotReady("The transaction has just ended in this partition; ask again.")
     return None

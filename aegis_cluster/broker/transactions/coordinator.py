@@ -98,7 +98,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
             {
                 transaction.identity
                 for transaction in transactions.values()
-                if transaction.phase is Phase.OPEN and transaction.turn is None
+                if transaction.phase is Phase.OPEN and transaction.serial is None
             }
             if producers_are_dead
             else set()
@@ -140,8 +140,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         participants: Sequence[Participant],
         deadline_ms: int | None = None,
     ) -> None:
-        """Reply once all these logs have joined the transaction: [turn] to a log that verifies it,
-        and [] to a producer."""
+        """Reply once all these logs have joined the transaction: [serial] to a log that verifies
+        it, and [] to a producer."""
         name, deadline_ms = request.key, deadline_ms or self._now_ms + exchange.wait_ms
         try:
             commands = decisions.join(name, self.fold.get(name), request.identity, participants)
@@ -153,7 +153,9 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
             self.refuse(name, exchange, refusal)
         else:
             is_log = isinstance(request, VerifyTransaction)
-            self.answer(name, exchange, [self.fold.get(name).turn or 0] if is_log else [], own=True)
+            self.answer(
+                name, exchange, [self.fold.get(name).serial or 0] if is_log else [], own=True
+            )
 
     def end(self, exchange: Exchange, request: EndTransaction) -> None:
         """Reply [committed, reason, producer id, epoch]: the decision and the next transaction's
@@ -163,14 +165,14 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         taken over.
         """
         name, identity = request.key, request.identity
-        transaction, turn = (
+        transaction, serial = (
             self.fold.get(name),
-            request.turn if isinstance(request.turn, int) else None,
+            request.serial if isinstance(request.serial, int) else None,
         )
         end = (
             decisions.end_epoch
             if request.raises_epoch is True
-            else partial(decisions.end, turn=turn)
+            else partial(decisions.end, serial=serial)
         )
         try:
             commands, decided = end(
@@ -188,7 +190,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         if not after.is_decided:
             self.answer(name, exchange, fields, own=True)
             return
-        reply = partial(self._answer_decided, name, identity, after.turn, exchange, fields)
+        reply = partial(self._answer_decided, name, identity, after.serial, exchange, fields)
         self._askers[name].append(_Waiting(exchange, self._now_ms + PATIENCE_MS, reply))
 
     def abort(self, exchange: Exchange, request: AbortTransaction) -> None:
@@ -204,7 +206,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         self._waiting[name].append(_Waiting(exchange, self._now_ms + exchange.wait_ms, reply))
 
     def verify(self, exchange: Exchange, request: VerifyTransaction) -> None:
-        """Reply [turn] if this transaction is open and includes this log, by what is committed.
+        """Reply [serial] if this transaction is open and includes this log, by what is committed.
 
         Refuses only after this replica has confirmed that it still leads. Raises `NotLeader`.
         """
@@ -218,7 +220,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
                     " it join first.",
                     transactional_id=request.key,
                 )
-            return [self.fold.table.transactions[request.key].turn or 0]
+            return [self.fold.table.transactions[request.key].serial or 0]
 
         if self._takes_part(request):
             exchange.reply(answer())
@@ -279,7 +281,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         for name, transaction in list(self.fold.table.transactions.items()):
             phase_ms = age(transaction.touched_ms)
             if transaction.phase is Phase.OPEN:
-                key = (transaction.identity, transaction.turn)
+                key = (transaction.identity, transaction.serial)
                 since_ms = open_since[key] = self._open_since.get(
                     key, now_ms - age(transaction.since_ms)
                 )
@@ -327,13 +329,13 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
             self._endings.pop(name, None)
             return
         ending.retry_ms = self._now_ms + RETRY_MS
-        turn = (transaction.turn or 0) if transaction.follower == transaction.identity else 0
+        serial = (transaction.serial or 0) if transaction.follower == transaction.identity else 0
         marker = Marker(
             transaction.identity.producer,
-            transaction.identity.epoch + (0 if turn else 1),
+            transaction.identity.epoch + (0 if serial else 1),
             transaction.phase is Phase.COMMITTING,
             self.term % 2**31,
-            turn,
+            serial,
         )
         markers = [
             MarkerToSend(participant, marker, self._note(name, ending, participant))
@@ -383,14 +385,19 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         self.partition.on_commit(index, lambda: self._finish(name), lambda _: None)
 
     def _answer_decided(
-        self, name: str, identity: Identity, turn: int | None, exchange: Exchange, fields: list[Any]
+        self,
+        name: str,
+        identity: Identity,
+        serial: int | None,
+        exchange: Exchange,
+        fields: list[Any],
     ) -> None:
         """Reply at once if the decision is committed; later commands for this name need not be."""
         transaction = self.fold.table.transactions.get(name)
         if (
             transaction is not None
             and transaction.outcome_of(identity) is not None
-            and transaction.turn == turn
+            and transaction.serial == serial
         ):
             exchange.reply(fields)
         else:

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 LAST_EPOCH: Final = 32_765
 """Epochs are int16, and a transaction's marker carries its epoch plus one."""
-LAST_TURN: Final = 2**31 - 1
+LAST_SERIAL: Final = 2**31 - 1
 NO_IDENTITY: Final = Identity(ProducerId(0), -1)
 """The answer to a producer that has been replaced."""
 BY_PRODUCER: Final = "by its producer"
@@ -97,10 +97,10 @@ def join(
     """
     if transaction is not None and transaction.is_decided and identity == transaction.follower:
         raise Unfinished("Its last transaction is being ended.")
-    if transaction is not None and transaction.is_decided and transaction.turn is not None:
+    if transaction is not None and transaction.is_decided and transaction.serial is not None:
         raise _fenced(name, transaction, identity)
     transaction = check_owner(name, transaction, identity)
-    _check_turns(transaction)
+    _check_serial(transaction)
     new = tuple(sorted({part for part in wanted if not transaction.includes(part)}))
     if len(transaction.participants) + len(new) > TRANSACTION_PARTICIPANTS_MAX:
         raise Throttled(
@@ -117,19 +117,19 @@ def end(
     fresh_id: FreshId,
     *,
     committed: bool,
-    turn: int | None = None,
+    serial: int | None = None,
 ) -> tuple[list[TransactionCommand], Outcome | None]:
     """End the producer's transaction, or return the earlier decision on it, which is final.
 
-    turn: which one it is, if the producer keeps its epoch.
+    serial: which one it is, if the producer keeps its epoch.
     Raises `ProducerFenced`, `NoOpenTransaction`.
     """
-    if transaction is not None and turn is not None:
+    if transaction is not None and serial is not None:
         if transaction.identity != identity:
             raise _fenced(name, transaction, identity)
-        if turn != transaction.turn or not turn:
+        if serial != transaction.serial or not serial:
             raise NoOpenTransaction(
-                f"Transaction {turn} of {name!r} is not its latest.", transactional_id=name
+                f"Transaction {serial} of {name!r} is not its latest.", transactional_id=name
             )
     if transaction is not None:
         decided = transaction.outcome_of(identity)
@@ -156,7 +156,7 @@ def end_epoch(
     An abort does so also without a transaction, because a write may be on its way to open one.
     Raises `ProducerFenced`, `NoOpenTransaction`, `NotReady`.
     """
-    if transaction is not None and transaction.turn is not None:
+    if transaction is not None and transaction.serial is not None:
         if transaction.is_decided and identity == transaction.follower:
             raise NotReady(f"The last transaction of {name!r} is being ended; ask again.")
         if transaction.has_just_left(identity) or (
@@ -164,14 +164,14 @@ def end_epoch(
         ):
             return [], transaction.outcomes[-1]
     transaction = check_owner(name, transaction, identity)
-    if transaction.turn is None:
+    if transaction.serial is None:
         raise _fenced(name, transaction, identity)
     if transaction.phase is Phase.IDLE and committed:
         raise NoOpenTransaction(f"{name!r} has no transaction to commit.", transactional_id=name)
-    _check_turns(transaction)
+    _check_serial(transaction)
     reason = "" if committed else BY_PRODUCER
     decision = Decide(name, *identity, committed, reason, *_after(identity, fresh_id))
-    if transaction.phase is Phase.IDLE:  # it takes a turn, by which a repeat is recognised
+    if transaction.phase is Phase.IDLE:  # it takes a serial, by which a repeat is recognised
         return [Join(name, *identity, ()), decision, Finish(name, *identity)], None
     return [decision], None
 
@@ -236,15 +236,15 @@ def _is_still(transaction: Transaction, known: Identity, keeps_epoch: bool) -> b
 def _decide(transaction: Transaction, fresh_id: FreshId, *, committed: bool, reason: str) -> Decide:
     """An epoch that is kept rises all the same if somebody else aborts the transaction, so that its
     producer cannot go on as if nothing had happened."""
-    stays = transaction.turn and _is_own(reason)
+    stays = transaction.serial and _is_own(reason)
     follower = transaction.identity if stays else _after(transaction.identity, fresh_id)
     return Decide(transaction.name, *transaction.identity, committed, reason, *follower)
 
 
-def _check_turns(transaction: Transaction) -> None:
-    if transaction.turn == LAST_TURN and transaction.phase is Phase.IDLE:
+def _check_serial(transaction: Transaction) -> None:
+    if transaction.serial == LAST_SERIAL and transaction.phase is Phase.IDLE:
         raise ProducerFenced(
-            f"The producer of {transaction.name!r} has had {LAST_TURN} transactions. Create a new"
+            f"The producer of {transaction.name!r} has had {LAST_SERIAL} transactions. Create a new"
             " one.",
             transactional_id=transaction.name,
         )
@@ -276,7 +276,7 @@ def check_owner(name: str, transaction: Transaction | None, identity: Identity) 
         )
     if transaction.identity == identity and not transaction.is_decided:
         return transaction
-    if transaction.turn is not None and transaction.identity != identity:
+    if transaction.serial is not None and transaction.identity != identity:
         raise _fenced(name, transaction, identity)
     outcome = transaction.outcome_of(identity)
     if outcome is not None and not outcome.committed and outcome.reason != BY_SUCCESSOR:

@@ -104,7 +104,7 @@ def write_markers(env: Environment, exchange: Exchange, request: WriteMarkers) -
     call = Results(len(request.markers), lambda results: exchange.reply([results]))
     for slot, row in enumerate(request.markers):
         term = row.coordinator_term % 2**31
-        marker = Marker(row.producer, row.epoch, row.committed, term, row.turn)
+        marker = Marker(row.producer, row.epoch, row.committed, term, row.serial)
         try:
             _write(env.leader(row.log), marker, call, slot)
         except AegisError as error:

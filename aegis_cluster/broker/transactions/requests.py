@@ -142,7 +142,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
             ),
             tuple(messages.PastTransaction(*past) for past in transaction.outcomes),
             self._env.context.me.node,
-            transaction.turn,
+            transaction.serial,
         )
 
 

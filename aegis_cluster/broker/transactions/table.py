@@ -62,7 +62,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     since_ms: the append time of the command that opened the transaction, or 0 if none is open.
     touched_ms: the append time of the last command.
     tokens: the tokens of recent takeover requests, the newest last.
-    turn: the number of transactions that the producer has opened; None unless it keeps its epoch.
+    serial: the number of transactions that the producer has opened; None unless it keeps its epoch.
     """
 
     name: str
@@ -76,7 +76,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     since_ms: int = 0
     touched_ms: int = 0
     tokens: tuple[str, ...] = ()
-    turn: int | None = None
+    serial: int | None = None
 
     @property
     def is_decided(self) -> bool:
@@ -85,7 +85,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     @property
     def last_committed(self) -> bool | None:
         """Whether the last transaction was committed; None if there has been none."""
-        return self.outcomes[-1].committed if self.outcomes and self.turn != 0 else None
+        return self.outcomes[-1].committed if self.outcomes and self.serial != 0 else None
 
     def includes(self, participant: Participant) -> bool:
         at = bisect_left(self.participants, participant)
@@ -93,8 +93,8 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
 
     def has_just_left(self, identity: Identity) -> bool:
         """Whether a producer that keeps its epoch had this identity until its latest transaction
-        ended. A takeover would have reset the turn."""
-        is_between = bool(self.turn) and self.phase is Phase.IDLE
+        ended. A takeover would have reset the serial."""
+        is_between = bool(self.serial) and self.phase is Phase.IDLE
         return is_between and self.outcomes[-1].identity == identity != self.identity
 
     def outcome_of(self, identity: Identity) -> Outcome | None:
@@ -125,7 +125,7 @@ def moved(
             outcomes=outcomes,
             touched_ms=time_ms,
             tokens=(*tokens, command.token)[-TOKENS_KEPT:],
-            turn=0 if isinstance(command, BeginKeeping) else None,
+            serial=0 if isinstance(command, BeginKeeping) else None,
         )
     known = before is not None and before.identity == command.identity
     invariant(known, "a command of another producer", at=command.name, got=command.identity)
@@ -153,9 +153,9 @@ def _joined(
     together = tuple(listed)
     if transaction.phase is Phase.OPEN:
         return replace(transaction, participants=together)
-    turn = None if transaction.turn is None else transaction.turn + 1
+    serial = None if transaction.serial is None else transaction.serial + 1
     return replace(
-        transaction, phase=Phase.OPEN, participants=together, since_ms=time_ms, turn=turn
+        transaction, phase=Phase.OPEN, participants=together, since_ms=time_ms, serial=serial
     )
 
 
@@ -239,5 +239,5 @@ def _slices(rows: list[Transaction]) -> Iterator[list[Any]]:
 
 
 def _fields(transaction: Transaction) -> tuple[Any, ...]:
-    """Leave out a turn that is not used, because release 0.1 knows none."""
-    return astuple(transaction)[:-1] if transaction.turn is None else astuple(transaction)
+    """Leave out a serial that is not used, because release 0.1 knows none."""
+    return astuple(transaction)[:-1] if transaction.serial is None else astuple(transaction)

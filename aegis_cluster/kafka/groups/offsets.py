@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
     Codes = dict[TopicPartition, ErrorCode]
     Within = tuple[int, int, int]
-    """A transaction: its producer's id and epoch, and its turn."""
+    """A transaction: its producer's id and epoch, and its serial."""
 
 ROW_BYTES: Final = 64
 """The most bytes of a position in a request, besides its texts."""
@@ -112,8 +112,8 @@ async def txn_offset_commit(
     producer, epoch = request.producer_id, request.producer_epoch
     try:
         check_name(group, may_be_empty=True)
-        turn = await steps.open_turn(gateway, caller, request)
-        codes = await _commit_as(gateway, group, sender, offsets, (producer, epoch, turn))
+        serial = await steps.open_serial(gateway, caller, request)
+        codes = await _commit_as(gateway, group, sender, offsets, (producer, epoch, serial))
     except Refusal as refusal:
         codes = dict.fromkeys(offsets, refusal.code)
     return TxnOffsetCommitResponse(

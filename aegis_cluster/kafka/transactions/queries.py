@@ -67,7 +67,7 @@ async def _describe(cluster: ClusterClient, name: str, deadline: float) -> Trans
     for part in state.parts:
         if not part.ended:
             topics[part.topic].append(part.partition)
-    committed = state.past[-1].committed if state.past and state.turn != 0 else None
+    committed = state.past[-1].committed if state.past and state.serial != 0 else None
     began_ms = -1 if state.phase is Phase.IDLE else int(time.time() * 1000) - state.age_ms
     return TransactionState(
         transactional_id=name,

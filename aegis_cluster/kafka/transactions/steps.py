@@ -1,8 +1,8 @@
 """The steps of a transaction: partitions and groups are added to it, and it is ended.
 
-The rule it protects: what a gateway sends about offsets or the end names the transaction's turn, or
-an epoch that ends with it. So a request that is late or repeated within the cluster never affects
-the next transaction.
+The rule it protects: what a gateway sends about offsets or the end names the transaction's serial,
+or an epoch that ends with it. So a request that is late or repeated within the cluster never
+affects the next transaction.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ async def end_transaction(
                 return EndTxnResponse(
                     0, ErrorCode.NONE, *await _end_epoch(cluster, request, deadline)
                 )
-            await _end_turn(cluster, request, deadline)
+            await _end_latest(cluster, request, deadline)
     except Refusal as refusal:
         return EndTxnResponse(error_code=_code_for(caller, refusal))
     return EndTxnResponse()
@@ -155,15 +155,15 @@ async def _end_epoch(cluster: ClusterClient, request: EndTxnRequest, deadline: f
     return outcome.follower
 
 
-async def _end_turn(cluster: ClusterClient, request: EndTxnRequest, deadline: float) -> None:
+async def _end_latest(cluster: ClusterClient, request: EndTxnRequest, deadline: float) -> None:
     """End the latest transaction of a producer that keeps its epoch."""
     name, identity = request.transactional_id, _identity_of(request)
     state = await _state(cluster, name, identity, deadline)
-    last = state.past[-1] if state.turn and state.phase is Phase.IDLE else None
+    last = state.past[-1] if state.serial and state.phase is Phase.IDLE else None
     if last is not None and last.identity == identity and last.committed and request.committed:
         return  # also if that has raised the epoch: Flink repeats commits in the first protocol
     _check_owner(state, identity)
-    end = EndTransaction(name, *identity, request.committed, state.turn or 0)
+    end = EndTransaction(name, *identity, request.committed, state.serial or 0)
     outcome = await ask_coordinator(cluster, end, deadline)
     if outcome.committed and request.committed:
         return
@@ -173,8 +173,8 @@ async def _end_turn(cluster: ClusterClient, request: EndTxnRequest, deadline: fl
         raise Refusal(ErrorCode.INVALID_TXN_STATE)
 
 
-async def open_turn(gateway: Gateway, caller: Caller, request: TxnOffsetCommitRequest) -> int:
-    """Return the turn of the producer's open transaction, to which this group has been added. In
+async def open_serial(gateway: Gateway, caller: Caller, request: TxnOffsetCommitRequest) -> int:
+    """Return the serial of the producer's open transaction, to which this group has been added. In
     the second protocol, this adds it.
 
     Raises `Refusal`.
@@ -189,7 +189,7 @@ async def open_turn(gateway: Gateway, caller: Caller, request: TxnOffsetCommitRe
     if state.phase is not Phase.OPEN or all(part.place != partition for part in state.parts):
         is_new = caller.version >= ABORTABLE_SINCE
         raise Refusal(ErrorCode.TRANSACTION_ABORTABLE if is_new else ErrorCode.INVALID_TXN_STATE)
-    return state.turn or 0
+    return state.serial or 0
 
 
 async def _join_known(
@@ -256,7 +256,7 @@ async def _state(
 def _check_owner(state: TransactionState, identity: Identity) -> None:
     if state.producer != identity.producer:
         raise Refusal(ErrorCode.INVALID_PRODUCER_ID_MAPPING)
-    if state.epoch != identity.epoch or state.turn is None:
+    if state.epoch != identity.epoch or state.serial is None:
         raise Refusal(ErrorCode.INVALID_PRODUCER_EPOCH)
 
 

@@ -26,7 +26,7 @@ from aegis_cluster.wire.protocol import Number as Number
 R = TypeVar("R", bound="Message")
 
 ProducerEpoch = Annotated[int, Meta(ge=0, le=2**15 - 1)]
-Turn = Annotated[int, Meta(ge=0, le=2**31 - 1)]
+Serial = Annotated[int, Meta(ge=0, le=2**31 - 1)]
 """The number of a transaction within an epoch that its producer keeps; see `wire.markers`."""
 Log = Annotated[LogId, Meta(ge=0, le=NUMBER_MAX)]
 """The Raft log of a partition."""

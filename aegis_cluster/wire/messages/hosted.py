@@ -27,9 +27,9 @@ from aegis_cluster.wire.messages.base import (
     Number,
     Place,
     ProducerEpoch,
+    Serial,
     Text,
     Token,
-    Turn,
     read,
 )
 from aegis_cluster.wire.messages.groups import NO_POSITION, GroupRequest, Places
@@ -158,4 +158,4 @@ class CommitHosted(GroupRequest[Nothing]):
     positions: Annotated[tuple[NotedPosition, ...], Meta(max_length=GROUP_COMMIT_POSITIONS_MAX)]
     producer_id: Number | UnsetType = UNSET
     producer_epoch: ProducerEpoch | UnsetType = UNSET
-    turn: Turn = 0
+    serial: Serial = 0

@@ -23,11 +23,11 @@ from aegis_cluster.wire.messages.base import (
     ProducerEpoch,
     Request,
     Results,
+    Serial,
     Text,
     ToCoordinator,
     Token,
     TransactionalId,
-    Turn,
 )
 from aegis_cluster.wire.protocol import Api
 
@@ -135,13 +135,13 @@ class EndTransaction(IdentifiedRequest[Outcome]):
     """Commit or abort a transaction. One that was decided before keeps its outcome, and the
     coordinator remembers the latest ones.
 
-    turn: which transaction it is, if the producer keeps its epoch. Only the latest can be meant.
-    raises_epoch: such a producer gets its next epoch this time, so its identity names the turn.
+    serial: which transaction it is, if the producer keeps its epoch. Only the latest can be meant.
+    raises_epoch: such a producer gets its next epoch this time, so its identity names the serial.
     """
 
     api = Api.TRANSACTION_END
     committed: bool
-    turn: Turn | UnsetType = UNSET
+    serial: Serial | UnsetType = UNSET
     raises_epoch: bool | UnsetType = UNSET
 
     @property
@@ -158,9 +158,9 @@ class AbortTransaction(IdentifiedRequest[Nothing]):
 
 
 class Verified(Message):
-    """turn: of the open transaction; 0 unless its producer keeps its epoch."""
+    """serial: of the open transaction; 0 unless its producer keeps its epoch."""
 
-    turn: Turn = 0
+    serial: Serial = 0
 
 
 class VerifyTransaction(IdentifiedRequest[Verified]):
@@ -192,7 +192,7 @@ class TransactionState(Begun):
     """The state of a transactional id.
 
     age_ms: time since the open transaction began. past: the latest transactions, newest at the end.
-    coordinator: number of its node. turn: of the latest transaction, 0 before the first; None
+    coordinator: number of its node. serial: of the latest transaction, 0 before the first; None
     unless the producer keeps its epoch.
     """
 
@@ -203,7 +203,7 @@ class TransactionState(Begun):
     parts: tuple[PartInTransaction, ...]
     past: tuple[PastTransaction, ...]
     coordinator: Number
-    turn: Turn | None = None
+    serial: Serial | None = None
 
     @property
     def phase(self) -> Phase:
@@ -263,7 +263,7 @@ class MarkerToWrite(Message):
     epoch: ProducerEpoch
     committed: bool
     coordinator_term: Number
-    turn: Turn = 0
+    serial: Serial = 0
 
 
 class Written(Message):

@@ -34,15 +34,15 @@ class Keeping(Producer):
         answer = self.ask(Api.TRANSACTION_INIT, TIMEOUT_MS, "here", token, known, True)
         if isinstance(answer, AegisError):
             return answer
-        self.identity, self.sequences, self.turn = tuple(answer), {}, 0
+        self.identity, self.sequences, self.serial = tuple(answer), {}, 0
         return None
 
     def open(self, *partitions):
         assert self.join(*(["t", number] for number in partitions)) is None
-        self.turn += 1
+        self.serial += 1
 
-    def end(self, *, committed=True, turn=None):
-        answer = self.ask(Api.TRANSACTION_END, *self.identity, committed, turn or self.turn)
+    def end(self, *, committed=True, serial=None):
+        answer = self.ask(Api.TRANSACTION_END, *self.identity, committed, serial or self.serial)
         return answer if isinstance(answer, AegisError) else answer[0]
 
 
@@ -81,10 +81,10 @@ def test_a_late_marker_does_not_end_the_next_transaction(cluster, logs, producer
     producer.open(0)
     producer.write(logs[0], b"no")
     partition = cluster.elect(logs[0]).partition(logs[0])
-    first = Marker(*producer.identity, True, 1, turn=1)
+    first = Marker(*producer.identity, True, 1, serial=1)
     assert decode_marker(encode_marker(first, 0)) == first
     assert partition.state.producers.decide_marker(first) is not None
-    assert partition.state.producers.decide_marker(first._replace(turn=2)) is None
+    assert partition.state.producers.decide_marker(first._replace(serial=2)) is None
     assert producer.end(committed=False) is False
     assert visible(cluster, logs[0]) == [b"a"]
 
@@ -94,7 +94,7 @@ def test_a_late_commit_does_not_end_the_next_transaction(logs, producer):
     transact(producer, logs[0], b"a")
     assert producer.end(committed=False) is True
     producer.open(0)
-    assert isinstance(producer.end(turn=1), NoOpenTransaction)
+    assert isinstance(producer.end(serial=1), NoOpenTransaction)
     assert producer.phase is Phase.OPEN
 
 
@@ -183,19 +183,19 @@ def test_a_transaction_outlives_an_embedded_node(monkeypatch):
 def test_the_stored_formats_never_change():
     command = bytes.fromhex("9801ad626567696e2d6b656570696e67a1780703cdea60a163a174")
     assert CODEC.decode(command) == BeginKeeping("x", 7, 3, 60_000, "c", "t")
-    markers = [encode_marker(Marker(7, 3, True, 1, turn), 0) for turn in (0, 5)]
+    markers = [encode_marker(Marker(7, 3, True, 1, serial), 0) for serial in (0, 5)]
     assert [batch_header(one).base_sequence for one in markers] == [-1, 5]
 
 
-def test_snapshots_hold_the_turns(cluster, logs, producer):
+def test_snapshots_hold_the_serials(cluster, logs, producer):
     transact(producer, logs[0], b"a")
     producers, names = ProducerTable(), TransactionTable()
     for piece in cluster.elect(logs[0]).partition(logs[0]).state.producers.slices():
         producers.add(unpack_body(pack_body(piece)))
     for piece in producer.coordinator.partition(producer.log).state.fold.slices():
         names.add(unpack_body(pack_body(piece)))
-    assert [producers.has_ended(*producer.identity, turn) for turn in (1, 2)] == [True, False]
-    assert names.get(NAME).turn == 1
+    assert [producers.has_ended(*producer.identity, serial) for serial in (1, 2)] == [True, False]
+    assert names.get(NAME).serial == 1
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -217,7 +217,7 @@ def test_transactions_stay_whole_while_nodes_die(cluster, logs, producer, seed):
                 assert error.retriable
                 cluster.tick()
         client = Client(cluster, producer.coordinator, Listener.CONTROL)
-        client.send(Api.TRANSACTION_END, [NAME, *producer.identity, committed, producer.turn])
+        client.send(Api.TRANSACTION_END, [NAME, *producer.identity, committed, producer.serial])
         cluster.settle(turns=chance.randrange(1, 12))
         restart_one()
         assert producer.end(committed=committed) is committed
