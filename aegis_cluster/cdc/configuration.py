@@ -6,6 +6,7 @@
     tables = ["users", "orders"]    # default: all
     exclude = ["tmp_*"]             # tables to leave out
     skip = ["files:3fa9c2d41b"]     # bad changes to go on without; see `CDCEngine(skip=…)`
+    databases = ["billing"]         # further databases of a MySQL server
     partitions = 1                  # used when the feed is created
     replication_factor = 3          # used when the feed is created
     on_lost_slot = "stop"           # or "snapshot": see `PostgresSource`, `MySQLSource`
@@ -107,6 +108,7 @@ _KEYS: Final[_Keys] = {
     "tables": _TABLES,
     "exclude": (_are_texts_or_none, _TABLES[1]),
     "skip": _SKIP,
+    "databases": (_are_texts_or_none, 'a list of further databases: ["billing"]'),
     "partitions": (_is_count, "a number, 1 or more"),
     "replication_factor": (_is_count, "a number, 1 or more"),
     "on_lost_slot": (_one_of("stop", "snapshot"), '"stop" or "snapshot"'),
@@ -304,12 +306,14 @@ def _values(file: Path) -> dict[str, Any]:
 def _source(directory: Path, values: dict[str, Any]) -> Source:
     wanted = values["source"]
     options = {name: values[name] for name in _SOURCE_OPTIONS if name in values}
+    if "databases" in values and not wanted.startswith(MYSQL):
+        raise ConfigError("`cdc.databases` is for MySQL and MariaDB.")
     if wanted.startswith(POSTGRES):
         return PostgresSource(wanted, keeps_max=values.get("keeps_max"), **options)
     if "keeps_max" in values:
         raise ConfigError("`cdc.keeps_max` is for PostgreSQL, which keeps its log for each feed.")
     if wanted.startswith(MYSQL):
-        return MySQLSource(wanted, **options)
+        return MySQLSource(wanted, databases=values.get("databases"), **options)
     if wanted.startswith(SQLITE):
         options.pop("on_lost_slot", None)
         return SQLiteSource(_path(directory, wanted), **options)

@@ -341,7 +341,9 @@ class _Ahead:
         for batch in more:
             changes += batch.changes
         tokens = [batch.token for batch in (first, *more) if batch.token is not None]
-        return SourceBatch(changes, token=tokens[-1] if tokens else None, more=more[-1].more)
+        tails = [batch.tail for batch in (first, *more) if batch.changes]
+        token, tail = (values[-1] if values else None for values in (tokens, tails))
+        return SourceBatch(changes, token=token, more=more[-1].more, tail=tail)
 
     async def close(self) -> None:
         """Stop reading."""
@@ -377,11 +379,11 @@ class _Sender:
                 changes.append(change)
             elif not await self._passes(change):
                 if batch.is_plain:  # rows of a snapshot count only together with their mark
-                    await self._send_all(changes, batch)
+                    await self._send_all(changes, None, None)
                 raise change.error(f"{change} {how_to_skip(change)}")
             elif changes and _ends_transaction(change, batch):
                 changes[-1].as_last()
-        await self._send_all(changes, batch)
+        await self._send_all(changes, batch.only, batch.mark or batch.tail)
         position = batch.position
         if position is not None:
             numbers = range(len(self._positions))
@@ -396,10 +398,12 @@ class _Sender:
         await self._skips.record(bad)
         return True
 
-    async def _send_all(self, changes: list[EncodedChange], batch: SourceBatch) -> None:
-        shares = self._shares(changes, batch.only)
+    async def _send_all(
+        self, changes: list[EncodedChange], only: frozenset[int] | None, mark: bytes | None
+    ) -> None:
+        shares = self._shares(changes, only)
         await asyncio.gather(
-            *(self._send(number, share, batch.mark) for number, share in enumerate(shares) if share)
+            *(self._send(number, share, mark) for number, share in enumerate(shares) if share)
         )
 
     async def _move(self, number: int, position: tuple[int, int], mark: bytes | None) -> None:

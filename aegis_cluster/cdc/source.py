@@ -99,7 +99,8 @@ class SourceBatch:
     mark: stored by every partition that gets changes of this batch. only: the partitions that still
     lack these changes; None: any may lack them. token: the argument for `confirm`. more: whether
     the source had further changes at the time of reading. position: every partition stores this
-    position and the mark, even without changes. checkpoint: see `verify.checkpoints`.
+    position and the mark, even without changes. checkpoint: see `verify.checkpoints`. tail: like
+    `mark`, but a later one replaces it, and it is stored only if all changes of the batch are.
     """
 
     changes: Sequence[Change] = ()
@@ -109,6 +110,7 @@ class SourceBatch:
     position: tuple[int, int] | None = None
     more: bool = True
     checkpoint: Any = None
+    tail: bytes | None = None
 
     @property
     def is_plain(self) -> bool:

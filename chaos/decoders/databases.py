@@ -91,7 +91,7 @@ STATEMENTS: Final = [
 GTIDS: Final = b"3e11fa47-71ca-11e1-9e33-c80aa9429562:1-5:7:tag:2"
 _READERS: Final[dict[int, Any]] = {
     **dict.fromkeys(binlog.BEGINS, binlog.gtid_of),
-    **dict.fromkeys((binlog.QUERY, binlog.QUERY_COMPRESSED), binlog.query_of),
+    **dict.fromkeys(binlog.QUERIES, binlog.query_of),
     binlog.ROTATE: binlog.rotated_to,
     binlog.XA_PREPARE: binlog.prepared_as,
 }

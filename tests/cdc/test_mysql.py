@@ -5,24 +5,24 @@ from __future__ import annotations
 
 import asyncio
 import json
-import random
 import sqlite3
 import threading
 from contextlib import closing
+from dataclasses import replace
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import pytest
 
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, TopicConfig
 from aegis_cluster.cdc import CDCConfig, CDCEngine, Insert, MySQLSource, SQLiteTarget
-from aegis_cluster.cdc.mysql.progress import Progress
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
 from aegis_cluster.testing.mariadb_server import MariaDBServer
-from tests.cdc.model import Runner, exactly, folded, sent
-from tests.cdc.mysql_servers import SERVERS, captured, catch_up, forget, replicate, with_gtids
+from tests.cdc.model import exactly, folded, sent
+from tests.cdc.mysql_feed import Feed, rows_of, told, without_waste  # noqa: F401 - a fixture
+from tests.cdc.mysql_servers import SERVERS, catch_up, forget, replicate, with_gtids
 from tests.tiers import does_not_apply
 from tests.waiting import wait_until
 
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from aegis_cluster.cdc import ChangeEvent
-    from aegis_cluster.cdc.source import PartitionPoint
     from aegis_cluster.testing.mysql_server import MySQLServer
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -65,17 +64,6 @@ def writing(server: MySQLServer, stop: threading.Event) -> None:
             cursor.execute("DELETE FROM users WHERE id = %s", ((number * 7) % 900,))
             cursor.execute("ROLLBACK" if number % 5 == 0 else "COMMIT")
     connection.close()
-
-
-def rows_of(server: MySQLServer, table: str) -> list[Any]:
-    """Return the rows in the form of `folded`."""
-    connection = server.connect()
-    with connection.cursor() as cursor:
-        cursor.execute(f"SELECT * FROM {table}")
-        names = [column[0] for column in cursor.description]
-        rows = [exactly(dict(zip(names, row, strict=True))) for row in cursor]
-    connection.close()
-    return sorted(rows, key=repr)
 
 
 async def changes_until(cdc: CDCEngine, last: dict[str, Any]) -> list[ChangeEvent]:
@@ -118,50 +106,6 @@ def test_a_database_is_captured_without_gap_or_repeat(tmp_path: Path, shared: My
         assert any(change.is_snapshot for change in changes)
 
     asyncio.run(asyncio.wait_for(play(), 60))
-
-
-class Feed:
-    """This class reads a source step by step into a feed in memory."""
-
-    def __init__(self, server: MySQLServer, **options: Any) -> None:
-        self.server, self.options = server, options
-        self._runner = Runner(self._source, 1, random.Random(1), crashes=0.0)
-
-    def _source(self) -> MySQLSource:
-        return MySQLSource(captured(self.server), **self.options)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._runner.die()
-
-    async def crash(self) -> None:
-        await self._runner.die()
-
-    async def news(self) -> list[ChangeEvent]:
-        """Return the changes since the last call."""
-        have = len(self._runner.feed.changes())
-        await self._runner.drain()
-        return self._runner.feed.changes()[have:]
-
-    @property
-    def points(self) -> list[PartitionPoint]:
-        return self._runner.feed.points
-
-    @property
-    def is_ahead_of_its_mark(self) -> bool:
-        (point,) = self.points
-        progress, _ = Progress.found(self.points)
-        return progress is not None and progress.position != point.position
-
-    def rows(self, table: str) -> list[Any]:
-        return folded(self._runner.feed.changes()).get(table, [])
-
-
-def told(changes: list[ChangeEvent]) -> list[tuple[str, Any]]:
-    """Return the type and the key of each change."""
-    return [(type(one).__name__, one.key and tuple(one.key.values())) for one in changes]
 
 
 COLUMNS = """id BIGINT UNSIGNED PRIMARY KEY, tiny TINYINT UNSIGNED, small SMALLINT,
@@ -436,29 +380,36 @@ def test_a_new_connector_ends_the_previous_one(shared: MySQLServer) -> None:
 
 
 @pytest.mark.parametrize("kind", SERVERS)
-def test_a_mysql_feed_continues_on_a_replica(kind: Any) -> None:
+def test_a_mysql_feed_continues_on_a_replica(kind: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("MARK_S", "QUIET_S"):
+        monkeypatch.setattr(f"aegis_cluster.cdc.mysql.reader.{name}", 1e6)
+
     async def play(server: MySQLServer, replica: MySQLServer) -> None:
         server.run("CREATE TABLE t (id INT PRIMARY KEY)", "INSERT INTO t VALUES (1), (2)",
                    "FLUSH BINARY LOGS", "INSERT INTO t VALUES (3)")  # fmt: skip
         replicate(server, replica)
-        async with Feed(server) as feed:
+        async with Feed(server, partitions=3) as feed:
             assert len(await feed.news()) == 3
-            server.run("DELETE FROM t WHERE id = 1")
-            assert told(await feed.news()) == [("Delete", (1,))]
-            while feed.is_ahead_of_its_mark:
-                await feed.news()
+            # The server is busy to the end, and the feed's last batch reaches only one partition.
+            for number in range(100, 110):
+                server.run(f"INSERT INTO t VALUES ({number})")
+                while not (await feed.runner.step()).changes:
+                    pass
+            server.run("INSERT INTO t VALUES (110), (111), (112), (113), (114), (115)")
+            while not (batch := await feed.runner.source.read()).changes:
+                pass
+            await feed.runner._sender.send(replace(batch, only=frozenset({0})))
             catch_up(server, replica)
             server.kill()
             feed.server = replica
             await feed.crash()
             replica.run("INSERT INTO t VALUES (4)")
-            assert told(await feed.news()) == [("Insert", (4,))]
+            assert {type(change) for change in await feed.news()} == {Insert}
+            assert len(feed.runner.feed.changes()) == 3 + 16 + 1
             await feed.crash()
             replica.run("INSERT INTO t VALUES (5)")
             assert told(await feed.news()) == [("Insert", (5,))]
             assert feed.rows("t") == rows_of(replica, "t")
-            while feed.is_ahead_of_its_mark:
-                await feed.news()
             await feed.crash()
             # The replica gives GTIDs that the feed has already seen to other transactions.
             replica.run(forget(replica), *(f"INSERT INTO t VALUES ({n})" for n in range(10, 40)))

@@ -3,20 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from contextlib import nullcontext
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from aegis_cluster.cdc import MySQLLag, MySQLSource
-from aegis_cluster.cdc.mysql.progress import Place, Progress
-from aegis_cluster.cdc.mysql.reader import Reader, _Piece
 from aegis_cluster.cdc.mysql.retention import concern
-from aegis_cluster.cdc.mysql.tables import Table
 from aegis_cluster.cdc.source import PartitionPoint
-from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.cli.cdc_commands import _described
 from aegis_cluster.errors import SourceUnavailable
 from tests.cdc.mysql_servers import SERVERS, captured
@@ -52,81 +45,6 @@ def test_the_status_line_shows_what_is_left_to_read() -> None:
     lag = {f"lag_{name}": value for name, value in MySQLLag(1200, 1.5, DAY)._asdict().items()}
     described = _described({**state, **told, **lag})
     assert described.endswith("1.5 s behind; 1.2 KB of the server's log to read")
-
-
-class Halfway(Reader):
-    """This reader has no server, and is at a place between two transactions of its log."""
-
-    def __init__(self, names: list[str], lost: str | None, unread: list[str]) -> None:
-        at = Place(1, 100)
-        self._control, self._again_if_lost, self._name = None, True, "shop"
-        self._wanted = TableChoice()
-        self._there = {name: Table(name, "InnoDB", 1, (("x", "int"),), ()) for name in names}
-        self._added, self._requests, self._batches = [], deque(), deque()
-        self._position, self._marked, self._marked_at, self._changed_at = (0, 0), at, 0, 0
-        self._later, self._done, self._rows_max, self._stop = 0, 0, 100, None
-        self._piece, self._maps, self._is_new = None, {}, True
-        self._progress = Progress("", at, reading=None, asked=["t40"])
-        self._stream: Any = SimpleNamespace(
-            at=at, needed=at, gtids_needed="", has_altered=False, is_between=True,
-            lost=lost, unread=unread,
-        )  # fmt: skip
-        self._reader: Any = SimpleNamespace(
-            snapshot=lambda _: nullcontext(at), rows=lambda _: iter([({"x": 1}, [])])
-        )
-        self.turns: list[str | None] = []
-
-    def _begin_now(self, number: int = 0) -> None:
-        self._progress = Progress("", self._stream.at, number=number)
-
-    def _read_on(self) -> None:
-        self.turns.append(self._turn())
-
-
-@pytest.mark.parametrize("why", ["lost", "many"])
-def test_all_tables_are_read_again_even_if_rows_of_one_were_waiting(
-    why: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Those rows are older than the new beginning."""
-    monkeypatch.setattr("aegis_cluster.cdc.mysql.reader.check_server", lambda _: None)
-    names = [f"t{number}" for number in range(10, 70)]
-    reader = Halfway(names, *(("a reason", []) if why == "lost" else (None, names)))
-    waiting, at = reader._there["t40"], reader._stream.at
-    reader._piece = _Piece(waiting, at, [], None, None, True, None, None)
-    while not reader.turns:
-        reader._between()
-    assert reader.turns == ["t10"]
-
-
-def test_the_mark_after_a_table_without_a_key_has_the_tables_altered_meanwhile() -> None:
-    """Otherwise they are forgotten if the connector then crashes."""
-    reader = Halfway(["t40", "u"], None, ["u"])
-    reader._whole = reader._all_of(reader._there["t40"])
-    while not (marks := [batch.mark for batch in reader._batches if batch.mark]):
-        reader._step()
-    progress, _ = Progress.found([PartitionPoint((1, 1), marks[0])])
-    assert progress is not None
-    assert "u" in progress.asked
-    while not reader.turns:
-        reader._between()
-    assert reader.turns == ["u"]
-
-
-def test_large_rows_without_a_key_come_in_small_batches() -> None:
-    """One batch would need the memory of all of them at once."""
-    table = Table("t", "InnoDB", 10, (("x", "longtext"),), ())
-    rows = [({"x": "x" * 500_000}, []) for _ in range(10)]
-    reader: Any = SimpleNamespace(
-        _reader=SimpleNamespace(
-            snapshot=lambda _: nullcontext(Place(1, 4)), rows=lambda _: iter(rows)
-        ),
-        _stream=SimpleNamespace(at=Place(1, 4), is_between=True),
-        _rows_max=100_000, _is_new=True, _maps={}, _progress=SimpleNamespace(reading=""), _done=0,
-        _read_changes=lambda _, found: found, _finish=lambda _: None,
-    )  # fmt: skip
-    sizes = [len(batch.changes) for batch in Reader._all_of(reader, table) if batch]
-    assert sum(sizes) == 10
-    assert max(sizes) <= 3
 
 
 @pytest.mark.processes

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.cdc import MySQLSource
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.testing.mariadb_server import MariaDBServer
@@ -231,5 +232,5 @@ def test_replaying_the_feed_gives_the_database(
     server: MySQLServer, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aegis_cluster.cdc.mysql.reader.MARK_S", 0.02)
-    monkeypatch.setattr("aegis_cluster.cdc.mysql.reader.LATER_S", 0.02)
+    monkeypatch.setattr("aegis_cluster.cdc.mysql.reader.LATER", Backoff(0.02, 1))
     asyncio.run(play(server, seed))

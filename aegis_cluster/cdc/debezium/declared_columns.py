@@ -123,11 +123,13 @@ def _postgres(connection: Any, names: Collection[Name]) -> Declared:
 
 
 def _mysql(connection: Any, names: Collection[Name]) -> Declared:
-    wanted = ", ".join(mysql.literal(table) for _, table in names)
-    sql = (
-        "SELECT TABLE_NAME, COLUMN_NAME, COLUMN_TYPE, IS_NULLABLE FROM information_schema.COLUMNS"
-        f" WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME IN ({wanted}) ORDER BY TABLE_NAME,"
-        " ORDINAL_POSITION"
-    )
-    for table, name, declared, nullable in mysql.ask(connection, sql):
-        yield "", table, name, Column(declared, is_required=nullable == "NO")
+    for schema in {schema for schema, _ in names}:
+        wanted = ", ".join(mysql.literal(table) for other, table in names if other == schema)
+        sql = (
+            "SELECT TABLE_NAME, COLUMN_NAME, COLUMN_TYPE, IS_NULLABLE FROM"
+            " information_schema.COLUMNS WHERE TABLE_SCHEMA ="
+            f" {mysql.literal(schema) if schema else 'DATABASE()'} AND TABLE_NAME IN ({wanted})"
+            " ORDER BY TABLE_NAME, ORDINAL_POSITION"
+        )
+        for table, name, declared, nullable in mysql.ask(connection, sql):
+            yield schema, table, name, Column(declared, is_required=nullable == "NO")

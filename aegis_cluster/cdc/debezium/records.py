@@ -207,7 +207,7 @@ class TableRecords:
 def topic_of(form: Form, source: ChangeSource) -> str:
     """Return the name of a table's topic. `_` replaces characters that topic names may not have, as
     in Debezium."""
-    parts = (form.prefix, form.database or source.schema, source.table)
+    parts = (form.prefix, source.schema or form.database, source.table)
     name = ".".join(part for part in parts if part)
     return made(re.sub(r"[^A-Za-z0-9._-]", "_", name), bytes_max=TOPIC_NAME_CHARS_MAX)
 
@@ -250,7 +250,7 @@ def _source(form: Form, change: ChangeEvent, source: Mapping[str, Any]) -> dict[
         "name": form.prefix,
         "ts_ms": times.pop("ts_ms"),
         "snapshot": source["snapshot"],
-        "db": form.database or where.database,
+        "db": (form.database and (where.schema or form.database)) or where.database,
         "sequence": None,
         **times,
     }

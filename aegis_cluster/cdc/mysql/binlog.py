@@ -25,37 +25,72 @@ import cramjam
 
 from aegis_cluster.cdc.mysql.json_documents import changed
 from aegis_cluster.cdc.mysql.numbers import number_at, numbers_in, shifted_at, text_at
-from aegis_cluster.cdc.mysql.values import GEOMETRY, NUMERIC, TEXTUAL, Kind, reader
+from aegis_cluster.cdc.mysql.values import GEOMETRY, NUMERIC, TEXTUAL, Kind, declared, reader
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence, Set
+    from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 
     from aegis_cluster.cdc.mysql.values import Read
 
 HEADER: Final = 19
-QUERY, STOP, ROTATE, FORMAT, XID = 2, 3, 4, 15, 16
-TABLE_MAP, HEARTBEAT, GTID, ANONYMOUS, XA_PREPARE = 19, 27, 33, 34, 38
+QUERY, STOP, ROTATE, FORMAT, XID, LOAD_QUERY, TABLE_MAP = 2, 3, 4, 15, 16, 18, 19
+INCIDENT, HEARTBEAT, GTID, ANONYMOUS, XA_PREPARE = 26, 27, 33, 34, 38
 HEARTBEAT_2, TAGGED_GTID, MARIADB_GTID, QUERY_COMPRESSED = 41, 42, 162, 165
 BEGINS: Final = (GTID, ANONYMOUS, TAGGED_GTID, MARIADB_GTID)
 """Events that begin a transaction."""
+QUERIES: Final = (QUERY, QUERY_COMPRESSED, LOAD_QUERY)
+HEARTBEATS: Final = (HEARTBEAT, HEARTBEAT_2)
 PARTIAL_ROWS, PACKED_TRANSACTION = 39, 40
 """MySQL writes these only with certain settings."""
 PACKED_BYTES: Final = 32 << 20
 """The size in bytes above which a compressed transaction is unpacked into a file."""
-_ROWS: Final[dict[int, tuple[str, int, bool]]] = {
-    23: ("c", 8, False), 24: ("u", 8, False), 25: ("d", 8, False),
-    30: ("c", 10, False), 31: ("u", 10, False), 32: ("d", 10, False), 39: ("u", 10, False),
-    166: ("c", 8, True), 167: ("u", 8, True), 168: ("d", 8, True),
-    169: ("c", 10, True), 170: ("u", 10, True), 171: ("d", 10, True),
-}  # fmt: skip
-"""For each type of event: the operation, the bytes before the rows, and whether these are
-compressed."""
-_PASSED: Final = frozenset({
-    5, 13, 14, 26, 28, 29, 35, 36, 37, 160, 161, 163, 164, STOP, FORMAT, HEARTBEAT, HEARTBEAT_2,
+
+
+class _RowsForm(NamedTuple):
+    """op: `c`, `u` or `d`. has_extra: whether a field of any length precedes the rows."""
+
+    op: str
+    has_extra: bool
+    is_compressed: bool
+
+
+_ROWS_1, _ROWS_2, _COMPRESSED_ROWS_1, _COMPRESSED_ROWS_2 = 23, 30, 166, 169
+"""The types of inserts in each version. Those of updates and deletes follow."""
+_ROWS: Final = {
+    first + number: _RowsForm(op, first in (_ROWS_2, _COMPRESSED_ROWS_2), first > _ROWS_2)
+    for first in (_ROWS_1, _ROWS_2, _COMPRESSED_ROWS_1, _COMPRESSED_ROWS_2)
+    for number, op in enumerate("cud")
+} | {PARTIAL_ROWS: _RowsForm("u", has_extra=True, is_compressed=False)}
+_INTVAR, _RAND, _USER_VAR, _APPEND_BLOCK, _DELETE_FILE, _BEGIN_LOAD = 5, 13, 14, 9, 11, 17
+"""Values and files for the statement that follows."""
+_IGNORABLE, _ROWS_QUERY, _ANNOTATE_ROWS = 28, 29, 160
+"""Comments, and the statement that has changed the rows that follow."""
+_PREVIOUS_GTIDS, _CONTEXT, _VIEW_CHANGE, _CHECKPOINT, _GTID_LIST = 35, 36, 37, 161, 163
+_START_ENCRYPTION: Final = 164
+"""The server decrypts its log for readers."""
+_WITHOUT_CHANGES: Final = frozenset({
+    _INTVAR, _RAND, _USER_VAR, _APPEND_BLOCK, _DELETE_FILE, _BEGIN_LOAD, _IGNORABLE, _ROWS_QUERY,
+    _ANNOTATE_ROWS, _PREVIOUS_GTIDS, _CONTEXT, _VIEW_CHANGE, _CHECKPOINT, _GTID_LIST,
+    _START_ENCRYPTION, STOP, FORMAT, *HEARTBEATS,
 })  # fmt: skip
-"""Events without rows, which are skipped: variables of a statement, its text, lists of GTIDs, …."""
-_MAY_BE_PASSED: Final = 0x80
+_USES_TEMPORARY_TABLE, _MAY_BE_PASSED = 0x04, 0x80
+"""Flags of events."""
+_NO_FOREIGN_KEY_CHECKS: Final = 0x02
+"""A flag of rows."""
+_TABLE_ID_BYTES, _TABLE_HEAD = 6, 8
+"""Table maps and rows begin with the table's number and flags."""
+_NO_TABLE: Final = (0xFF_FFFF, 0xFFFF_FFFF, 0xFFFF_FFFF_FFFF)
+"""The table's number in an event without rows, which only ends a statement."""
+_QUERY_HEAD: Final = struct.Struct("<8xBHH")
+"""After thread and duration: the length of the database's name, the error, and the length of the
+session's variables."""
+_LOAD_HEAD_BYTES: Final = 13
+_FLAGS, _SQL_MODE, _AUTO_INCREMENT, _CHARACTER_SETS, _CATALOG = 0, 1, 3, 4, 6
+_VARIABLE_BYTES: Final = {_FLAGS: 4, _SQL_MODE: 8, _AUTO_INCREMENT: 4, _CHARACTER_SETS: 6}
+"""The first variables of a statement's session. The others do not change how it is read."""
+_XA_HEAD: Final = struct.Struct("<?iII")
+"""Whether it commits in one phase, the format of the transaction's id, and its two lengths."""
 _COMPRESSION, _SIZE = 2, 3
 """Fields of a compressed transaction: the method, and the uncompressed size."""
 _ZSTD, _PLAIN = 0, 255
@@ -97,15 +132,24 @@ class Event(NamedTuple):
 
     def check(self) -> None:
         """Raise `SourceError` unless the event may be ignored."""
-        if self.type not in _PASSED and not self.flags & _MAY_BE_PASSED:
+        if self.type == INCIDENT:
+            raise SourceError("The server has noted in its log that changes are missing there.")
+        if self.type not in _WITHOUT_CHANGES and not self.flags & _MAY_BE_PASSED:
             raise SourceError(f"The server's log has an event of the unknown type {self.type}.")
 
 
 class Query(NamedTuple):
-    """A statement in the log, and the default database of its session."""
+    """A statement in the log.
+
+    database, sql_mode: those of its session. collation: that of its text; None: not logged.
+    is_certain: False if it failed halfway, or if its names may be those of temporary tables.
+    """
 
     database: str
-    sql: str
+    sql: bytes
+    sql_mode: int = 0
+    collation: int | None = None
+    is_certain: bool = True
 
 
 class Column(NamedTuple):
@@ -113,18 +157,24 @@ class Column(NamedTuple):
     read: Read
     is_json: bool = False
     """Whether the column has MySQL's binary JSON."""
+    declared: str | None = None
+    """See `values.declared`."""
 
 
 @dataclass(frozen=True, slots=True)
 class TableMap:
     """Describes a table at the time when the following rows were written.
 
-    columns: in the order of the rows' values. key: the columns of its primary key.
+    columns: in the order of the rows' values. key: the columns of its primary key. hidden: columns
+    that only the server sees.
     """
 
     name: str
     columns: tuple[Column, ...]
     key: tuple[str, ...]
+    hidden: tuple[str, ...] = ()
+    declared: Mapping[str, str] | None = None
+    """See `RowChange.declared`."""
 
 
 Sides = tuple["dict[str, Any] | None", "dict[str, Any] | None"]
@@ -172,23 +222,43 @@ def rotated_to(event: Event) -> tuple[str, int]:
 
 
 @_decoding()
-def prepared_as(event: Event) -> tuple[str, str, int]:
-    """Return the id of a prepared transaction: its two names in hexadecimal, and their format."""
-    _, number, first, second = struct.unpack_from("<BIII", event.body)
-    names = event.body[13 : 13 + first + second]
-    return names[:first].hex(), names[first:].hex(), number
+def prepared_as(event: Event) -> str:
+    """Return the id of a prepared transaction, as `Meaning.argument` has it."""
+    _, form, first, second = _XA_HEAD.unpack_from(event.body)
+    names = event.body[_XA_HEAD.size :][: first + second]
+    return f"x{names[:first].hex()},x{names[first:].hex()},{form}"
+
+
+def is_one_phase(event: Event) -> bool:
+    """Whether an event of the type XA_PREPARE also commits its transaction."""
+    return event.body[:1] != b"\0"
 
 
 @_decoding()
 def query_of(event: Event) -> Query:
     """Return the statement of an event."""
     body = event.body
-    name_length = body[8]
-    start = 13 + struct.unpack_from("<H", body, 11)[0]
-    sql = body[start + name_length + 1 :]
-    if event.type == QUERY_COMPRESSED:
-        sql = _uncompressed(sql)
-    return Query(body[start : start + name_length].decode(), sql.decode("utf-8", "replace"))
+    name_length, error, variables_length = _QUERY_HEAD.unpack_from(body)
+    start = _QUERY_HEAD.size + (_LOAD_HEAD_BYTES if event.type == LOAD_QUERY else 0)
+    name_at = start + variables_length
+    variables = _variables(body[start:name_at])
+    sql = body[name_at + name_length + 1 :]
+    sets = variables.get(_CHARACTER_SETS)
+    return Query(
+        body[name_at : name_at + name_length].decode(),
+        _uncompressed(sql) if event.type == QUERY_COMPRESSED else sql,
+        int.from_bytes(variables.get(_SQL_MODE, b""), "little"),
+        None if sets is None else int.from_bytes(sets[:2], "little"),
+        not error and not event.flags & _USES_TEMPORARY_TABLE,
+    )
+
+
+def _variables(data: bytes) -> dict[int, bytes]:
+    variables, at = {}, 0
+    while at < len(data) and (data[at] in _VARIABLE_BYTES or data[at] == _CATALOG):
+        end = at + 1 + (_VARIABLE_BYTES.get(data[at]) or 1 + data[at + 1])
+        variables[data[at]], at = data[at + 1 : end], end
+    return variables
 
 
 def is_rows(event: Event) -> bool:
@@ -198,25 +268,39 @@ def is_rows(event: Event) -> bool:
 
 def table_id(event: Event) -> int:
     """Return the table's number in a table map or in an event with rows."""
-    return int.from_bytes(event.body[:6], "little")
+    return int.from_bytes(event.body[:_TABLE_ID_BYTES], "little")
+
+
+def has_table(event: Event) -> bool:
+    """Whether an event of a type with rows belongs to a table."""
+    return table_id(event) not in _NO_TABLE
+
+
+def operation(event: Event) -> str:
+    """Return what an event has done to its rows: `c`, `u` or `d`."""
+    return _ROWS[event.type].op
+
+
+def may_cascade(event: Event) -> bool:
+    """Whether foreign keys may have changed other rows because of an event's rows."""
+    flags = int.from_bytes(event.body[_TABLE_ID_BYTES:_TABLE_HEAD], "little")
+    return operation(event) != "c" and not flags & _NO_FOREIGN_KEY_CHECKS
 
 
 @_decoding()
 def table_name(event: Event) -> tuple[str, str]:
     """Return the database and the table's name from a table map."""
-    body = event.body
-    end = 9 + body[8]
-    return body[9:end].decode(), body[end + 2 : end + 2 + body[end + 1]].decode()
+    database, at = text_at(event.body, _TABLE_HEAD)
+    return database.decode(), text_at(event.body, at + 1)[0].decode()
 
 
 @_decoding()
-def rows_of(event: Event, table: TableMap) -> tuple[str, list[Sides]] | None:
-    """Return the operation (`c`, `u` or `d`) and the rows of an event, or None if some columns are
-    missing."""
-    op, at, is_compressed = _ROWS[event.type]
-    body = event.body
-    if at == 10:
-        at = 8 + struct.unpack_from("<H", body, 8)[0]
+def rows_of(event: Event, table: TableMap) -> list[Sides] | None:
+    """Return the rows of an event, or None if some columns are missing."""
+    op, has_extra, is_compressed = _ROWS[event.type]
+    body, at = event.body, _TABLE_HEAD
+    if has_extra:  # the partition, or NDB's data
+        at += struct.unpack_from("<H", body, at)[0]
     count, at = number_at(body, at)
     if not 0 < count == len(table.columns):
         raise ValueError(f"its rows have {count} columns, and its table {len(table.columns)}")
@@ -243,7 +327,7 @@ def rows_of(event: Event, table: TableMap) -> tuple[str, list[Sides]] | None:
             found.append((None, sides[0]) if op == "c" else (sides[0], None))
     if at > len(body):
         raise ValueError("it ends within a row")
-    return op, found
+    return found
 
 
 def _row(
@@ -264,7 +348,7 @@ def _row(
     nulls = int.from_bytes(body[at : at + width], "little")
     at += width
     row: dict[str, Any] = {}
-    for place, (name, read, _) in enumerate(columns):
+    for place, (name, read, _, _) in enumerate(columns):
         if nulls >> place & 1:
             row[name] = None
         elif before is not None and name in partial:
@@ -336,7 +420,7 @@ def table_map(
     collation. Raises `SourceError` if the log lacks the names of columns."""
     database, name = table_name(event)
     body = event.body
-    at = 8 + 2 + len(database.encode()) + 2 + len(name.encode())
+    at = _TABLE_HEAD + 2 + len(database.encode()) + 2 + len(name.encode())
     count, at = number_at(body, at)
     types = list(body[at : at + count])
     described, at = text_at(body, at + count)
@@ -344,8 +428,8 @@ def table_map(
     more = _optional(body, at + (count + 7) // 8)
     if _NAMES not in more:
         raise SourceError(
-            f"The server's log does not say how the columns of {database}.{name} are called: SET"
-            " GLOBAL binlog_row_metadata = FULL, and put it into the server's configuration."
+            f"Rows of {database}.{name} were logged without the names of their columns, while"
+            " binlog_row_metadata was not FULL. Put that setting into the server's configuration."
         )
     names, at = [], 0
     while at < len(more[_NAMES]):
@@ -361,10 +445,9 @@ def table_map(
     for place, (column, (kind, meta)) in enumerate(zip(names, kinds, strict=True)):
         decode = decoder(sets[place]) if place in sets else None
         values = members[kind].pop(0) if kind in members else ()
-        found = reader(
-            Kind(kind, meta, place in signs, decode, tuple(values)), f"{database}.{name}.{column}"
-        )
-        columns.append(Column(column, found, kind == _JSON))
+        described_kind = Kind(kind, meta, place in signs, decode, tuple(values))
+        read = reader(described_kind, f"{database}.{name}.{column}")
+        columns.append(Column(column, read, kind == _JSON, declared(described_kind)))
     key = numbers_in(more.get(_KEY, b"")) or numbers_in(more.get(_KEY_OF_PREFIXES, b""))[::2]
     return TableMap(name, tuple(columns), tuple(names[place] for place in key))
 

@@ -6,6 +6,7 @@ This module also parses addresses, decodes character sets and explains errors.
 from __future__ import annotations
 
 import functools
+import itertools
 import struct
 import zlib
 from dataclasses import dataclass, field
@@ -39,17 +40,22 @@ SILENT_S: Final = 25
 """The timeout of a silent server, in seconds. Its log has heartbeats more often."""
 HEARTBEAT_NS: Final = 50_000_000
 """An idle server sends a heartbeat after this time, so waiting for an event takes no longer."""
+CATALOGUE_WAIT_S: Final = 20
+"""The longest wait for a table that is being altered, while the catalogue is read."""
 SESSION: Final = (
-    "SET SESSION sql_mode = '', time_zone = '+00:00', net_write_timeout = 86400, wait_timeout ="
-    " 2147483, lock_wait_timeout = 1, innodb_lock_wait_timeout = 1"
+    "SET SESSION sql_mode = 'ALLOW_INVALID_DATES', time_zone = '+00:00', net_write_timeout = 86400,"
+    " wait_timeout = 2147483, lock_wait_timeout = 1, innodb_lock_wait_timeout = 1, autocommit = 1,"
+    " completion_type = 0, sql_select_limit = 18446744073709551615, sql_big_selects = 1,"
+    " sql_quote_show_create = 1, max_sort_length = 65536, sort_buffer_size = 4194304"
 )
-_NEEDED: Final = {
-    "log_bin": ("1", "log_bin"),
-    "binlog_format": ("ROW", "binlog_format = ROW"),
-    "binlog_row_image": ("FULL", "binlog_row_image = FULL"),
-    "binlog_row_metadata": ("FULL", "binlog_row_metadata = FULL"),
-}
-"""The required settings of the server, each with its value and the text for the message."""
+"""What a session must not inherit from the server. Keys are sorted only by their first
+`max_sort_length` bytes, and one of 3,072 bytes may take many more for that."""
+_SESSION_OF_SOME: Final = {
+    "max_execution_time": "0", "max_statement_time": "0", "system_versioning_asof": "DEFAULT",
+    "show_gipk_in_create_table_and_information_schema": "ON", "idle_transaction_timeout": "0",
+    "idle_readonly_transaction_timeout": "0",
+}  # fmt: skip
+"""More of that, which only some servers have."""
 _DUMP: Final = 0x12
 _DUMP_GTID: Final = 0x1E
 _BY_GTID: Final = 4
@@ -58,8 +64,12 @@ CHECKSUM: Final = 4
 _LOST_LOG: Final = 1236
 _UNKNOWN: Final = frozenset({1045, 1049, 1698, 3118, 4151})
 """The server's error codes for a wrong user or password, an unknown database, and a locked user."""
-_FORBIDDEN: Final = frozenset({1044, 1142, 1143, 1227})
+FORBIDDEN: Final = frozenset({1044, 1142, 1143, 1227})
 """The server's error codes for a missing privilege."""
+NO_SUCH_TABLE: Final = frozenset({1049, 1146, 1932})
+BUSY: Final = frozenset({1054, 1205, 1213, 1412})
+"""The error codes for an unknown column, a lock timeout, a deadlock and an altered table."""
+_CLIENT_ERRORS: Final = range(2000, 3000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +79,8 @@ class Address:
     database: str
     options: Mapping[str, Any] = field(repr=False)
     """The arguments of PyMySQL."""
+    others: Sequence[str] | None = None
+    """Further databases to capture."""
 
     @classmethod
     def parse(cls, url: str) -> Address:
@@ -93,20 +105,6 @@ class Address:
             "password": unquote(parts.password or "").encode(),
         }  # fmt: skip
         return cls(database, options)
-
-
-def check_server(connection: Any) -> None:
-    """Check the server's settings. Raises `SourceError` if its log would lack changes."""
-    for name, (value, setting) in _NEEDED.items():
-        found = dict(ask(connection, f"SHOW GLOBAL VARIABLES LIKE '{name}'")).get(name)
-        if found is None:
-            raise SourceError(f"The server has no {name}; MariaDB 10.5 or MySQL 8.0.14 is needed.")
-        if {"ON": "1"}.get(found.upper(), found.upper()) != value:
-            how = "start the server with" if name == "log_bin" else "SET GLOBAL"
-            raise SourceError(
-                f"The server has {name} = {found}: {how} {setting}, also in the server's"
-                " configuration. Open sessions keep the old value."
-            )
 
 
 class LostLog(Exception):
@@ -135,6 +133,9 @@ def connect(address: Address) -> Any:
         raise SourceError(f"{error}: pip install 'aegis-cluster[mysql]'.") from error
     connection.encoding = LENIENT
     ask(connection, SESSION)
+    if known := variables(connection, *_SESSION_OF_SOME):
+        more = ", ".join(f"{name} = {_SESSION_OF_SOME[name]}" for name in known)
+        ask(connection, f"SET SESSION {more}")
     ask(connection, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
     return connection
 
@@ -149,6 +150,23 @@ def ask(connection: Any, sql: str) -> list[Any]:
     with connection.cursor() as cursor:
         cursor.execute(sql)
         return list(cursor.fetchall())
+
+
+def error_of(connection: Any, sql: str) -> int:
+    """Run a query, and return the code with which the server refuses it, or 0."""
+    try:
+        ask(connection, sql)
+    except library().MySQLError as error:
+        if not connection.open or error.args[0] in _CLIENT_ERRORS:
+            raise
+        return int(error.args[0])
+    return 0
+
+
+def variables(connection: Any, *names: str) -> dict[str, str]:
+    """Return those of these global variables that the server has."""
+    listed = ", ".join(f"'{name}'" for name in names)
+    return dict(ask(connection, f"SHOW GLOBAL VARIABLES WHERE Variable_name IN ({listed})"))
 
 
 def quoted(name: str) -> str:
@@ -196,6 +214,10 @@ class LogReader:
             return event
         self._packed = unpacked(event)
         return next(self._packed)
+
+    def push_back(self, event: Event) -> None:
+        """Have `next` return an event once more."""
+        self._packed = itertools.chain([event], self._packed)
 
     def _received(self) -> Event:
         try:
@@ -282,7 +304,7 @@ def explained(error: Any) -> SourceError | SourceUnavailable:
     code, text = (*error.args, "", "")[:2]
     if code in _UNKNOWN:
         return SourceError(f"MySQL refused: {text}. Check the address: {FORM}.")
-    if code in _FORBIDDEN:
+    if code in FORBIDDEN:
         return SourceError(
             f"MySQL refused: {text}. The user needs SELECT and LOCK TABLES on the database, and"
             " REPLICATION SLAVE and REPLICATION CLIENT (MariaDB: BINLOG MONITOR) on *.*."

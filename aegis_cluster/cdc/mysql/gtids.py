@@ -35,8 +35,36 @@ class Domains:
         is new."""
         return False
 
+    def __bool__(self) -> bool:
+        return bool(self._last)
+
     def __str__(self) -> str:
         return ",".join(self._last.values())
+
+    def is_within(self, state: str) -> bool:
+        """Whether a server has this set. state: its last transactions of each domain and server."""
+        last = [gtid.rpartition("-") for gtid in state.split(",") if gtid]
+        return all(
+            any(gtid.startswith(f"{origin}-") and _number(gtid) <= int(n) for origin, _, n in last)
+            for gtid in self._last.values()
+        )
+
+    def after(self, start: Domains) -> Domains:
+        """Return the part of this set that follows another."""
+        begun = {domain: _number(gtid) for domain, gtid in start._last.items()}
+        later = (
+            gtid for domain, gtid in self._last.items() if _number(gtid) > begun.get(domain, 0)
+        )
+        return Domains(",".join(later))
+
+    def awaits(self, gtid: str) -> bool:
+        """Whether the next transaction of a log belongs to the set, from which `passed` has removed
+        the earlier ones."""
+        return gtid.partition("-")[0] in self._last
+
+    def passed(self, gtid: str) -> None:
+        """Remove the next transaction of a log."""
+        self._last = {domain: last for domain, last in self._last.items() if last != gtid}
 
 
 class Ranges:
@@ -76,6 +104,34 @@ class Ranges:
         source, number = _parts(gtid)
         return any(first <= number <= last for first, last in self._ranges.get(source, ()))
 
+    def __bool__(self) -> bool:
+        return any(self._ranges.values())
+
+    def after(self, start: Ranges) -> Ranges:
+        """See `Domains.after`."""
+        later = Ranges(str(self))
+        for source, ranges in start._ranges.items():
+            for first, last in ranges:
+                later._remove(source, first, last)
+        return later
+
+    def awaits(self, gtid: str) -> bool:
+        """See `Domains.awaits`."""
+        return gtid in self
+
+    def passed(self, gtid: str) -> None:
+        """See `Domains.passed`."""
+        source, number = _parts(gtid)
+        self._remove(source, number, number)
+
+    def _remove(self, source: tuple[str, str], first: int, last: int) -> None:
+        self._ranges[source] = [
+            (low, high)
+            for start, end in self._ranges.get(source, ())
+            for low, high in ((start, min(end, first - 1)), (max(start, last + 1), end))
+            if low <= high
+        ]
+
     def __str__(self) -> str:
         return ",".join(self._texts()) if self._is_known else UNKNOWN
 
@@ -100,6 +156,10 @@ class Ranges:
 
 
 Gtids = Domains | Ranges
+
+
+def _number(gtid: str) -> int:
+    return int(gtid.rpartition("-")[2])
 
 
 def _parts(gtid: str) -> tuple[tuple[str, str], int]:

@@ -11,11 +11,14 @@ another server or after `RESET MASTER`.
 
 The newest mark stores the place from which the log is read again after a crash. The feed has all
 changes before the mark. Each partition's position determines which later changes it has.
+
+Releases 0.1.0 and 0.2.0 read marks with a fixed number of values. So `Notes` are stored among the
+tables that wait for snapshots, as a name that no table can have, which they pass over.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import msgspec
@@ -36,6 +39,8 @@ GTIDS_MAX: Final = 1_000
 continue on another server."""
 FORM: Final = "mysql 1"
 """The first value of each mark. A mark of another kind of source has another one."""
+ALL_TABLES: Final = ""
+_NOTES: Final = "\0"
 
 
 class Chunk(NamedTuple):
@@ -57,6 +62,45 @@ class Place(NamedTuple):
     offset: int
 
 
+def file_number(name: str) -> int:
+    """Return the number at the end of a log file's name."""
+    return int(name.rpartition(".")[2])
+
+
+class Tail(NamedTuple):
+    """What a partition has, unless its position is above `position`.
+
+    gtids: whole transactions. gtid, changes: one more, and how many of its first changes were sent.
+    """
+
+    gtids: str
+    position: tuple[int, int]
+    gtid: str = ""
+    changes: int = 0
+
+
+class Notes(msgspec.Struct, omit_defaults=True):
+    """What a mark has since release 3."""
+
+    catalogue: int = 0
+    """A digest of the captured tables' definitions; 0: unknown."""
+    cascades: bool = False
+    """Whether there may be foreign keys that change rows."""
+    skipped: list[str] = []
+    """Wanted tables that cannot be captured."""
+    is_partial: bool = False
+    """Whether the user may read only some of the tables."""
+    stale: list[str] = []
+    """Tables that differ from the feed, or `ALL_TABLES`."""
+    databases: list[str] = []
+    """The captured databases, if names of tables have one."""
+    replicated: str = ""
+    """See `settings.check_replication`."""
+    read: Place | None = None
+    """How far the log was read, if a prepared transaction holds the mark back."""
+    tail: Tail | None = None
+
+
 _MARK: Final = msgspec.msgpack.Decoder(
     tuple[
         Literal["mysql 1"], int, str, Place, int, str, tuple[int, int], str | None, list[str],
@@ -74,7 +118,7 @@ class Progress:
     feed at the mark. number: the mark's number. reading: the last table that the first snapshot has
     finished, in order of their names; None: the snapshot is complete. asked: tables that wait for
     snapshots. chunk: the last rows of the table that is being read. wanted: the captured tables;
-    None: all.
+    None: all. is_old: whether the mark has no notes.
     """
 
     identity: str
@@ -87,21 +131,32 @@ class Progress:
     asked: list[str] = field(default_factory=list)
     chunk: Chunk | None = None
     wanted: Sequence[str] | None = None
+    notes: Notes = field(default_factory=Notes)
+    is_old: bool = False
 
     def first(self, place: Place) -> int:
         """Return the first number of a position."""
         return (self.base + place.file) * STEP + place.offset
 
-    def mark(self) -> bytes:
-        """Return the next mark. Raises `SourceError` if it would not fit into a frame."""
-        self.number += 1
-        values = [
+    def with_tail(self, tail: Tail) -> bytes:
+        """Return the mark for a partition that has later changes."""
+        notes = msgspec.structs.replace(self.notes, tail=tail)
+        return replace(self, notes=notes).mark()
+
+    def _values(self) -> list[object]:
+        asked = [*self.asked, _NOTES + msgspec.json.encode(self.notes).decode()]
+        return [
             FORM, self.number, self.identity, self.at, self.base, self.gtids, self.position,
-            self.reading, self.asked, self.wanted, self.chunk,
+            self.reading, asked, self.wanted, self.chunk,
         ]  # fmt: skip
+
+    def mark(self) -> bytes:
+        """Return the mark. Raises `SourceError` if it would not fit into a frame."""
+        values = self._values()
         data = msgspec.msgpack.encode(values)
-        if len(data) > FEED_MARK_BYTES_MAX:
-            values[5] = UNKNOWN if len(self.gtids) > GTIDS_MAX else self.gtids
+        if len(data) > FEED_MARK_BYTES_MAX and len(self.gtids) > GTIDS_MAX:
+            notes = msgspec.structs.replace(self.notes, tail=None)
+            values = replace(self, gtids=UNKNOWN, notes=notes)._values()
             data = msgspec.msgpack.encode(values)
         if len(data) > FEED_MARK_BYTES_MAX and self.chunk is not None:
             # After a crash this table is read from its beginning.
@@ -122,6 +177,10 @@ class Progress:
         newest = max(marks.values(), key=lambda values: values[1])
         _, number, identity, at, base, gtids, position, reading, asked, wanted, chunk = newest
         progress = cls(identity, at, base, gtids, position, number, reading, asked, chunk, wanted)
-        if chunk is None:
-            return progress, frozenset()
-        return progress, frozenset(n for n in range(len(points)) if marks.get(n) != newest)
+        notes = [name[1:] for name in asked if name.startswith(_NOTES)]
+        progress.asked = [name for name in asked if not name.startswith(_NOTES)]
+        progress.is_old = not notes
+        if notes:
+            progress.notes = msgspec.json.decode(notes[0], type=Notes)
+        have = {n for n, values in marks.items() if values[1] == number}
+        return progress, frozenset() if chunk is None else frozenset(range(len(points))) - have

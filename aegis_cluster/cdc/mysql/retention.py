@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.cdc.mysql.connection import ask
+from aegis_cluster.cdc.mysql.connection import variables
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -33,12 +33,11 @@ class MySQLLag(NamedTuple):
 
 def kept_seconds(connection: Any) -> float | None:
     """Return the age in seconds at which the server deletes its log, or None if it never does."""
-    found = dict(
-        ask(
-            connection,
-            "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('binlog_expire_logs_seconds',"
-            " 'expire_logs_days', 'binlog_expire_logs_auto_purge')",
-        )
+    found = variables(
+        connection,
+        "binlog_expire_logs_seconds",
+        "expire_logs_days",
+        "binlog_expire_logs_auto_purge",
     )
     if found.get("binlog_expire_logs_auto_purge") == "OFF":
         return None

@@ -9,14 +9,16 @@ when the stream reaches that place. `reader` does the work in a thread.
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.basics import arguments
 from aegis_cluster.cdc.mysql.connection import Address, LostLog, explained, library
 from aegis_cluster.cdc.mysql.reader import Reader
 from aegis_cluster.cdc.mysql.retention import MySQLLag, concern
 from aegis_cluster.cdc.source_thread import LogSource
 from aegis_cluster.cdc.table_choice import TableChoice
-from aegis_cluster.errors import AegisError, SourceUnavailable
+from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -29,9 +31,9 @@ class MySQLSource(LogSource[Reader]):
 
     url: `mysql://user:password@host:3306/database`. tables: names or patterns; None: all tables of
     the database. exclude: names or patterns of tables to leave out.
-    name: the feed's name; None: the database's name. on_lost_slot: what to do if the
-    server has deleted log that was not read, or is another server: `"stop"`, or `"snapshot"` to
-    read all rows again (after a `Truncate` of each table).
+    databases: further databases to capture; with it, tables are called `database.table`. name: the
+    feed's name; None: the database's name. on_lost_slot: what to do if the log lacks changes, or is
+    that of another server: `"stop"`, or `"snapshot"` to read rows again (after a `Truncate`).
 
     The server needs `binlog_format = ROW`, `binlog_row_image = FULL` and `binlog_row_metadata =
     FULL`. The source needs PyMySQL: `pip install 'aegis-cluster[mysql]'`.
@@ -43,11 +45,14 @@ class MySQLSource(LogSource[Reader]):
         *,
         tables: str | Sequence[str] | None = None,
         exclude: str | Sequence[str] = (),
+        databases: Sequence[str] | None = None,
         name: str | None = None,
         on_lost_slot: str = "stop",
     ) -> None:
         library()
         self._address = Address.parse(url)
+        if databases is not None:
+            self._address = replace(self._address, others=_names_of(self._address, databases))
         self._tables = TableChoice.of(tables, exclude)
         super().__init__(name or self._address.database, on_lost_slot)
         self._lag: MySQLLag | None = None
@@ -58,7 +63,7 @@ class MySQLSource(LogSource[Reader]):
 
         def start() -> None:
             self._database = Reader(
-                self._address, self._name, feed, self._tables, self.on_tables,
+                self._address, self._name, feed, self._tables, self.on_tables, self.warnings,
                 again_if_lost=self._again_if_lost, rows_max=rows_max,
             )  # fmt: skip
             self._database.start(points)
@@ -90,3 +95,15 @@ class MySQLSource(LogSource[Reader]):
         if isinstance(error, LostLog):  # the next start finds the reason
             return SourceUnavailable(f"MySQL cannot go on with its log: {error}.")
         return explained(error) if isinstance(error, library().MySQLError) else None
+
+
+def _names_of(address: Address, databases: Sequence[str]) -> list[str]:
+    """Return the names in the argument `databases`. Raises `Misuse` and `ConfigError`."""
+    given = arguments.many(databases, "databases", "give a list of names")
+    names = [arguments.name(name, "database") for name in given]
+    for name in (address.database, *names):
+        if "." in name:
+            raise ConfigError(
+                f"With `databases`, a name cannot have a dot: {name!r}.", key="databases"
+            )
+    return names

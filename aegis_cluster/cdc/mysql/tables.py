@@ -1,4 +1,4 @@
-"""Reads the tables of MySQL and MariaDB, and their rows with a place in the log.
+"""Reads the rows of a table of MySQL or MariaDB, with a place in the log.
 
 MariaDB reports the place in its log of every consistent snapshot. So the rows of a snapshot are
 sent exactly when the stream reaches that place. MySQL does not report it. There, rows are sent at
@@ -15,17 +15,18 @@ without transactions is locked while it is read.
 from __future__ import annotations
 
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc.mysql.connection import ask, is_mariadb, library, literal, quoted
 from aegis_cluster.cdc.mysql.gtids import UNKNOWN
-from aegis_cluster.cdc.mysql.progress import Place
-from aegis_cluster.cdc.mysql.stream import file_number
+from aegis_cluster.cdc.mysql.progress import Place, file_number
+from aegis_cluster.cdc.mysql.settings import log_end
 from aegis_cluster.cdc.mysql.values import selected, written
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+
+    from aegis_cluster.cdc.mysql.catalogue import Table
 
 _NUMBERS: Final = frozenset({
     "tinyint", "smallint", "mediumint", "int", "bigint", "decimal", "float", "double", "bit",
@@ -33,64 +34,6 @@ _NUMBERS: Final = frozenset({
 })  # fmt: skip
 _BY_NUMBER: Final = ("enum", "set", "bit")
 """Types that are sorted as numbers, but compared as texts unless they are converted."""
-_SNAPSHOTS: Final = ("InnoDB", "ROCKSDB")
-"""Engines with consistent snapshots."""
-
-
-@dataclass(frozen=True, slots=True)
-class Table:
-    """A table. rows: the estimated number of rows. columns: their names and types. key: the primary
-    key's columns, in its order."""
-
-    name: str
-    engine: str
-    rows: int
-    columns: tuple[tuple[str, str], ...]
-    key: tuple[str, ...]
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """The names of the columns."""
-        return tuple(name for name, _ in self.columns)
-
-
-def tables_of(connection: Any, database: str) -> dict[str, Table]:
-    """Return all tables of a database, by name."""
-    where = f"TABLE_SCHEMA = {literal(database)}"
-    columns: dict[str, list[tuple[str, str]]] = {}
-    for table, column, kind in ask(
-        connection,
-        f"SELECT TABLE_NAME, COLUMN_NAME, DATA_TYPE FROM information_schema.COLUMNS WHERE {where}"
-        " ORDER BY TABLE_NAME, ORDINAL_POSITION",
-    ):
-        columns.setdefault(table, []).append((column, kind.lower()))
-    keys: dict[str, list[str]] = {}
-    for table, column in ask(
-        connection,
-        f"SELECT TABLE_NAME, COLUMN_NAME FROM information_schema.STATISTICS WHERE {where} AND"
-        " INDEX_NAME = 'PRIMARY' ORDER BY TABLE_NAME, SEQ_IN_INDEX",
-    ):
-        keys.setdefault(table, []).append(column)
-    return {
-        name: Table(
-            name, engine or "", int(rows or 0), tuple(columns.get(name, ())),
-            tuple(keys.get(name, ())),
-        )
-        for name, engine, rows in ask(
-            connection,
-            f"SELECT TABLE_NAME, ENGINE, TABLE_ROWS FROM information_schema.TABLES WHERE {where}"
-            " AND TABLE_TYPE = 'BASE TABLE' ORDER BY TABLE_NAME",
-        )
-    }  # fmt: skip
-
-
-def log_end(connection: Any) -> tuple[str, int]:
-    """Return the file and the offset at which the server's log ends."""
-    try:
-        rows = ask(connection, "SHOW MASTER STATUS")
-    except library().ProgrammingError:  # MySQL 8.4 has renamed the statement
-        rows = ask(connection, "SHOW BINARY LOG STATUS")
-    return str(rows[0][0]), int(rows[0][1])
 
 
 class TableReader:
@@ -109,7 +52,7 @@ class TableReader:
         between now and `end()`, provided that the query has the given end. gtids: the transactions
         that the stream has read.
         """
-        if not self._must_lock or table.engine not in _SNAPSHOTS or _computed(table):
+        if not self._must_lock or not table.has_transactions or _computed(table):
             with self.snapshot(table) as place:
                 yield place, ""
             return
@@ -129,30 +72,27 @@ class TableReader:
 
     def end(self) -> Place:
         """Return the place where the log ends."""
-        name, offset = log_end(self._locking)
-        return Place(file_number(name), offset)
+        return log_end(self._locking)
 
     @contextmanager
     def snapshot(self, table: Table) -> Iterator[Place]:
         """Begin a consistent snapshot for reading a table. Yields its place in the log."""
         is_locked = False
         try:
-            if self._must_lock or table.engine not in _SNAPSHOTS:
-                ask(self._locking, f"LOCK TABLES {quoted(table.name)} READ")
+            if self._must_lock or not table.has_transactions:
+                ask(self._locking, f"LOCK TABLES {table.sql} READ")
                 is_locked = True
-                name, offset = log_end(self._locking)
+                place = log_end(self._locking)
                 ask(self._reading, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
             else:
                 ask(self._reading, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
                 status = dict(ask(self._reading, "SHOW STATUS LIKE 'binlog_snapshot_%'"))
-                name, offset = (
-                    status["Binlog_snapshot_file"],
-                    int(status["Binlog_snapshot_position"]),
-                )
-            if is_locked and table.engine in _SNAPSHOTS:
+                file, offset = status["Binlog_snapshot_file"], status["Binlog_snapshot_position"]
+                place = Place(file_number(file), int(offset))
+            if is_locked and table.has_transactions:
                 ask(self._locking, "UNLOCK TABLES")
                 is_locked = False
-            yield Place(file_number(name), offset)
+            yield place
         finally:
             if is_locked:
                 ask(self._locking, "UNLOCK TABLES")
@@ -173,12 +113,13 @@ class TableReader:
         kinds = dict(table.columns)
         keys = [_sorted_by(name, kinds[name]) for name in table.key]
         asked = [selected(quoted(name), kind) for name, kind in table.columns]
+        places = [_key_in_sql(key, table, name) for key, name in zip(keys, table.key, strict=True)]
         where = []
         if after is not None:
             where.append(_behind(keys, after))
         if upto is not None:
             where.append(f"NOT {_behind(keys, upto)}")
-        sql = f"SELECT {', '.join([*asked, *keys])} FROM {quoted(table.name)}"
+        sql = f"SELECT {', '.join([*asked, *places])} FROM {table.sql}"
         if where:
             sql += f" WHERE {' AND '.join(where)}"
         if keys:
@@ -187,7 +128,7 @@ class TableReader:
             sql += f" LIMIT {limit}"
         sql += ending
         readers = [written(kind) for _, kind in table.columns]
-        literals = [kinds[name] in _NUMBERS for name in table.key]
+        literals = [_is_literal(table, name) for name in table.key]
         names, width = table.names, len(table.columns)
         with closing(self._reading.cursor(library().cursors.SSCursor)) as cursor:
             cursor.execute(sql)
@@ -197,8 +138,8 @@ class TableReader:
                     for name, value, read in zip(names, values, readers, strict=False)
                 }
                 place = [
-                    value if is_number else literal(value)
-                    for value, is_number in zip(values[width:], literals, strict=True)
+                    value if is_literal else literal(value)
+                    for value, is_literal in zip(values[width:], literals, strict=True)
                 ]
                 yield row, place
 
@@ -212,7 +153,25 @@ def _computed(table: Table) -> bool:
 def _sorted_by(name: str, kind: str) -> str:
     if kind == "float":
         return selected(quoted(name), kind)
-    return f"{quoted(name)} + 0" if kind in _BY_NUMBER else quoted(name)
+    return f"CAST({quoted(name)} AS UNSIGNED)" if kind in _BY_NUMBER else quoted(name)
+
+
+def _charset(table: Table, name: str) -> str:
+    """Return the character set of a column that is sorted as text, otherwise ""."""
+    definition = table.definitions.get(name)
+    return "" if definition is None or definition.kind in _NUMBERS else definition.charset
+
+
+def _is_literal(table: Table, name: str) -> bool:
+    """Whether the value of `_key_in_sql` can stand in a query as it is."""
+    return dict(table.columns)[name] in _NUMBERS or bool(_charset(table, name))
+
+
+def _key_in_sql(key: str, table: Table, name: str) -> str:
+    """Return the expression that selects a column of the key. A text stays in its character set,
+    since a conversion to Unicode and back may give another one."""
+    charset = _charset(table, name)
+    return f"CONCAT('_{charset} X\"', HEX({key}), '\"')".replace('"', "''") if charset else key
 
 
 def _behind(keys: Sequence[str], place: Sequence[str]) -> str:

@@ -1,0 +1,96 @@
+"""Queues the batches of a feed, and gives positions to marks and to rows that are not from the log.
+
+A mark is written only between transactions, and after all changes that it covers. Changes after it
+carry a copy of it with a *tail*, which says up to which transaction their partition has them.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+import time
+from collections import deque
+from typing import TYPE_CHECKING
+
+from aegis_cluster.cdc.envelope import RowChange
+from aegis_cluster.cdc.mysql.progress import Place, Tail
+from aegis_cluster.cdc.source import SourceBatch
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from typing import Any
+
+    from aegis_cluster.cdc.events import ChangeSource
+    from aegis_cluster.cdc.mysql.progress import Progress
+    from aegis_cluster.cdc.mysql.stream import ChangeStream
+
+
+class Output:
+    """What the reader has for the feed. complete: fills in a copy of the progress for a mark."""
+
+    def __init__(self, complete: Callable[[Progress], None]) -> None:
+        self.progress: Progress
+        self.stream: ChangeStream
+        self.batches: deque[SourceBatch] = deque()
+        self.position = (0, 0)
+        """The highest position that was used, or that the feed has."""
+        self.marked, self.marked_at = Place(0, 0), -math.inf
+        self._complete = complete
+        self._last: Progress | None = None
+
+    def begin(self, progress: Progress, stream: ChangeStream) -> None:
+        """Continue with another stream."""
+        self.progress, self.stream, self._last = progress, stream, None
+
+    def _next(self) -> tuple[int, int]:
+        """Return a position after all that were used, and before the next transaction."""
+        first = self.progress.first(self.stream.at)
+        self.position = (first, self.position[1] + 1 if first == self.position[0] else 1)
+        return self.position
+
+    def change(
+        self,
+        source: ChangeSource,
+        op: str,
+        key: Mapping[str, Any] | None = None,
+        row: Mapping[str, Any] | None = None,
+        declared: Mapping[str, str] | None = None,
+    ) -> RowChange:
+        """Return a change that happens now. Of a deleted row, only the key is known."""
+        now_ms = time.time_ns() // 1_000_000
+        before = key if op == "d" else None
+        return RowChange(source, op, self._next(), now_ms, key, before, row, declared=declared)
+
+    def send(self, changes: list[RowChange], only: frozenset[int] | None = None) -> None:
+        """Queue changes. only: see `SourceBatch`."""
+        self.position = max(self.position, changes[-1].position)
+        stream, tail = self.stream, None
+        if self._last is not None and self._last.gtids:
+            part = (stream.gtid, stream.released - len(stream.out)) if stream.releasing else ("", 0)
+            tail = self._last.with_tail(Tail(str(stream.gtids), self.position, *part))
+        self.batches.append(SourceBatch(changes, only=only, tail=tail))
+
+    def send_chunk(self, changes: list[RowChange], only: frozenset[int] | None) -> None:
+        """Queue rows of a snapshot, with the mark that has their chunk."""
+        self.batches.append(SourceBatch(changes, self._next_mark(), only, self.progress.number))
+
+    def mark(self) -> None:
+        """Write a mark to every partition."""
+        position, mark = self._next(), self._next_mark()
+        self.batches.append(SourceBatch(mark=mark, position=position, token=self.progress.number))
+
+    def _next_mark(self) -> bytes:
+        progress, stream = self.progress, self.stream
+        progress.number += 1
+        progress.at, progress.gtids = stream.needed, stream.gtids_needed
+        self.marked, self.marked_at = progress.at, time.monotonic()
+        self._last = last = copy.copy(progress)
+        last.asked, last.notes = [*last.asked], copy.copy(last.notes)
+        last.notes.tail = None
+        self._complete(last)
+        if last.at == stream.at:
+            last.position, last.notes.read = self.position, None
+            return last.mark()
+        # The feed has changes after a prepared transaction that is still open.
+        last.position, last.notes.read = (0, 0), stream.at
+        return last.with_tail(Tail(str(stream.gtids), self.position))

@@ -1,0 +1,100 @@
+"""Names the tables of a feed, and compares names as the server does.
+
+The feed of one database calls a table `orders`. That of several calls it `shop.orders`, and its
+changes have the database as their schema.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.cdc.events import ChangeSource
+from aegis_cluster.cdc.mysql.tokens import Name
+from aegis_cluster.cdc.table_choice import TableChoice
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+CONNECTOR: Final = "mysql"
+
+
+class Scope:
+    """The captured tables.
+
+    feed: the source's name. database: that of the address. others: further databases; None: names
+    have no database. ignores_case: whether the server has `lower_case_table_names`.
+    """
+
+    def __init__(
+        self,
+        feed: str,
+        database: str,
+        others: Sequence[str] | None,
+        choice: TableChoice,
+        *,
+        ignores_case: bool = False,
+    ) -> None:
+        self.feed, self.choice, self.ignores_case = feed, choice, ignores_case
+        self.has_schemas = others is not None
+        self.databases = list(dict.fromkeys(map(self.folded, [database, *(others or ())])))
+        tables = None if choice.tables is None else [*map(self.folded, choice.tables)]
+        self._choice = TableChoice(tables, [*map(self.folded, choice.exclude)])
+        self._spellings: dict[str, str] = {}
+
+    def with_choice(self, databases: Sequence[str], choice: TableChoice) -> Scope:
+        """Return the scope of the same feed with other settings."""
+        first, others = (databases[0], databases) if databases else (self.databases[0], None)
+        return Scope(self.feed, first, others, choice, ignores_case=self.ignores_case)
+
+    def folded(self, name: str) -> str:
+        """Return a form of a name that is equal for names which the server treats as equal."""
+        return name.lower() if self.ignores_case else name
+
+    def plain(self, table: Name) -> Name:
+        """Like `folded`, for a table with its database."""
+        return Name(self.folded(table.database), self.folded(table.name))
+
+    def spell(self, table: Name) -> str:
+        """Note how the catalogue spells a table of a captured database. Returns its name."""
+        name = self._joined(table)
+        if self.ignores_case:  # with the value 2 of its setting, the server keeps capitals
+            self._spellings[name.lower()] = name
+        return name
+
+    def name(self, table: Name) -> str | None:
+        """Return the name of a table in the feed, or None if its database is not captured."""
+        if self.folded(table.database) not in self.databases:
+            return None
+        return self._spelled(self._joined(table))
+
+    def named(self, name: str) -> str:
+        """Return the name in the feed of a table that a user has named."""
+        database, dot, _ = name.partition(".")
+        if self.has_schemas and not (dot and self.folded(database) in self.databases):
+            name = f"{self.databases[0]}.{name}"
+        return self._spelled(name)
+
+    def captured(self, *tables: Name) -> list[str]:
+        """Return the names in the feed of those tables that are wanted."""
+        return self.wanted(name for name in map(self.name, tables) if name is not None)
+
+    def wanted(self, names: Iterable[str]) -> list[str]:
+        """Return those names that are wanted."""
+        usual = self.databases[0] if self.has_schemas else ""
+        sources = ((name, self.source(self.folded(name))) for name in names)
+        return [
+            name
+            for name, source in sources
+            if self._choice.has(source, usual) and source.schema in ("", *self.databases)
+        ]
+
+    def source(self, name: str) -> ChangeSource:
+        """Return the source of a table's changes."""
+        schema, _, table = name.partition(".") if self.has_schemas else ("", "", name)
+        return ChangeSource(self.feed, schema, table, CONNECTOR)
+
+    def _joined(self, table: Name) -> str:
+        return str(table) if self.has_schemas else table.name
+
+    def _spelled(self, name: str) -> str:
+        return self._spellings.get(self.folded(name), self.folded(name))

@@ -1,0 +1,418 @@
+"""Reads the rows of tables between the transactions of the stream.
+
+A *snapshot* sends all rows of a table, and its chunks are in the feed's marks. A *pass* reads a
+*stale* table, whose rows have changed without the log, and sends only what differs from the rows
+that were sent (`sent_rows`). After a start these are unknown, so a first pass only learns them. A
+table that is stale before that is emptied and gets a snapshot.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from dataclasses import dataclass, field
+from typing import IO, TYPE_CHECKING, Any, Final
+
+from aegis_cluster.cdc.envelope import SNAPSHOT_OP, RowChange, encode_row_key
+from aegis_cluster.cdc.mysql.progress import ALL_TABLES, Chunk
+from aegis_cluster.cdc.mysql.sent_rows import SentRows, packed, unpacked
+from aegis_cluster.cdc.progress import SnapshotProgress
+from aegis_cluster.cdc.source import CHUNK_BYTES, CHUNK_ROWS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterable, Sequence
+
+    from aegis_cluster.cdc.mysql.catalogue import Table
+    from aegis_cluster.cdc.mysql.output import Output
+    from aegis_cluster.cdc.mysql.progress import Place, Progress
+    from aegis_cluster.cdc.mysql.schema import Schema
+    from aegis_cluster.cdc.mysql.tables import TableReader
+
+ROWS_AT_FIRST: Final = 200
+ASKED_MAX: Final = 50
+"""The most tables that wait for snapshots. If there are more, all tables are read."""
+REST_S: Final = 1.0
+REST_FACTOR: Final = 2.0
+"""After a stale table was read, it rests for so many times as long, and at least `REST_S`."""
+
+
+@dataclass(slots=True)
+class _Pass:
+    """A pass over a table. after: the last key that it has read, in SQL."""
+
+    name: str
+    sent: SentRows
+    after: list[str] | None = None
+
+
+@dataclass(slots=True)
+class _Piece:
+    """Rows that wait until the stream reaches their place.
+
+    changed: keys that the stream changed meanwhile, whose rows are left out; None: the place is
+    exact, so there are none. file: has the rows of a table without a key. of_pass: None: they
+    belong to a snapshot.
+    """
+
+    name: str
+    table: Table
+    place: Place
+    rows: list[dict[str, Any]] = field(default_factory=list)
+    chunk: Chunk | None = None
+    is_last: bool = True
+    only: frozenset[int] | None = None
+    changed: set[bytes | None] | None = None
+    file: IO[bytes] | None = None
+    of_pass: _Pass | None = None
+
+
+class Snapshots:
+    """Decides which rows are read next, and sends them."""
+
+    def __init__(self, reader: TableReader, schema: Schema, output: Output, rows_max: int) -> None:
+        self._reader, self._schema, self._output, self._rows_max = reader, schema, output, rows_max
+        self.lacking: frozenset[int] = frozenset()
+        """The partitions that lack the last chunk."""
+        self.work: Generator[None] | None = None
+        """Work in steps, between which the stream must stand still."""
+        self._piece: _Piece | None = None
+        self._pass: _Pass | None = None
+        self._stale: set[str] = set()
+        self._sent: dict[str, SentRows] = {}
+        self._empty: set[str] = set()
+        """Tables without a key of which the feed is known to have no row."""
+        self._began: dict[str, float] = {}
+        self._rests_until: dict[str, float] = {}
+        self._rows_next, self._done = min(ROWS_AT_FIRST, rows_max), 0
+
+    @property
+    def stop(self) -> Place | None:
+        """The place in the log of the rows that wait."""
+        return None if self._piece is None else self._piece.place
+
+    @property
+    def _unfinished(self) -> list[str]:
+        """The stale tables, the one that is being read first."""
+        current = self._pass
+        first = [current.name] if current is not None and current.sent.is_complete else []
+        return [*dict.fromkeys([*first, *sorted(self._stale | self._schema.needs.stale)])]
+
+    def complete(self, progress: Progress) -> None:
+        """Add to the progress for a mark what only this object knows."""
+        stale = sorted({*self._unfinished, *self._schema.doubted, *self._schema.needs.rebuilt})
+        progress.notes.stale = stale if len(stale) <= ASKED_MAX else [ALL_TABLES]
+        chunk = progress.chunk
+        if self.lacking and chunk is not None:  # the mark goes to those partitions, too
+            progress.chunk = None if chunk.before is None else chunk._replace(end=chunk.before)
+
+    def progress(self) -> SnapshotProgress | None:
+        """See `Source.progress`. Another thread calls this."""
+        progress, tables = self._output.progress, self._schema.captured
+        waiting, reached = [*progress.asked, *self._unfinished], progress.reading
+        waiting += [*self._schema.needs.rebuilt, *self._schema.needs.read, *self._schema.doubted]
+        if reached is not None:
+            waiting[:0] = sorted(name for name in tables if name > reached)
+        if not waiting:
+            return None
+        table = tables.get(waiting[0])
+        estimate = None if table is None else max(table.rows, self._done)
+        return SnapshotProgress(waiting[0], self._done, estimate, len(waiting) - 1)
+
+    # ---- what the feed has
+
+    def begin_empty(self, names: Iterable[str]) -> None:
+        """Note that the feed has no rows of these tables."""
+        for name in names:
+            self._forget(name)
+            table = self._schema.captured.get(name)
+            if table is not None and not table.key:
+                self._empty.add(name)
+            elif name in self._schema.children:
+                self._sent[name] = SentRows(is_complete=True)
+
+    def _forget(self, name: str) -> None:
+        self._cancel_pass(name)
+        if name in self._sent:
+            self._sent.pop(name).close()
+
+    def note(self, changes: Sequence[RowChange]) -> None:
+        """Note changes that go to the feed."""
+        piece, children = self._piece, self._schema.children
+        if not (children or self._sent or self._empty or piece):
+            return
+        for change in changes:
+            name = change.source.full_name
+            if change.op == "t":
+                self.begin_empty([name])
+                continue
+            self._empty.discard(name)
+            if piece is not None and piece.changed is not None and name == piece.name:
+                piece.changed.add(change.record_key)
+            if change.key and (sent := self._sent.get(name)) is not None:
+                if change.after is None:
+                    sent.remove(change.key)
+                else:
+                    sent.put(change.key, change.after)
+
+    def _send(self, changes: list[RowChange], chunk_of: _Piece | None = None) -> None:
+        if changes:
+            changes[-1] = changes[-1].as_last()
+            self.note(changes)
+            if chunk_of is None:
+                self._output.send(changes)
+            else:
+                self._output.send_chunk(changes, chunk_of.only)
+
+    def truncate(self, names: Iterable[str]) -> None:
+        """Remove the feed's earlier rows of these tables."""
+        for name in names:
+            self._send([self._output.change(self._schema.scope.source(name), "t")])
+
+    # ---- what is to be read
+
+    def take_needs(self) -> bool:
+        """Take over what the schema has found. Returns whether a mark has to record it."""
+        needs, progress = self._schema.needs, self._output.progress
+        self._stale |= needs.stale
+        needs.stale.clear()
+        for name in [name for name in self._sent if name not in self._schema.children]:
+            self._forget(name)
+        rebuilt = [*dict.fromkeys(needs.rebuilt)]
+        if rebuilt:
+            self._output.mark()  # the next connector may not come to the same conclusion
+            self.truncate(rebuilt)
+        for name in (*needs.reordered, *rebuilt):
+            self._cancel_pass(name)
+            if progress.chunk is not None and progress.chunk.table == name:
+                progress.chunk = None
+            if self._piece is not None and self._piece.name == name:
+                self.drop_piece()
+        asked = [name for name in (*rebuilt, *needs.read) if name in self._schema.captured]
+        for name in asked:
+            if name not in progress.asked[1:]:
+                progress.asked.append(name)
+        if len(progress.asked) > ASKED_MAX:
+            progress.reading, progress.chunk, progress.asked = "", None, []
+            self.drop_piece()
+        needs.read, needs.rebuilt, needs.reordered = [], [], []
+        return bool(asked or rebuilt)
+
+    def _cancel_pass(self, name: str) -> None:
+        if self._pass is not None and self._pass.name == name:
+            if self._pass.sent.is_complete:
+                self._stale.add(name)
+            self._pass = None
+
+    def drop_piece(self) -> None:
+        """Give up the rows that wait; they are read again."""
+        piece, self._piece = self._piece, None
+        if piece is not None and piece.file is not None:
+            piece.file.close()
+
+    def close(self) -> None:
+        """Give up all work, and delete the files."""
+        if self.work is not None:
+            self.work.close()
+        self.drop_piece()
+        for name in [*self._sent]:
+            self._forget(name)
+        self.work, self.lacking = None, frozenset()
+        self._stale.clear()
+
+    def turn(self) -> str | None:
+        """Return the table whose snapshot is next, or None."""
+        progress = self._output.progress
+        if progress.reading is not None:
+            reached = progress.reading
+            name = min((name for name in self._schema.captured if name > reached), default=None)
+            if name is not None:
+                return name
+            progress.reading, progress.chunk = None, None
+            self._output.mark()
+        return progress.asked[0] if progress.asked else None
+
+    def step(self) -> None:
+        """Send the rows that wait if the stream has reached their place, or read the next ones."""
+        if self._piece is not None:
+            if self._output.stream.at >= self._piece.place:
+                self._arrive(self._piece)
+            return
+        name = self.turn()
+        if self._output.batches:
+            return
+        if name is not None:
+            self._read_snapshot(name)
+            return
+        self._choose_pass()
+        if self._pass is not None:
+            table = self._schema.captured.get(self._pass.name)
+            if table is None or not table.key:
+                self._forget(self._pass.name)
+            elif piece := self._read(self._pass.name, table, self._pass.after):
+                self._piece, piece.of_pass = piece, self._pass
+
+    def _choose_pass(self) -> None:
+        """Begin to read a stale table that has rested, or else to learn the rows of a child."""
+        if self._pass is not None and self._pass.sent.is_complete:
+            return
+        tables, now = self._schema.captured, time.monotonic()
+        self._stale &= tables.keys()
+        rested = [name for name in sorted(self._stale) if self._rests_until.get(name, 0) <= now]
+        if rested:
+            name = min(rested, key=lambda name: self._rests_until.get(name, 0))
+            self._stale.remove(name)
+            self._began[name], sent = now, self._sent.get(name)
+            if sent is not None and sent.is_complete:
+                sent.begin_pass()
+                self._pass = _Pass(name, sent)
+            else:
+                needs = self._schema.needs  # a table without a key is emptied once it is read
+                (needs.rebuilt if tables[name].key else needs.read).append(name)
+                self.take_needs()
+                self._output.mark()
+        elif self._pass is None:
+            for name in sorted(self._schema.children - self._stale):
+                if tables[name].key and not (name in self._sent and self._sent[name].is_complete):
+                    self._forget(name)
+                    self._sent[name] = SentRows(is_complete=False)
+                    self._pass = _Pass(name, self._sent[name])
+                    return
+
+    # ---- reading
+
+    def _read_snapshot(self, name: str) -> None:
+        table, chunk = self._schema.captured.get(name), self._output.progress.chunk
+        if table is None:
+            self._finish(name)
+        elif not table.key:
+            self.work = self._read_whole(name, table)
+        elif chunk is None or (chunk.table, chunk.key) != (name, list(table.key)):
+            self._piece = self._read(name, table, None)
+        elif self.lacking:
+            self._piece = self._read(name, table, chunk.before, chunk.end)
+        else:
+            self._piece = self._read(name, table, chunk.end)
+
+    def _read(
+        self, name: str, table: Table, after: list[str] | None, upto: list[str] | None = None
+    ) -> _Piece | None:
+        """Read the next rows after a key. upto: the last key of a chunk that is read once more."""
+        rows, end, size, stream = [], after, 0, self._output.stream
+        limit = self._rows_next if upto is None else None
+        with self._reader.piece(table, str(stream.gtids)) as (known, ending):
+            if known is not None and known < stream.at:
+                return None  # the snapshot does not see a transaction that the stream had
+            for row, key in self._reader.rows(
+                table, after=after, upto=upto, limit=limit, ending=ending
+            ):
+                rows.append(row)
+                end = key
+                size += sum(len(v) if isinstance(v, (str, bytes)) else 8 for v in row.values())
+                if upto is None and size > CHUNK_BYTES:
+                    break
+            place = known or self._reader.end()
+        is_last = upto is None and size <= CHUNK_BYTES and len(rows) < self._rows_next
+        if rows:
+            fit = CHUNK_BYTES * len(rows) // (size + 1)
+            self._rows_next = max(1, min(self._rows_max, CHUNK_ROWS_MAX, fit, 4 * self._rows_next))
+        end = upto or end
+        chunk = None if end is None else Chunk(name, [*table.key], after, end)
+        only, changed = None if upto is None else self.lacking, None if known else set[Any]()
+        return _Piece(name, table, place, rows, chunk, is_last, only, changed)
+
+    def _read_whole(self, name: str, table: Table) -> Generator[None]:
+        """Read all rows of a table without a key, as they were at one place in the log. They are
+        stored in a file, so that the server's snapshot is short even if the feed is slow."""
+        with self._reader.snapshot(table) as place:
+            if place < self._output.stream.at:
+                return  # the snapshot does not see a transaction that the stream had
+            file = tempfile.TemporaryFile()  # noqa: SIM115 - it belongs to the piece
+            self._piece = _Piece(name, table, place, file=file)
+            for number, (row, _) in enumerate(self._reader.rows(table), 1):
+                file.write(packed(row))
+                if number % self._rows_max == 0:
+                    yield  # the thread can do other work
+
+    # ---- sending
+
+    def _arrive(self, piece: _Piece) -> None:
+        """Send the rows that waited, now that the stream has reached their place."""
+        is_outdated = self._schema.captured.get(piece.name) != piece.table
+        if is_outdated or (piece.of_pass is not None and piece.of_pass is not self._pass):
+            self.drop_piece()
+            return
+        if piece.file is not None:
+            self.work = self._send_whole(piece, piece.file)
+            return
+        self._piece = None
+        rows = [({name: row[name] for name in piece.table.key}, row) for row in piece.rows]
+        if piece.changed:
+            rows = [(key, row) for key, row in rows if encode_row_key(key) not in piece.changed]
+        if piece.of_pass is not None:
+            self._compare(piece, piece.of_pass, rows)
+            return
+        self._done, self.lacking = self._done + len(rows), frozenset()
+        if piece.chunk is not None:
+            self._output.progress.chunk = piece.chunk
+        self._send(self._changes(piece, ((SNAPSHOT_OP, key, row) for key, row in rows)), piece)
+        if piece.is_last:
+            self._finish(piece.name)
+
+    def _send_whole(self, piece: _Piece, file: IO[bytes]) -> Generator[None]:
+        if piece.name not in self._empty:
+            self.truncate([piece.name])
+        file.seek(0)
+        while lines := file.readlines(CHUNK_BYTES):
+            for start in range(0, len(lines), self._rows_max):
+                rows = [*map(unpacked, lines[start : start + self._rows_max])]
+                self._done += len(rows)
+                self._send(self._changes(piece, ((SNAPSHOT_OP, {}, row) for row in rows)))
+                yield
+        self.drop_piece()
+        self._finish(piece.name)
+
+    def _compare(self, piece: _Piece, current: _Pass, rows: list[tuple[Any, Any]]) -> None:
+        sent, differing = current.sent, []
+        for key, row in rows:
+            if not sent.is_complete:
+                sent.put(key, row)
+            elif op := sent.compare(key, row):
+                differing.append((op, key, row))
+        self._send(self._changes(piece, differing))
+        self._done += len(rows) if sent.is_complete else 0
+        current.after = None if piece.chunk is None else piece.chunk.end
+        if piece.is_last and sent.is_complete:
+            self.work = self._send_gone(piece, sent)
+        elif piece.is_last:
+            self._pass, sent.is_complete = None, piece.name not in self._stale
+
+    def _send_gone(self, piece: _Piece, sent: SentRows) -> Generator[None]:
+        last = None
+        while keys := sent.gone(last, min(self._rows_max, CHUNK_ROWS_MAX)):
+            self._send(self._changes(piece, (("d", key, None) for key in keys)))
+            last = keys[-1]
+            yield
+        self._pass = None
+        self._end(piece.name)
+
+    def _changes(self, piece: _Piece, rows: Iterable[tuple[str, Any, Any]]) -> list[RowChange]:
+        """Return changes of a piece's table. rows: the operation, the key and the row of each."""
+        source, declared = self._schema.scope.source(piece.name), piece.table.declared
+        return [self._output.change(source, op, key, row, declared) for op, key, row in rows]
+
+    def _finish(self, name: str) -> None:
+        """Finish the snapshot of a table."""
+        progress = self._output.progress
+        progress.chunk, self.lacking = None, frozenset()
+        if progress.reading is not None:
+            progress.reading = name
+        else:
+            progress.asked.pop(0)
+        self._end(name)
+
+    def _end(self, name: str) -> None:
+        self._rows_next, self._done = min(ROWS_AT_FIRST, self._rows_max), 0
+        if name in self._began:
+            now = time.monotonic()
+            self._rests_until[name] = now + max(REST_S, REST_FACTOR * (now - self._began.pop(name)))
+        self._output.mark()

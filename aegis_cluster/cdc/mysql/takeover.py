@@ -1,0 +1,87 @@
+"""Continues a feed with the log of another server, which has the same transactions at other places.
+
+The log is read by GTIDs, from the feed's newest mark on. The partitions already have some of the
+transactions after that, and the tails of their own marks say which.
+"""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
+
+from aegis_cluster.cdc.mysql.connection import LostLog, ask, is_mariadb, literal
+from aegis_cluster.cdc.mysql.gtids import UNKNOWN, Domains, Gtids, Ranges
+from aegis_cluster.cdc.mysql.progress import Place, Progress, Tail
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from aegis_cluster.cdc.envelope import RowChange
+    from aegis_cluster.cdc.source import PartitionPoint
+
+
+def tail_of(point: PartitionPoint) -> Tail:
+    """Return what a partition has. Raises `LostLog` if its mark does not say so."""
+    progress = Progress.found([point])[0] if point.mark else None
+    progress = progress or Progress("", Place(0, 0))
+    tail = progress.notes.tail or Tail(progress.gtids, progress.position)
+    if tail.gtids == UNKNOWN or point.position > tail.position:
+        raise LostLog("The feed has changes of which this server's log does not say where.")
+    return tail
+
+
+def check_has(connection: Any, gtids: str) -> None:
+    """Raise `LostLog` unless the server has these transactions."""
+    if is_mariadb(connection):
+        ((logged, applied),) = ask(connection, "SELECT @@gtid_binlog_state, @@gtid_slave_pos")
+        has_all = Domains(gtids).is_within(f"{logged},{applied}")
+    else:
+        sql = f"SELECT GTID_SUBSET({literal(gtids)}, @@GLOBAL.gtid_executed)"
+        has_all = ask(connection, sql) == [("1",)]
+    if not has_all:
+        raise LostLog("This server does not have all transactions that the feed has.")
+
+
+class Overlap:
+    """What each partition has of the log after a mark. It is false once all that is passed.
+
+    kind: the server's sets of GTIDs. start: the transactions before the mark.
+    """
+
+    def __init__(
+        self, kind: type[Gtids] = Ranges, start: str = "", tails: Sequence[Tail] = ()
+    ) -> None:
+        self._tails = tails
+        self._sets: list[Any] = [kind(f"{tail.gtids},{tail.gtid}") for tail in tails]
+        self._sets = [had.after(kind(start)) for had in self._sets]
+
+    @classmethod
+    def of(cls, connection: Any, start: str, points: Sequence[PartitionPoint]) -> Overlap:
+        """Return the overlap of a feed with this server's log. Raises `LostLog`."""
+        if start in ("", UNKNOWN):
+            raise LostLog("The feed has no GTIDs.")
+        tails = [tail_of(point) for point in points]
+        for gtids in {start, *(text for tail in tails for text in (tail.gtids, tail.gtid))}:
+            check_has(connection, gtids)
+        return cls(Domains if is_mariadb(connection) else Ranges, start, tails)
+
+    def __bool__(self) -> bool:
+        return any(self._sets)
+
+    def shares(
+        self, gtid: str, changes: list[RowChange], first: int
+    ) -> Iterator[tuple[list[RowChange], frozenset[int]]]:
+        """Yield changes of the transaction that is being read, with the partitions that lack them.
+        first: the number of its changes before these."""
+        had = [0] * len(self._sets)
+        for number, (gtids, tail) in enumerate(zip(self._sets, self._tails, strict=True)):
+            if gtid and gtids.awaits(gtid):
+                sent = tail.changes - first if tail.gtid == gtid else len(changes)
+                had[number] = max(0, min(sent, len(changes)))
+        for start, end in pairwise(sorted({*had, len(changes)})):
+            yield changes[start:end], frozenset(n for n, count in enumerate(had) if count <= start)
+
+    def passed(self, gtid: str) -> None:
+        """Note that a transaction was read."""
+        for gtids in self._sets if gtid else ():
+            gtids.passed(gtid)
