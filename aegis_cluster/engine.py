@@ -514,11 +514,9 @@ class StreamingEngine(EarlierCalls):
 
     def _go_back(self, owner: Any) -> None:
         """Continue at the committed positions of this transactional producer."""
-        from aegis_cluster.client.read.subscriber import Subscriber
+        from aegis_cluster.client.read.subscriber import go_back_for
 
-        for user in self.session.users:
-            if isinstance(user, Subscriber):
-                user._go_back_for(owner)
+        go_back_for(self.session, owner)
 
     # ---- publishing
 

@@ -29,6 +29,11 @@ LEAVE_S: Final = 2.0
 _HURRIED: Final = (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit)
 
 
+def caller() -> object:
+    """The task that runs, or the `CALLER` for which it does."""
+    return CALLER.get(None) or asyncio.current_task()
+
+
 def leaving_s(kind: type[BaseException] | None) -> float | None:
     """The seconds that a block which ends with this exception may wait for its messages. None: the
     default of `close`."""

@@ -24,6 +24,7 @@ from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.publish.transaction import TransactionOutcome
 from aegis_cluster.client.read.offsets import offsets_of
+from aegis_cluster.client.read.subscriber import transactional_positions
 from aegis_cluster.config import ConsumerSettings
 from aegis_cluster.errors import (
     AegisError,
@@ -594,7 +595,7 @@ class Worker:
     def _check_hold(self, subscriber: Subscriber) -> None:
         """Check that the transaction has the position of every changed partition. Raises
         `MemberFenced`."""
-        positions = subscriber._positions_in_hand(unmoved=True)
+        positions = transactional_positions(subscriber).in_hand(unmoved=True)
         for partition in self._changed:
             if partition not in positions:
                 raise MemberFenced(f"Another member has {partition} now.", partition=str(partition))
@@ -669,7 +670,7 @@ class Worker:
         wanted = max([self._board.wanted, *(task.wanted for task in tasks.values())])
         stamps = {p: task.stamp for p, task in tasks.items() if task.is_stamping_source}
         await self._ends.ask(stamps, wanted)
-        for partition, stamp in self._ends.reached(subscriber._positions()).items():
+        for partition, stamp in self._ends.reached(subscriber._buffer.positions()).items():
             tasks[partition].reach(stamp)
             self._cycle.add(tasks[partition], None)
             self._changed.add(partition)

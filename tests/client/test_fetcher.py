@@ -82,7 +82,7 @@ def test_partitions_fetched_by_separate_requests_share_one_buffer() -> None:
                 StreamingEngine.connect(node.endpoint) as engine,
                 engine.subscribe("t", EARLIEST) as subscriber,
             ):
-                fetcher = subscriber._reader()
+                fetcher = subscriber._buffer.reader()
                 for place in subscriber.assignment:
                     fetcher.hold(place, held=True)
                 await until(lambda: fetcher._asked == 0, 5)

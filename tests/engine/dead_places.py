@@ -57,7 +57,7 @@ def surface() -> set[str]:
         for name, member in inspect.getmembers(owner, inspect.isfunction)
         if not name.startswith("_")
     }
-    return names - LOCAL | {"Subscriber._commit_within"}  # what `send_offsets` waits for
+    return names - LOCAL | {"Subscriber.commit_within"}  # what `send_offsets` waits for
 
 
 async def _subscribed(engine: StreamingEngine, timeout: float) -> Subscriber:
@@ -114,7 +114,7 @@ async def _committed_within(engine: StreamingEngine, timeout: float) -> Any:
     subscriber = await engine.subscribe("t", config, timeout=timeout).__aenter__()
     try:
         place = TopicPartition("t", 0)
-        await subscriber._commit_within((1, 0), {place: 0}, engine.deadline(timeout))
+        await subscriber._transactional.commit_within((1, 0), {place: 0}, engine.deadline(timeout))
     finally:
         await subscriber.close()
     return []
@@ -184,7 +184,7 @@ CALLS: Final[dict[str, Call]] = {
     "Subscriber.seek": _sought,
     "Subscriber.poll": _polled,
     "Subscriber.poll_batch": _batch_polled,
-    "Subscriber._commit_within": _committed_within,
+    "Subscriber.commit_within": _committed_within,
 }  # fmt: skip
 
 

@@ -11,9 +11,9 @@ from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.partition_queue import PartitionQueue
 from aegis_cluster.client.publish.posts import Posts, Queue
+from aegis_cluster.client.read.buffer import ReadBuffer
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.progress import Handled
-from aegis_cluster.client.read.subscriber import Subscriber
 from aegis_cluster.client.subscriptions.holdings import Holdings
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import Decision, Settling
@@ -144,12 +144,12 @@ def answers_from_before_a_seek_are_taken(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_seek_keeps_what_waits(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Subscriber, "_drop", lambda self, place: None)
+    patch.setattr(ReadBuffer, "drop", lambda self, place: None)
 
 
 def a_pause_keeps_what_waits(patch: pytest.MonkeyPatch) -> None:
     """A pause stops fetches, but not the delivery of messages that were fetched before."""
-    patch.setattr(Subscriber, "_hold", lambda self, place: None)
+    patch.setattr(ReadBuffer, "_hold", lambda self, place: None)
 
 
 def a_position_is_one_too_far(patch: pytest.MonkeyPatch) -> None:

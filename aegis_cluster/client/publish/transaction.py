@@ -28,7 +28,7 @@ from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import InTransaction
 from aegis_cluster.client.publish.many import Publication, partition_in
 from aegis_cluster.client.publish.posting import LoopPosting
-from aegis_cluster.client.read.subscriber import Subscriber
+from aegis_cluster.client.read.subscriber import Subscriber, go_back_for, transactional_positions
 from aegis_cluster.errors import (
     AegisError,
     Misuse,
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.publish.batches import ProducerOptions
     from aegis_cluster.client.publish.columns import Columns
     from aegis_cluster.client.publish.pending import Pending
+    from aegis_cluster.client.read.transactional import TransactionalPositions
     from aegis_cluster.client.session import Session
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.messages.transactions import Identity, Outcome
@@ -199,7 +200,7 @@ class Transaction(LoopPosting, EarlierCalls):
         self._coming: set[TopicPartition] = set()
         """The partitions that `_ahead` registers."""
         self._ahead = Tasks()
-        self._positions: list[tuple[Subscriber, dict[TopicPartition, int]]] = []
+        self._positions: list[tuple[TransactionalPositions, dict[TopicPartition, int]]] = []
         self._left_out: dict[Subscriber, BaseException] = {}
         """Subscribers whose positions could not be added, with the error."""
         self._over = False
@@ -213,7 +214,7 @@ class Transaction(LoopPosting, EarlierCalls):
         owner.begun(self)
         try:
             for subscriber in self._subscribers:
-                subscriber._is_committed_by(owner)
+                transactional_positions(subscriber).is_committed_by(owner)
             deadline = owner.cluster.deadline(owner.request_timeout)
             await owner.ready(deadline)
             assert owner.identity is not None
@@ -324,17 +325,18 @@ class Transaction(LoopPosting, EarlierCalls):
         hint = "give what engine.subscribe() returned"
         arguments.instance(subscriber, Subscriber, "subscriber", hint)
         accumulator, deadline = self._accumulator_now(), self._deadline(timeout)
-        subscriber._is_committed_by(self._owner)
+        reader = transactional_positions(subscriber)
+        reader.is_committed_by(self._owner)
         try:
-            positions = subscriber._positions_in_hand(unmoved=unmoved)
+            positions = reader.in_hand(unmoved=unmoved)
             if positions:
                 accumulator.close_batches()  # the messages are sent meanwhile
                 cluster, group = self._owner.cluster, subscriber.group_id
                 place = await coordinators.place_of_group(cluster, group, deadline)
                 await self._use([place])
                 assert self._identity is not None
-                await subscriber._commit_within(self._identity, positions, deadline)
-                self._positions.append((subscriber, positions))
+                await reader.commit_within(self._identity, positions, deadline)
+                self._positions.append((reader, positions))
         except BaseException as error:
             self._left_out[subscriber] = error
             raise
@@ -429,8 +431,8 @@ class Transaction(LoopPosting, EarlierCalls):
         if ended.follower is None:
             self._owner.fenced(self._replaced("this one was committed before"))
         self._owner.committed(self._used)
-        for subscriber, positions in self._positions:
-            subscriber._committed_within(positions)
+        for reader, positions in self._positions:
+            reader.committed_within(positions)
 
     async def _abort_after(self, failure: BaseException) -> None:
         """Abort because a message or position could not be stored, and raise the reason."""
@@ -525,9 +527,7 @@ class Transaction(LoopPosting, EarlierCalls):
 
     def _rewind(self) -> None:
         """Have subscribers deliver again the messages that are not committed."""
-        for one in self._owner.session.users:
-            if isinstance(one, Subscriber):
-                one._go_back_for(self._owner)
+        go_back_for(self._owner.session, self._owner)
 
     async def outcome(self, *, timeout: Timeout = None) -> TransactionOutcome:
         """The result of the transaction, for use after `OutcomeUnknown`. A transaction that is

@@ -13,8 +13,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
+from aegis_cluster.basics.backoff import Backoff
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.basics.waiting import held, is_set_within
 from aegis_cluster.client.connection.coordinators import commit_positions, positions_of
 from aegis_cluster.client.message import Offset, offset_in
@@ -34,7 +36,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
     from aegis_cluster.client.connection.background import Background
@@ -49,7 +51,9 @@ COMMIT_EVERY_S: Final = 0.2
 """Seconds between two commits in the background, if positions have moved."""
 IDLE_S: Final = 1.0
 """If the program waits for new messages this long, it will not acknowledge the old ones."""
-RETRY_S: Final = 0.1
+RETRY: Final = Backoff(0.1, 0.1)
+LOOK_S: Final = 0.1
+"""Seconds between two looks for a newer assignment."""
 PENDING_S: Final = 1.0
 """Seconds to wait for a position that an open transaction may still change, before the assignment
 is checked again."""
@@ -58,18 +62,18 @@ log = logging.getLogger(__name__)
 
 
 class Reading(Protocol):
-    """The methods of a subscriber that its membership uses."""
+    """What a membership uses of its subscriber; see `ReadBuffer`."""
 
-    def _begin(self, positions: Mapping[TopicPartition, int]) -> None:
+    def begin(self, positions: Mapping[TopicPartition, int]) -> None:
         """Start to read these partitions, each from its position on."""
 
-    def _stop(self, places: Iterable[TopicPartition]) -> None:
+    def stop(self, places: Iterable[TopicPartition]) -> None:
         """Deliver no more messages of these partitions, and drop the fetched ones."""
 
-    def _tell(self) -> None:
+    def end_run(self) -> None:
         """Call `run_handed_out` for messages that were delivered and not reported yet."""
 
-    _is_waiting: bool
+    is_waiting: bool
     """Whether the program is waiting for a message."""
 
 
@@ -133,7 +137,7 @@ class Membership:
         """Targets of the program's `seek`, which may be beyond the end of the partition."""
         self._commit_number = 0
         self._committing = asyncio.Lock()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = Tasks(self._broke_down)
 
     # ---- for the subscriber
 
@@ -145,28 +149,21 @@ class Membership:
     async def join(self, deadline: float) -> None:
         """Become a member. Raises `MemberInUse`, `Throttled`, `RequestTimeout`."""
         self._session.join()
-        self._spawn(self._follow())
+        self._tasks.start(self._follow())
         if self._keeps_positions:
-            self._spawn(self._commit_now_and_then())
+            self._tasks.start(self._commit_now_and_then())
         if not await is_set_within(self._joined, deadline - self._cluster.now()):
             trouble = self._session.trouble or self._trouble
             why = f" {trouble}" if trouble else f" Nobody answered.{self._cluster.absent()}"
             raise RequestTimeout(f"Group {self._config.group} could not be joined in time.{why}")
         self.check()
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        task.add_done_callback(self._ended)
-        self._tasks.append(task)
-
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _broke_down(self, error: BaseException) -> None:
         """End the membership if a task fails, so that the reader does not wait for ever."""
-        if task.cancelled() or (error := task.exception()) is None:
-            return
         self._failure = self._failure or _broken(error)
         self._joined.set()
         self._progress.set()
-        self._reading._stop(sorted(self._handled))
+        self._reading.stop(sorted(self._handled))
 
     @property
     def has_failed(self) -> bool:
@@ -181,7 +178,7 @@ class Membership:
     @property
     def _handled(self) -> dict[TopicPartition, Handled]:
         """The progress in each partition."""
-        self._reading._tell()
+        self._reading.end_run()
         return self._partitions
 
     @property
@@ -335,12 +332,9 @@ class Membership:
         has_begun: whether the block was entered. If not, there is nothing to commit.
         """
         self._closed = True
-        others = [task for task in self._tasks if task is not asyncio.current_task()]
-        for task in others:
-            task.cancel()
         self._joined.set()
         try:
-            await asyncio.gather(*others, return_exceptions=True)
+            await self._tasks.close()
             await self._on_revoked(self._going(self._handled))
         finally:
             await self._commit_and_leave(has_begun=has_begun)
@@ -366,14 +360,14 @@ class Membership:
         else:
             self._failure = news
             self._joined.set()
-            self._reading._stop(())
+            self._reading.stop(())
         self._heard.set()
 
     def _lost(self, session: str) -> None:
         """Deliver no messages until this member has joined again, because the group has excluded
         it."""
         if self._news is not None and self._news.session == session:
-            self._reading._stop(sorted(self._handled))
+            self._reading.stop(sorted(self._handled))
             self._fenced = True
             self._heard.set()
 
@@ -395,13 +389,13 @@ class Membership:
                 # that ends it.
                 if self._in_transactions:
                     self._joined.set()
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY.pause_s(0, error))
                 self._heard.set()
 
     async def _join_again(self) -> None:
         lost = sorted(self._handled)
         self._warn_of_repeats("The group has excluded this member.")
-        self._reading._stop(lost)
+        self._reading.stop(lost)
         self._note_lost(lost)
         self._handled.clear()
         self._committed.clear()
@@ -438,7 +432,7 @@ class Membership:
             await self._take(new, news.logs)
 
     async def _give_up(self, gone: frozenset[TopicPartition]) -> None:
-        self._reading._stop(gone)
+        self._reading.stop(gone)
         await self._until_handled(gone)
         await self._call(self._on_revoked, self._going(gone))
         self._note_lost(gone)
@@ -452,7 +446,7 @@ class Membership:
         """Wait until the handlers of these partitions have finished."""
         while any(not self._handled[place].is_idle for place in places if place in self._handled):
             self._progress.clear()
-            if not await is_set_within(self._progress, IDLE_S) and self._reading._is_waiting:
+            if not await is_set_within(self._progress, IDLE_S) and self._reading.is_waiting:
                 return
 
     async def _take(self, new: frozenset[TopicPartition], logs: Mapping[str, int]) -> None:
@@ -488,7 +482,7 @@ class Membership:
         self._moved()
         await self._call(self._on_assigned, new)
         here = [place for place in positions if self._is_still(place)]
-        self._reading._begin({place: self._handled[place].position for place in here})
+        self._reading.begin({place: self._handled[place].position for place in here})
 
     def _forget_deleted(self) -> None:
         """Forget the partitions that were given up, and whose topic no longer exists."""
@@ -702,7 +696,7 @@ class Membership:
         """Wait for a newer assignment from the coordinator."""
         while self._news is news and (left_s := deadline - self._cluster.now()) > 0:
             self._progress.clear()
-            await is_set_within(self._progress, min(left_s, RETRY_S))
+            await is_set_within(self._progress, min(left_s, LOOK_S))
 
 
 def _broken(error: BaseException) -> Misuse:

@@ -1,0 +1,293 @@
+"""The messages that a subscriber has fetched and not delivered yet.
+
+The fetcher returns records of one partition at a time. They wait here in blocks, not decoded, until
+the program asks for the next message. So a seek, a pause or a redelivery takes effect between two
+messages, and a record that does not decode stops the reader exactly there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from itertools import chain, islice, takewhile
+from typing import TYPE_CHECKING
+
+from aegis_cluster.client.read.message_batch import Block
+from aegis_cluster.client.read.subscribe_config import DeliveryMode
+from aegis_cluster.errors import Misuse
+from aegis_cluster.ids import TopicPartition
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from aegis_cluster.client.message import ReceivedMessage, Redelivery
+    from aegis_cluster.client.read.fetcher import Fetcher
+    from aegis_cluster.client.read.filters import EventFilter
+    from aegis_cluster.client.read.membership import Membership
+    from aegis_cluster.client.read.message_batch import MessageBatch
+    from aegis_cluster.client.read.subscribe_config import SubscribeConfig
+    from aegis_cluster.client.session import Session
+
+
+class ReadBuffer:
+    """Between the fetcher and the program. It tells the membership what it delivers."""
+
+    def __init__(
+        self, session: Session, config: SubscribeConfig, event_filter: EventFilter | None
+    ) -> None:
+        self.fetcher: Fetcher | None = None
+        """None before the start."""
+        self.membership: Membership | None = None
+        self.claims = config.delivery_mode is DeliveryMode.AT_MOST_ONCE
+        self.coming: frozenset[TopicPartition] = frozenset()
+        """New partitions while `on_assigned` runs for them. Reading them begins when it returns."""
+        self.paused: set[TopicPartition] = set()
+        self.is_waiting = False
+        self.asked_by: object = None
+        """The task, or `CALLER`, that asked for messages last."""
+        self.run: Block | None = None
+        """The block whose messages `async for` delivers without a call of this object."""
+        self._run_start = 0
+        self._session = session
+        self._filter = event_filter
+        self._blocks: deque[Block] = deque()
+        """Messages to deliver, in this order."""
+        self._held: dict[TopicPartition, list[Block]] = {}
+        """Fetched messages of partitions that are paused, or delayed by `nack(delay)`."""
+        self._delayed: dict[TopicPartition, float] = {}
+        """The event loop's time at which each partition continues after `nack(delay)`."""
+        self._claimed: dict[TopicPartition, int] = {}
+        """With AT_MOST_ONCE, the committed position of each partition. Only messages below it are
+        delivered."""
+        self._filled: TopicPartition | None = None
+        """The partition whose records were fetched last."""
+
+    def reader(self) -> Fetcher:
+        if self.fetcher is None:
+            raise Misuse("This subscriber has not started; enter it with 'async with' first.")
+        return self.fetcher
+
+    def positions(self) -> dict[TopicPartition, int]:
+        """The next offset to deliver from each partition."""
+        positions = self.fetcher.positions if self.fetcher else {}
+        for block in chain(self._blocks, *self._held.values()):
+            if block.place in positions and not block.is_empty:
+                positions[block.place] = min(positions[block.place], block.next_offset)
+        return positions
+
+    # ---- for the membership
+
+    def begin(self, positions: Mapping[TopicPartition, int]) -> None:
+        """Start to read new partitions."""
+        fetcher = self.reader()
+        topics = self._session.cluster.metadata.topics
+        for place, offset in positions.items():
+            fetcher.add(topics[place.topic], {place.partition: offset})
+            fetcher.hold(place, held=place in self.paused)
+
+    def stop(self, places: Iterable[TopicPartition]) -> None:
+        """Stop to read partitions, because they are revoked or the membership has ended."""
+        self.end_run()  # an error may have ended the membership
+        fetcher = self.reader()
+        gone = set(places)
+        fetcher.remove_places(gone)
+        for place in gone:
+            self.drop(place)
+            self.paused.discard(place)
+            self._delayed.pop(place, None)
+        fetcher.wake()
+
+    # ---- delivering
+
+    def next_message(self, source: Redelivery) -> ReceivedMessage | None:
+        """The next fetched message that passes the filter; None if there is none."""
+        while self._blocks:
+            block = self._blocks[0]
+            if self.claims and not block.is_empty and not self._is_claimed(block):
+                return None
+            message = block.next_message(source)
+            if message is None:
+                self._blocks.popleft()
+                continue
+            try:
+                wanted = self._filter is None or self._filter.matches(message)
+            except BaseException:
+                block.go_back(message)
+                raise
+            if self.membership is not None:
+                self.membership.handed_out(block.place, message.offset, wanted=wanted)
+            if wanted:
+                return message
+        return None
+
+    def take_messages(self, source: Redelivery, limit: int) -> list[ReceivedMessage]:
+        """At most `limit` fetched messages. An error of the decoder or the filter is raised only if
+        it concerns the first message; otherwise the messages before it are returned."""
+        found: list[ReceivedMessage] = []
+        while len(found) < limit:
+            try:
+                message = self.next_message(source)
+            except Exception:
+                if found:
+                    break
+                raise
+            if message is None:
+                break
+            found.append(message)
+        return found
+
+    def take_batch(self) -> MessageBatch | None:
+        """The fetched messages of the first partition that has some; None if there are none."""
+        self.end_run()
+        while self._blocks:
+            block = self._blocks[0]
+            batch = block.take_rest(self._claimed.get(block.place, 0) if self.claims else None)
+            if not block.is_empty:
+                return batch
+            self._blocks.popleft()
+            if len(batch):
+                return batch
+        return None
+
+    def begin_run(self) -> Block | None:
+        """Begin a run with the rest of the first block. None: the next message needs a whole
+        step."""
+        block = self._blocks[0] if self._blocks else None
+        if block is None or block.messages is None or block.given_back is not None:
+            return None
+        if self.membership is not None:
+            if self.membership.has_failed:
+                return None
+            self.membership.all_handled()  # so that it commits soon, however long the run is
+        self.run, self._run_start = block, block.at
+        return block
+
+    def end_run(self) -> None:
+        """End the run, and tell the membership which messages it had. The program has handled all
+        of them except the last one."""
+        block, start, self.run = self.run, self._run_start, None
+        if block is not None and self.membership is not None and block.at > start:
+            offsets = block.columns.offsets[start : block.at]
+            self.membership.run_handed_out(block.place, offsets)
+
+    def _is_claimed(self, block: Block) -> bool:
+        return block.next_offset < self._claimed.get(block.place, 0)
+
+    async def claim(self, membership: Membership, most: int, timeout: float) -> None:
+        """With AT_MOST_ONCE, commit the position after the next `most` messages before they are
+        delivered."""
+        while self._blocks and self._blocks[0].is_empty:
+            self._blocks.popleft()
+        if not self._blocks or self._is_claimed(self._blocks[0]):
+            return  # this runs for every message, so it must not look at all blocks
+        first, place = self._blocks[0], self._blocks[0].place
+        mine = takewhile(lambda block: block.place == place, self._blocks)
+        offsets = (block.columns.offsets[block.at : block.at + most] for block in mine)
+        upto = max(islice(chain.from_iterable(offsets), most)) + 1
+        await membership.claim(place, upto, asyncio.get_running_loop().time() + timeout)
+        if first in self._blocks:  # else the partition was lost meanwhile
+            self._claimed[place] = upto
+
+    # ---- seeks, pauses, and messages that are given back
+
+    def seek(self, place: TopicPartition, offset: int) -> None:
+        if place not in self.coming:  # those begin at the membership's position
+            self.reader().seek(place, offset)
+            self.drop(place)
+
+    def pause(self, place: TopicPartition) -> None:
+        self.paused.add(place)
+        if place not in self.coming:  # `begin` holds those
+            self._hold(place)
+
+    def resume(self, place: TopicPartition) -> None:
+        self.paused.discard(place)
+        self._continue(place)
+
+    def give_back(self, message: ReceivedMessage, delay: float | None) -> None:
+        """Deliver a message again, before the others of its partition."""
+        place = TopicPartition(message.topic, message.partition)
+        if self.fetcher is None or place not in self.fetcher.positions:
+            return
+        if self.membership and not self.membership.given_back(place, message.offset):
+            return
+        self._put_first([Block.of(place, message), *self._take_out(place)])
+        if delay is not None and delay > 0:
+            until = asyncio.get_running_loop().time() + delay
+            self._delayed[place] = max(until, self._delayed.get(place, until))
+        if place in self._delayed or place in self.paused:
+            self._hold(place)
+
+    def _hold(self, place: TopicPartition) -> None:
+        self.reader().hold(place, held=True)
+        # Of two blocks with the same next offset, the last one stays. A message that was given back
+        # must not replace a whole batch.
+        self._held[place] = [*self._take_out(place), *self._held.get(place, [])]
+
+    def _take_out(self, place: TopicPartition) -> list[Block]:
+        """Remove the blocks of a partition, and return them."""
+        self.end_run()
+        mine = [block for block in self._blocks if block.place == place]
+        self._blocks = deque(block for block in self._blocks if block.place != place)
+        return mine
+
+    def _put_first(self, blocks: list[Block]) -> None:
+        """Deliver these blocks of one partition before all others."""
+        self.end_run()
+        by_offset = {block.next_offset: block for block in blocks if not block.is_empty}
+        self._blocks.extendleft(by_offset[offset] for offset in sorted(by_offset, reverse=True))
+
+    def _continue(self, place: TopicPartition) -> None:
+        """Continue a partition, unless it is still paused or delayed."""
+        if place in self.paused or place in self._delayed:
+            return
+        self._put_first(self._held.pop(place, []))
+        reader = self.reader()
+        if place in reader.positions:
+            reader.hold(place, held=False)
+        reader.wake()
+
+    def drop(self, place: TopicPartition) -> None:
+        """Forget the fetched messages of a partition."""
+        waiting = [*self._take_out(place), *self._held.pop(place, [])]
+        self._claimed.pop(place, None)
+        new = [one.next_offset for one in waiting if not one.is_empty and one.given_back is None]
+        if self.claims and new and self.membership is not None:
+            self.membership.not_handed_out(place, min(new))
+
+    # ---- filling
+
+    async def fill(self, deadline: float | None) -> bool:
+        """Wait for records of any partition. Returns False if the wait has ended without any."""
+        self._end_delays()
+        if self._blocks:
+            return True
+        self._pass_what_is_no_message()
+        until = [*self._delayed.values(), *([] if deadline is None else [deadline])]
+        self.is_waiting = True
+        try:
+            fetched = await self.reader().next_batches(min(until, default=None))
+        finally:
+            self.is_waiting = False
+        if fetched is None:
+            self._end_delays()
+            return False
+        self._filled, batches = fetched
+        self._blocks.extend(Block(self._filled, columns) for columns in batches)
+        return True
+
+    def _pass_what_is_no_message(self) -> None:
+        """Move the group's position over offsets without a message at the end, such as the marker
+        of a transaction. Otherwise the group would seem to lag."""
+        place, self._filled = self._filled, None
+        if place is None or self.membership is None:
+            return
+        position = self.positions().get(place)
+        if position:
+            self.membership.passed(place, position - 1)
+
+    def _end_delays(self) -> None:
+        now = asyncio.get_running_loop().time()
+        for place in [place for place, until in self._delayed.items() if until <= now]:
+            del self._delayed[place]
+            self._continue(place)

@@ -1,0 +1,133 @@
+"""The topics of a subscription, by name or pattern, and the search for new ones.
+
+Only a subscriber without a group searches; a group's coordinator does that for its members.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.client.message import Offset, offset_in
+from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.errors import AegisError, Misuse, TopicNotFound
+from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.limits import TOPIC_PATTERN_CHARS_MAX
+from aegis_cluster.wire.protocol import Isolation
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aegis_cluster.client.read.subscribe_config import SubscribeConfig
+    from aegis_cluster.client.session import Session
+    from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.messages.records import FoundOffsets
+
+DISCOVER_S: Final = 1.0
+"""Seconds between two searches for new topics, for a subscription to a pattern."""
+GROWTH_S: Final = 3.0
+"""Seconds between two searches for new partitions, for any other subscription."""
+_WILDCARDS: Final = frozenset("*?[")
+
+
+class TopicWatch:
+    """Gives a fetcher the partitions of some topics, also those that are made later."""
+
+    def __init__(
+        self, session: Session, topics: Sequence[str], config: SubscribeConfig, timeout: float
+    ) -> None:
+        for name in topics:
+            if len(name) > TOPIC_PATTERN_CHARS_MAX:
+                raise Misuse(f"{name[:40]!r}… has more than {TOPIC_PATTERN_CHARS_MAX} characters.")
+        self.names = [name for name in topics if _WILDCARDS.isdisjoint(name)]
+        self._patterns = [name for name in topics if not _WILDCARDS.isdisjoint(name)]
+        self.all = (*self.names, *self._patterns)
+        self.only = self.names[0] if len(self.names) == len(self.all) == 1 else None
+        """The topic of a subscription to just one."""
+        self._session = session
+        self._config = config
+        self._timeout = timeout
+        self._tasks = Tasks()
+
+    async def open(self, named: dict[str, TopicInfo], deadline: float) -> Fetcher:
+        """A fetcher at the start of these topics, and of those that match a pattern."""
+        cluster, start = self._session.cluster, self._config.start
+        if self._patterns:
+            await cluster.refresh(None, deadline)
+        infos = (named | self._matching()).values()
+        starts = [(info, await self._positions_of(info, start, deadline)) for info in infos]
+        fetcher = Fetcher(cluster, required=self.names, isolation=self._config.sees)
+        for info, positions in starts:
+            fetcher.add(info, positions, skip_before_ms=start.time_ms)
+        return fetcher
+
+    def watch(self, fetcher: Fetcher) -> None:
+        self._tasks.start(self._discover(fetcher))
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    def offset_of(self, start: Offset, offsets: FoundOffsets) -> int:
+        """The offset of a start in a partition. With `read_committed`, `LATEST` is before an open
+        transaction, whose messages are either all read or all skipped."""
+        sees_all = self._config.sees is Isolation.UNCOMMITTED
+        end = offsets.high_watermark if sees_all else offsets.last_stable_offset
+        return offset_in(offsets, start, end)
+
+    def _matching(self) -> dict[str, TopicInfo]:
+        """Known topics whose names match one of the patterns."""
+        topics = self._session.cluster.metadata.topics
+        return {
+            name: topics[name]
+            for name in sorted(topics)
+            if not is_internal_topic(name)
+            and any(fnmatchcase(name, pattern) for pattern in self._patterns)
+        }
+
+    async def _positions_of(
+        self, info: TopicInfo, start: Offset, deadline: float
+    ) -> dict[int, int]:
+        found = await list_offsets(
+            self._session.cluster, info.name, deadline, time_ms=start.time_ms
+        )
+        return {
+            partition: self.offset_of(start, offsets)
+            for partition, offsets in found.items()
+            if partition < len(info.partitions)  # `info` may be older
+        }
+
+    async def _discover(self, fetcher: Fetcher) -> None:
+        """Search for new topics and partitions, and read them from their beginning."""
+        while True:
+            await asyncio.sleep(DISCOVER_S if self._patterns else GROWTH_S)
+            try:
+                await self._look_for_topics(fetcher)
+            except AegisError:
+                continue  # no node answers
+
+    async def _look_for_topics(self, fetcher: Fetcher) -> None:
+        cluster = self._session.cluster
+        deadline = cluster.deadline(self._timeout)
+        await cluster.refresh(None if self._patterns else self.names, deadline)
+        known = cluster.metadata.topics
+        followed = {name: known[name] for name in self.names if name in known} | self._matching()
+        for name, info in followed.items():
+            log_id = fetcher.log_id_of(name)
+            is_same = log_id == info.partitions[0].log_id
+            if is_same and len(info.partitions) == fetcher.partitions_of(name):
+                continue
+            if not is_same and name in self.names:
+                continue  # the topic was deleted; the fetcher raises an error for it
+            try:
+                positions = await self._positions_of(info, Offset.EARLIEST, deadline)
+            except TopicNotFound:
+                continue
+            if is_same:
+                count = fetcher.partitions_of(name)
+                positions = {number: at for number, at in positions.items() if number >= count}
+            elif log_id is not None:
+                fetcher.remove(name)
+            fetcher.add(info, positions)

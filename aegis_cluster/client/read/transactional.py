@@ -1,0 +1,102 @@
+"""The positions of a subscriber with EXACTLY_ONCE, which the transactions of a producer commit.
+
+The rule it protects: after a transaction that may not be committed, the subscriber delivers nothing
+until it is back at the committed positions.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+from aegis_cluster.client.read.subscribe_config import DeliveryMode
+from aegis_cluster.client.session import caller
+from aegis_cluster.errors import Misuse
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from aegis_cluster.client.read.buffer import ReadBuffer
+    from aegis_cluster.client.read.membership import Membership
+    from aegis_cluster.client.read.subscribe_config import SubscribeConfig
+    from aegis_cluster.ids import TopicPartition
+
+
+class Committer(Protocol):
+    """A producer whose transactions commit the positions of subscribers."""
+
+    async def ready(self, deadline: float) -> None:
+        """Return once no earlier transaction is open."""
+
+
+class TransactionalPositions:
+    """The calls of a transaction to one subscriber."""
+
+    def __init__(self, buffer: ReadBuffer, config: SubscribeConfig) -> None:
+        self.is_on = config.delivery_mode is DeliveryMode.EXACTLY_ONCE
+        self.must_go_back = False
+        """Whether to continue at the committed positions, because a transaction was not
+        committed."""
+        self._buffer = buffer
+        self._committer: Committer | None = None
+        """The producer whose transactions commit our positions; None: not known yet."""
+        self._given_up: set[Committer] = set()
+        """Producers with a transaction that was not committed and may have handled our messages."""
+
+    def is_committed_by(self, owner: Committer) -> None:
+        """Note that this producer's transactions commit our positions. Raises `Misuse`."""
+        if not self.is_on:
+            raise Misuse(
+                "In a transaction, subscribe with delivery_mode=DeliveryMode.EXACTLY_ONCE."
+            )
+        self.must_go_back |= owner in self._given_up
+        self._given_up.clear()
+        self._committer = owner
+
+    def in_hand(self, *, unmoved: bool = False) -> dict[TopicPartition, int]:
+        """The position of each partition after all delivered messages. unmoved: include positions
+        that are committed already. Raises `MemberFenced`, `Misuse`."""
+        if self.must_go_back:
+            raise Misuse(
+                "The last transaction was not committed, so its messages are delivered again. Read"
+                " them first. If another task reads them, use producer.transaction(subscriber)."
+            )
+        if self._buffer.membership is None:
+            return {}
+        return self._buffer.membership.moved_since_commit(self._buffer.positions(), unmoved=unmoved)
+
+    async def commit_within(
+        self, producer: Sequence[int], positions: Mapping[TopicPartition, int], deadline: float
+    ) -> None:
+        """Add positions to a transaction. producer: its producer id and epoch. Raises
+        `MemberFenced`, `ProducerFenced`, `RequestTimeout`, `OutcomeUnknown`."""
+        if self._buffer.membership is not None:
+            await self._buffer.membership.commit_within(producer, positions, deadline)
+
+    def committed_within(self, positions: Mapping[TopicPartition, int]) -> None:
+        """Note that the transaction with these positions is committed."""
+        if self._buffer.membership is not None:
+            self._buffer.membership.committed_within(positions)
+
+    def go_back_for(self, owner: Committer) -> None:
+        """Continue at the committed positions if a transaction of this producer handled our
+        messages. It was not committed, or its outcome is unknown."""
+        if not self.is_on or self._committer not in (None, owner):
+            return
+        if self._committer is None and self._buffer.asked_by is not caller():
+            # Another task reads, and its producer is not known yet.
+            if self._buffer.membership is not None and self._buffer.membership.has_in_hand:
+                self._given_up.add(owner)
+            return
+        self.must_go_back = True
+
+    async def go_back(self, membership: Membership, deadline: float) -> None:
+        """Continue at the committed positions, once no open transaction can change them."""
+        if self._committer is not None:
+            await self._committer.ready(deadline)  # ends a transaction that is still open
+        reader = self._buffer.reader()
+        for place, offset in (await membership.go_back(deadline)).items():
+            if place in reader.positions:  # else it is being revoked, or not read yet
+                reader.seek(place, offset)
+                self._buffer.drop(place)
+        self.must_go_back = False
+        self._given_up.clear()
