@@ -274,7 +274,7 @@ class Redelivery(Protocol):
 
 
 class Receipt(NamedTuple):
-    """The place of a published message. timestamp: the time at which the leader stored it."""
+    """The position of a published message. timestamp: the time at which the leader stored it."""
 
     topic: str
     partition: int
@@ -284,7 +284,7 @@ class Receipt(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BatchReceipt:
-    """The place of `count` messages that were published together, from `base_offset` on.
+    """The position of `count` messages that were published together, from `base_offset` on.
 
     base_offset: -1 with `acks="none"`, which does not wait for it.
     """
@@ -303,7 +303,7 @@ class _Kind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Offset:
-    """The place where reading starts."""
+    """The position at which reading starts."""
 
     kind: _Kind
     number: int = 0
@@ -326,9 +326,9 @@ class Offset:
         Raises `Misuse`."""
         if isinstance(place, datetime):
             return cls.at_time(place)
-        found = {"earliest": cls.EARLIEST, "latest": cls.LATEST}
-        if isinstance(place, str) and place in found:
-            return found[place]
+        by_name = {"earliest": cls.EARLIEST, "latest": cls.LATEST}
+        if isinstance(place, str) and place in by_name:
+            return by_name[place]
         given: Any = place
         offset: Offset = arguments.instance(given, cls, "the offset", f"give {OFFSET.allowed}")
         return offset
@@ -363,10 +363,10 @@ StartAt: TypeAlias = Offset | Literal["earliest", "latest"] | datetime
 """The forms in which calls take an `Offset`."""
 
 
-def offset_in(found: FoundOffsets, start: Offset, end: int) -> int:
+def offset_in(offsets: FoundOffsets, start: Offset, end: int) -> int:
     """The offset of `start` in a partition. found: its present offsets. end: the offset of
     `LATEST`."""
-    return start.resolve(log_start=found.log_start, high_watermark=end, at_time=found.at_time)
+    return start.resolve(log_start=offsets.log_start, high_watermark=end, at_time=offsets.at_time)
 
 
 @dataclass(frozen=True, slots=True)

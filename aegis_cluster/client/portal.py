@@ -271,8 +271,8 @@ def made(
 
     @functools.wraps(method)
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        found = self._portal.run(result_of(lambda: method(self._inner, *args, **kwargs)))
-        return kind(self._portal, found)
+        result = self._portal.run(result_of(lambda: method(self._inner, *args, **kwargs)))
+        return kind(self._portal, result)
 
     return call
 
@@ -296,17 +296,17 @@ def each(
     kind: Callable[[Portal, Any], T], method: Callable[Concatenate[Any, P], Any]
 ) -> Method[P, list[T]]:
     """Turn a method into one that blocks and returns the blocking forms of several objects."""
-    return made(lambda portal, found: [kind(portal, one) for one in found], method)
+    return made(lambda portal, results: [kind(portal, inner) for inner in results], method)
 
 
 def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Method[P, T]:
     """Turn a coroutine method into one that waits for its result."""
-    return made(lambda _, found: found, method)
+    return made(lambda _, result: result, method)
 
 
 def plain(method: Callable[Concatenate[Any, P], T]) -> Method[P, T]:
     """Turn a plain method into one that runs on the loop of its object."""
-    return made(lambda _, found: found, method)
+    return made(lambda _, result: result, method)
 
 
 def closing(
@@ -328,8 +328,8 @@ def stepping(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Method[
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         portal = self._portal
         steps = method(self._inner, *args, **kwargs)
-        while (found := portal.run(next_of(steps))) is not None:
-            yield found
+        while (item := portal.run(next_of(steps))) is not None:
+            yield item
 
     return call
 
@@ -349,15 +349,15 @@ def reads(of: Callable[[Any], T]) -> Read[T]:
         return self._portal.run(result_of(lambda: inner.fget(self._inner)))
 
     read.__doc__ = inner.__doc__
-    found: Any = property(read)
-    return found  # type: ignore[no-any-return]
+    attribute: Any = property(read)
+    return attribute  # type: ignore[no-any-return]
 
 
-class Turn:
+class OneReader:
     """Lets one thread read at a time. Otherwise the messages of one thread would count as handled
     when another asks for the next ones."""
 
-    everywhere: ClassVar[weakref.WeakSet[Turn]] = weakref.WeakSet()
+    everywhere: ClassVar[weakref.WeakSet[OneReader]] = weakref.WeakSet()
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -376,10 +376,10 @@ class Turn:
         """Iterate in the thread of the caller. Other threads may read while it handles an item."""
         while True:
             with self:
-                found: T | None = portal.run(next_of(steps))
-            if found is None:
+                item: T | None = portal.run(next_of(steps))
+            if item is None:
                 return
-            yield found
+            yield item
 
 
 class Steps(Entered[Inner]):
@@ -387,7 +387,7 @@ class Steps(Entered[Inner]):
 
     def __init__(self, portal: Portal, inner: Inner) -> None:
         super().__init__(portal, inner)
-        self._turn = Turn()
+        self._one_reader = OneReader()
         self._unseen: list[Any] = []
         """Items of a call that Ctrl-C has interrupted. The next call returns them."""
 
@@ -401,24 +401,24 @@ class Steps(Entered[Inner]):
                 self._unseen += await take()
             return self._unseen[:count]
 
-        with self._turn:
-            found = self._portal.run(work())
-            del self._unseen[: len(found)]
-        return found
+        with self._one_reader:
+            items = self._portal.run(work())
+            del self._unseen[: len(items)]
+        return items
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Any:
-        for found in self._taken(1, lambda: one_of(self._inner)):
-            return found
+        for item in self._taken(1, lambda: one_of(self._inner)):
+            return item
         raise StopIteration
 
 
 async def result_of(work: Callable[[], Any]) -> Any:
     """Call a function and return its result, awaited if necessary."""
-    found = work()
-    return await found if isinstance(found, Awaitable) else found
+    result = work()
+    return await result if isinstance(result, Awaitable) else result
 
 
 async def next_of(steps: Any) -> Any:
@@ -427,8 +427,8 @@ async def next_of(steps: Any) -> Any:
 
 async def one_of(steps: Any) -> Sequence[Any]:
     """The next item of an async iterator, in a tuple that is empty at the end."""
-    found = await next_of(steps)
-    return () if found is None else (found,)
+    item = await next_of(steps)
+    return () if item is None else (item,)
 
 
 class _NoPortal(Portal):
@@ -466,8 +466,8 @@ NO_PORTAL: Final = _NoPortal()
 def _forked() -> None:
     """Replace the locks that other threads may have held."""
     Blocking._renewing = threading.RLock()
-    for turn in Turn.everywhere:
-        turn._lock = threading.Lock()
+    for reader in OneReader.everywhere:
+        reader._lock = threading.Lock()
 
 
 system.after_fork(_forked)

@@ -27,7 +27,7 @@ class ChangeSubscription(Steps[cdc.ChangeSubscription]):
 
     def transactions(self) -> Iterator[cdc.ChangeTransaction]:
         """See `aegis_cluster.cdc.ChangeSubscription.transactions`."""
-        return self._turn.stepped(self._portal, self._inner.transactions())
+        return self._one_reader.stepped(self._portal, self._inner.transactions())
 
 
 class Mirror(Job[cdc.Mirror]):

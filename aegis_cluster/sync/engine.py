@@ -14,8 +14,8 @@ from aegis_cluster.client.portal import (
     NO_PORTAL,
     Blocking,
     Entered,
+    OneReader,
     Portal,
-    Turn,
     blocking,
     closing,
     each,
@@ -163,7 +163,7 @@ class LeasedMessage(Settled, persistent.LeasedMessage):  # type: ignore[misc]  #
     __slots__ = ("_inner", "_portal")
 
     def __init__(self, portal: Portal, inner: persistent.LeasedMessage) -> None:
-        super().__init__(inner, inner._lease, inner._subscription)
+        super().__init__(inner, inner._lock, inner._subscription)
         self._portal = portal
         self._inner = inner
 
@@ -176,7 +176,7 @@ def _in_thread(callback: Places | None) -> Places | None:
     """Have a callback called in another thread, so that it may block and call its subscriber."""
     if callback is None:
         return None
-    return lambda places: asyncio.to_thread(callback, places)
+    return lambda partitions: asyncio.to_thread(callback, partitions)
 
 
 class Subscriber(Entered[subscriber.Subscriber]):
@@ -192,7 +192,7 @@ class Subscriber(Entered[subscriber.Subscriber]):
 
     def __init__(self, portal: Portal, inner: subscriber.Subscriber) -> None:
         super().__init__(portal, inner)
-        self._turn = Turn()
+        self._one_reader = OneReader()
 
     def _become(self, twin: Blocking[subscriber.Subscriber]) -> None:
         self._unseen = ()
@@ -244,22 +244,22 @@ class Subscriber(Entered[subscriber.Subscriber]):
             self._unseen = await take()
             return self._unseen
 
-        with self._turn:
+        with self._one_reader:
             taken = self._portal.run(self._after_giving_back(work))
-            found = [ReceivedMessage(self._portal, one) for one in taken]
+            messages = [ReceivedMessage(self._portal, message) for message in taken]
             self._unseen = ()
-        return found
+        return messages
 
     def poll_batch(self, timeout: Timeout = None) -> MessageBatch | None:
         """See `aegis_cluster.Subscriber.poll_batch`."""
-        with self._turn:
+        with self._one_reader:
             return self._portal.run(self._inner.poll_batch(timeout))
 
     async def _after_giving_back(self, work: Callable[[], Awaitable[T]]) -> T:
         """Give back the messages that the program has not seen, so that they do not count as
         handled, and then do the work."""
-        for one in reversed(self._unseen):
-            self._inner._hand_out_again(one, None)
+        for unseen in reversed(self._unseen):
+            self._inner._hand_out_again(unseen, None)
         self._unseen = ()
         return await work()
 
@@ -281,14 +281,14 @@ class Subscriber(Entered[subscriber.Subscriber]):
 
     def batches(self) -> Iterator[MessageBatch]:
         """See `aegis_cluster.Subscriber.batches`."""
-        return self._turn.stepped(self._portal, self._inner.batches())
+        return self._one_reader.stepped(self._portal, self._inner.batches())
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> ReceivedMessage:
-        for found in self._taken(lambda: one_of(self._inner)):
-            return found
+        for taken in self._taken(lambda: one_of(self._inner)):
+            return taken
         raise StopIteration
 
     def __exit__(self, *raised: Any) -> None:
@@ -327,8 +327,8 @@ class PersistentSubscription(Entered[persistent.PersistentSubscription]):
         return self
 
     def __next__(self) -> LeasedMessage:
-        for found in self._portal.run(one_of(self._inner)):
-            return LeasedMessage(self._portal, found)
+        for taken in self._portal.run(one_of(self._inner)):
+            return LeasedMessage(self._portal, taken)
         raise StopIteration
 
 

@@ -80,8 +80,8 @@ class EventConsumer(Entered[event.EventConsumer]):
         return self
 
     def __next__(self) -> LeasedEvent:
-        for found in self._portal.run(one_of(self._inner)):
-            return LeasedEvent.on(self._portal, found)
+        for taken in self._portal.run(one_of(self._inner)):
+            return LeasedEvent.on(self._portal, taken)
         raise StopIteration
 
 

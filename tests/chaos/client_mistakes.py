@@ -73,7 +73,7 @@ def a_retry_goes_behind_what_waits(patch: pytest.MonkeyPatch) -> None:
 
 def answers_count_after_a_seek(patch: pytest.MonkeyPatch) -> None:
     """These answers belong to requests for another offset."""
-    patch.setattr(Fetcher, "_is_current", lambda self, cursor: cursor.place in self._cursors)
+    patch.setattr(Fetcher, "_is_current", lambda self, cursor: cursor.partition in self._cursors)
 
 
 def aborted_records_are_handed_out(patch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker.parts import Parts
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
-from aegis_cluster.client.subscriptions.read_ahead import Scout
+from aegis_cluster.client.subscriptions.read_ahead import AheadReader
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import Decision
 from aegis_cluster.errors import AegisError, OutcomeUnknown, RequestTimeout
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.subscriptions.commands import Rules
     from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
-    from aegis_cluster.client.subscriptions.holdings import Lease
+    from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.subscriptions import SubscriptionRequest
 
@@ -81,15 +81,15 @@ def play(test: Callable[[World], Coroutine[Any, Any, None]], rules: Rules, count
 class Given:
     """A message that a program has received."""
 
-    def __init__(self, session: SubscriptionSession, lease: Lease) -> None:
-        self.lease = lease
-        self.offset = lease.offset
-        self.deliveries = lease.deliveries
+    def __init__(self, session: SubscriptionSession, lock: MessageLock) -> None:
+        self.lock = lock
+        self.offset = lock.offset
+        self.deliveries = lock.deliveries
         self._session = session
 
     async def settle(self, kind: str, *, timeout: float = 10.0) -> None:
         deadline = asyncio.get_running_loop().time() + timeout
-        await self._session.settling.settle(Decision(kind), [self.lease], deadline)
+        await self._session.settling.settle(Decision(kind), [self.lock], deadline)
 
 
 class Consumer:
@@ -104,8 +104,8 @@ class Consumer:
             Opened(TOKEN, ClientRules(*world.model.rules)),
             max_in_flight=at_most,
             skip_lost=False,
-            make=lambda _, lease, __: Given(self.session, lease),
-            bury=_buries_nothing,
+            make=lambda _, lock, __: Given(self.session, lock),
+            write_dead_letters=_writes_nothing,
         )
         self.session.reader = _Reader()  # type: ignore[assignment]
         self._loop = asyncio.get_running_loop()
@@ -264,16 +264,20 @@ class _Reader:
         return [Record(offset, 0, None, None, []) for offset in range(first, end)]
 
 
-async def _buries_nothing(*_: Any) -> None:
+async def _writes_nothing(*_: Any) -> None:
     raise AssertionError("there is no topic for dead letters")
 
 
-def without_scouts(monkeypatch: pytest.MonkeyPatch) -> None:
+def without_reading_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable the scouts. The `World` itself reports the messages to the coordinator."""
 
-    async def run(_: Scout) -> None:
+    async def run(_: AheadReader) -> None:
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(Scout, "__init__", lambda self, *_, **__: setattr(self, "partitions", ()))
-    monkeypatch.setattr(Scout, "tell", lambda self, mine, **_: setattr(self, "partitions", mine))
-    monkeypatch.setattr(Scout, "run", run)
+    monkeypatch.setattr(
+        AheadReader, "__init__", lambda self, *_, **__: setattr(self, "partitions", ())
+    )
+    monkeypatch.setattr(
+        AheadReader, "tell", lambda self, mine, **_: setattr(self, "partitions", mine)
+    )
+    monkeypatch.setattr(AheadReader, "run", run)

@@ -122,7 +122,7 @@ def test_an_unreadable_partition_blocks_no_other_after_it_is_paused_or_given_up(
                 if instead == "paused":
                     fetcher.hold(TopicPartition("t", 0), held=True)
                 else:
-                    fetcher.remove_places([TopicPartition("t", 0)])
+                    fetcher.remove_partitions([TopicPartition("t", 0)])
                 node.append(2, encode_batch([(TIME_MS, None, b"x", [])]))
                 found = await fetcher.next_batches(deadline)
                 assert found is not None

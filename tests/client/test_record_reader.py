@@ -1,4 +1,4 @@
-"""A lease reader returns messages by their offsets, from memory if it has read them already."""
+"""A record reader returns messages by their offsets, from memory if it has read them already."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from aegis_cluster.client.subscriptions import record_reader
-from aegis_cluster.client.subscriptions.record_reader import Kept, LeaseReader
+from aegis_cluster.client.subscriptions.record_reader import Kept, RecordReader
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import LogId
 from aegis_cluster.wire.batch import encode_batch
@@ -23,7 +23,7 @@ def batch(*offsets: int) -> RecordColumns:
     return RecordColumns(list(offsets), [0] * count, [None] * count, values, None)
 
 
-class Reader(LeaseReader):
+class Reader(RecordReader):
     """Fetches from a list of batches. fetched: the offset of each fetch."""
 
     def __init__(self, stored: list[RecordColumns]) -> None:

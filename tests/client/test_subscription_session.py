@@ -12,7 +12,7 @@ import pytest
 from aegis_cluster.errors import LockLost, OutcomeUnknown, RequestTimeout
 from aegis_cluster.wire.records import Record
 from tests.broker.subscriptions.test_coordinator import PLAIN
-from tests.client.subscription_world import play, without_scouts
+from tests.client.subscription_world import play, without_reading_ahead
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Rules
@@ -25,7 +25,7 @@ LOCK_S = 1.0
 
 @pytest.fixture(autouse=True)
 def _world(monkeypatch: pytest.MonkeyPatch) -> None:
-    without_scouts(monkeypatch)
+    without_reading_ahead(monkeypatch)
 
 
 async def quickly(consumer: Consumer, count: int) -> None:
@@ -220,7 +220,7 @@ def test_a_lost_lock_of_a_message_fetched_ahead_leaves_no_unretrieved_error() ->
         asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
         one = world.consumer()
         (message,) = await one.take()
-        one.session.settling._coming = lambda: [message.lease._replace(offset=1, count=7)]
+        one.session.settling._coming = lambda: [message.lock._replace(offset=1, count=7)]
         await message.settle("ack")
         gc.collect()
         assert told == []
@@ -312,7 +312,7 @@ def test_a_batch_is_returned_at_once_when_the_consumer_may_hold_no_more(at_most:
             messages = await one.take(100)
             assert len(messages) == at_most
             for message in messages:
-                assert message.lease.count == 1, "it was not delivered before"
+                assert message.lock.count == 1, "it was not delivered before"
                 await message.settle("ack")
         assert asyncio.get_running_loop().time() - begun < LOCK_S
         assert world.is_done

@@ -57,7 +57,7 @@ def surface() -> set[str]:
         for name, member in inspect.getmembers(owner, inspect.isfunction)
         if not name.startswith("_")
     }
-    return names - LOCAL | {"Subscriber.commit_within"}  # what `send_offsets` waits for
+    return names - LOCAL | {"TransactionalPositions.commit_within"}  # what `send_offsets` waits for
 
 
 async def _subscribed(engine: StreamingEngine, timeout: float) -> Subscriber:
@@ -184,7 +184,7 @@ CALLS: Final[dict[str, Call]] = {
     "Subscriber.seek": _sought,
     "Subscriber.poll": _polled,
     "Subscriber.poll_batch": _batch_polled,
-    "Subscriber.commit_within": _committed_within,
+    "TransactionalPositions.commit_within": _committed_within,
 }  # fmt: skip
 
 

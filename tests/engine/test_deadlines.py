@@ -21,6 +21,7 @@ import pytest
 from aegis_cluster import Message, StreamingEngine, sync
 from aegis_cluster.cli import app
 from aegis_cluster.client.connection import link
+from aegis_cluster.client.read.transactional import TransactionalPositions
 from aegis_cluster.errors import OutcomeUnknown, Refused
 from aegis_cluster.testing import simulated
 from aegis_cluster.wire.protocol import Api
@@ -64,7 +65,7 @@ def test_every_public_call_is_in_the_list_of_calls() -> None:
 
 
 def test_every_public_call_takes_a_timeout() -> None:
-    owners = {owner.__name__: owner for owner in CLASSES}
+    owners = {owner.__name__: owner for owner in (*CLASSES, TransactionalPositions)}
     without = set()
     for name in surface():
         owner, _, method = name.partition(".")
@@ -84,7 +85,7 @@ def test_blocking_classes_have_the_same_calls() -> None:
             if name.startswith(f"{owner.__name__}.")
         }
         missing = {name for name in wanted if not hasattr(twin, name)}
-        missing -= {"deadline", "commit_within"}
+        missing -= {"deadline"}
         assert not missing, owner
 
 

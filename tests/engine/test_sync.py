@@ -326,7 +326,7 @@ def test_only_one_thread_at_a_time_may_read(tmp_path: Path) -> None:
             for one, read in reads:
                 waiting = threading.Thread(target=read)
                 waiting.start()
-                wait_until(one._turn._lock.locked, "the other thread reads")
+                wait_until(one._one_reader._lock.locked, "the other thread reads")
                 with pytest.raises(Misuse, match="Another thread reads"):
                     read()
                 engine.publish("t", Message(payload=1))

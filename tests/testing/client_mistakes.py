@@ -140,7 +140,7 @@ def posted_messages_stay_in_their_queue(patch: pytest.MonkeyPatch) -> None:
 
 
 def answers_from_before_a_seek_are_taken(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Fetcher, "_is_current", lambda self, cursor: cursor.place in self._cursors)
+    patch.setattr(Fetcher, "_is_current", lambda self, cursor: cursor.partition in self._cursors)
 
 
 def a_seek_keeps_what_waits(patch: pytest.MonkeyPatch) -> None:

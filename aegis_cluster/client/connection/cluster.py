@@ -276,7 +276,11 @@ class ClusterClient:
         if best is None:
             return Unavailable(f"The deadline passed before a node could be asked.{self.absent()}")
         endpoints = self._endpoints()
-        running = [one for one in endpoints if one in self._links and self._links[one].is_ready]
+        running = [
+            endpoint
+            for endpoint in endpoints
+            if endpoint in self._links and self._links[endpoint].is_ready
+        ]
         if running and is_answer(best):
             return Unavailable(f"The cluster could not serve in time: {best}")
         if running:
@@ -300,7 +304,7 @@ class ClusterClient:
             is_useless = not isinstance(reply, AegisError) and not knows(reply)
             return Unavailable(f"{endpoint} does not know it either.") if is_useless else reply
 
-        asks = [partial(ask, one) for one in self.metadata.control_endpoints()]
+        asks = [partial(ask, endpoint) for endpoint in self.metadata.control_endpoints()]
         reply, _ = await first_answer(asks, 0)
         with contextlib.suppress(PeerViolation):
             if reply is not None:
@@ -429,12 +433,14 @@ class ClusterClient:
         report."""
 
         async def has_applied(endpoint: str) -> None:
-            pauses, found = Pauses(RETRY, deadline), -1
+            pauses, reported = Pauses(RETRY, deadline), -1
             with contextlib.suppress(AegisError):
-                while found < release and self.now() < deadline:
+                while reported < release and self.now() < deadline:
                     until = min(deadline, self.now() + NODE_REPLY_S)
-                    found = (await self.ask(endpoint, AskMetadata(index, [], True), until)).release
-                    if found < release:
+                    reported = (
+                        await self.ask(endpoint, AskMetadata(index, [], True), until)
+                    ).release
+                    if reported < release:
                         await pauses.wait()
 
         shards = [
@@ -464,8 +470,8 @@ class ClusterClient:
                 return
             with contextlib.suppress(Unavailable):
                 await self.refresh([name], deadline)
-            found = self.metadata.topics.get(name)
-            if found and known and found.partitions[0].log_id != known.partitions[0].log_id:
+            present = self.metadata.topics.get(name)
+            if present and known and present.partitions[0].log_id != known.partitions[0].log_id:
                 raise OutcomeUnknown(
                     f"The deletion of {name!r} was not answered, and somebody has created"
                     " the topic again since. Delete it again if that one should go too.",
@@ -494,19 +500,19 @@ class ClusterClient:
         pauses = Pauses(RETRY, deadline)
         while True:
             try:
-                found = await self.ask_controller(Finalize(wanted), deadline)
+                reply = await self.ask_controller(Finalize(wanted), deadline)
             except UnsupportedVersion as error:
                 info = self.metadata.nodes.get(self.metadata.controller)
                 if "api" not in error.details or info is None:
                     raise
                 raise versions.too_old(info.name, versions.FIRST_PROGRAM) from error
-            if not found.why:
+            if not reply.why:
                 break
             if self.now() >= deadline - LAST_TRY_S:
-                raise NotReady(found.why)
+                raise NotReady(reply.why)
             await pauses.wait()
-        await self.refresh([], deadline, found.index)
-        await self.await_everybody(found.index, deadline, 0 if wanted else self.metadata.release)
+        await self.refresh([], deadline, reply.index)
+        await self.await_everybody(reply.index, deadline, 0 if wanted else self.metadata.release)
         return self.metadata.release
 
     async def may_write(self, addition: versions.Addition, deadline: float) -> bool:
@@ -551,9 +557,9 @@ def addresses_of(bootstrap: str | Sequence[str]) -> list[str]:
     """The addresses in a list, or in a text with commas, with or without `tcp://`. Raises
     `ConfigError`."""
     parts: Sequence[Any] = bootstrap if isinstance(bootstrap, list | tuple) else [bootstrap]
-    listed = ",".join(parts).split(",") if all(isinstance(one, str) for one in parts) else []
+    listed = ",".join(parts).split(",") if all(isinstance(part, str) for part in parts) else []
     given = [address.strip() for address in listed if address.strip()]
-    addresses = [one if "://" in one else f"tcp://{one}" for one in given]
+    addresses = [address if "://" in address else f"tcp://{address}" for address in given]
     if not addresses or not all(map(_ADDRESS.fullmatch, addresses)):
         raise ConfigError(
             f"{bootstrap!r} does not name nodes by host and port; write"

@@ -133,7 +133,7 @@ def deletion(gone: type[AegisError]) -> Iterator[None]:
             raise
 
 
-async def place_of_group(cluster: ClusterClient, group: str, deadline: float) -> TopicPartition:
+async def partition_of_group(cluster: ClusterClient, group: str, deadline: float) -> TopicPartition:
     """The partition that holds the group. Raises `RequestTimeout`."""
     info = await internal_topic(cluster, deadline)
     return TopicPartition(GROUPS_TOPIC, partition_for(group.encode(), len(info.partitions)))
@@ -142,20 +142,22 @@ async def place_of_group(cluster: ClusterClient, group: str, deadline: float) ->
 async def positions_of(
     cluster: ClusterClient,
     group: str,
-    places: Iterable[TopicPartition] | None,
+    partitions: Iterable[TopicPartition] | None,
     deadline: float,
     *,
     stable: bool = False,
 ) -> dict[TopicPartition, GroupPosition]:
-    """The committed offsets of these partitions; places: None: of all that have one. The
+    """The committed offsets of these partitions; partitions: None: of all that have one. The
     coordinator confirms its leadership first, so they are up to date.
 
     stable: wait for transactions that may still change one of them (KIP-447). Members that start
     reading there need this.
     """
-    asked = None if places is None else tuple(Place(*place) for place in sorted(places))
-    found = await ask_coordinator(cluster, AskOffsets(group, asked, stable), deadline)
-    return {one.place: one for one in found.positions}
+    asked = (
+        None if partitions is None else tuple(Place(*partition) for partition in sorted(partitions))
+    )
+    reply = await ask_coordinator(cluster, AskOffsets(group, asked, stable), deadline)
+    return {position.place: position for position in reply.positions}
 
 
 async def commit_positions(
@@ -177,7 +179,9 @@ async def commit_positions(
     producer: id and epoch, to commit as part of that producer's transaction.
     Raises `MemberFenced`, `ProducerFenced`, `GroupNotEmpty`, `RequestTimeout`, `OutcomeUnknown`.
     """
-    rows = tuple(Position(*place, logs[place], at) for place, at in sorted(positions.items()))
+    rows = tuple(
+        Position(*partition, logs[partition], at) for partition, at in sorted(positions.items())
+    )
     within = producer or (UNSET, UNSET)
     request = CommitOffsets(group, member, session, epoch, number, rows, *within)
     await ask_coordinator(cluster, request, deadline)
@@ -191,8 +195,10 @@ async def describe_group(cluster: ClusterClient, group: str, deadline: float) ->
 
 async def list_groups(cluster: ClusterClient, deadline: float) -> list[ListedGroup]:
     """All groups of the cluster, sorted by name."""
-    found = await ask_all(cluster, ListGroups, deadline)
-    return sorted((one for part in found for one in part.groups), key=lambda one: one.name)
+    replies = await ask_all(cluster, ListGroups, deadline)
+    return sorted(
+        (group for part in replies for group in part.groups), key=lambda group: group.name
+    )
 
 
 async def delete_group(cluster: ClusterClient, group: str, deadline: float) -> None:

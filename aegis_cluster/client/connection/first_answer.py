@@ -38,7 +38,7 @@ async def first_answer(
                 asked.append(tasks.start_awaited(waiting.pop(0)()))
             patience_s = silent_s if waiting else None
             await asyncio.wait(asked, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
-            for task in [one for one in asked if one.done()]:
+            for task in [task for task in asked if task.done()]:
                 asked.remove(task)
                 outcome = task.result()
                 if not isinstance(outcome, AegisError):

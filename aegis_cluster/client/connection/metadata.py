@@ -117,22 +117,22 @@ class Metadata:
         return True
 
     def _merge_topics(self, answered: Sequence[wire.LedTopic], asked: Sequence[str] | None) -> None:
-        found: dict[str, TopicInfo] = {}
-        for one in answered:
-            info = topic_from_fields(one.topic)
-            found[info.name] = info
-            for partition, leader in zip(info.partitions, one.leaders, strict=False):
+        fresh: dict[str, TopicInfo] = {}
+        for led in answered:
+            info = topic_from_fields(led.topic)
+            fresh[info.name] = info
+            for partition, leader in zip(info.partitions, led.leaders, strict=False):
                 if leader:
                     self.leaders[partition.log_id] = NodeId(leader)
         has_lost = False
         for name in {*self.topics, *self._doubted} if asked is None else asked:
             doubted = self._doubted.pop(name, None)
-            old, new = self.topics.get(name, doubted), found.get(name)
+            old, new = self.topics.get(name, doubted), fresh.get(name)
             if new is None:
                 self.topics.pop(name, None)
             if old is not None:  # a topic that was created again has other logs
                 has_lost |= new is None or old.partitions[0].log_id != new.partitions[0].log_id
-        self.topics.update(found)
+        self.topics.update(fresh)
         if has_lost:
             self.deletions += 1
             known = self.log_ids()
@@ -143,7 +143,7 @@ class Metadata:
     def log_ids(self) -> set[LogId]:
         """The Raft logs of all topics that are not known to be deleted."""
         infos = (*self.topics.values(), *self._doubted.values())
-        return {placed.log_id for info in infos for placed in info.partitions}
+        return {partition.log_id for info in infos for partition in info.partitions}
 
     def require(self, index: LogIndex, changed: Sequence[str]) -> None:
         """Ignore metadata older than `index` from now on, and forget the topics that have
@@ -168,10 +168,11 @@ class Metadata:
         except KeyError:
             raise TopicNotFound(f"There is no topic {name!r}.", topic=name) from None
 
-    def logs_of(self, places: Iterable[TopicPartition]) -> dict[TopicPartition, LogId]:
+    def logs_of(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, LogId]:
         """The Raft logs of partitions. Raises `TopicNotFound`."""
         return {
-            place: self.topic(place.topic).partitions[place.partition].log_id for place in places
+            partition: self.topic(partition.topic).partitions[partition.partition].log_id
+            for partition in partitions
         }
 
     def address_of(self, info: TopicInfo, partition: int) -> ShardAddress | None:
@@ -180,23 +181,23 @@ class Metadata:
 
         Returns None if that node is not known; the caller should refresh the metadata then.
         """
-        placed = info.partitions[partition]
-        leader = self.leaders.get(placed.log_id)
+        described = info.partitions[partition]
+        leader = self.leaders.get(described.log_id)
         if leader is None or leader not in self.nodes:
-            replicas = [replica.node for replica in placed.replicas]
-            failed = self._failed.get(placed.log_id)
-            turn = replicas.index(failed) + 1 if failed in replicas else 0
-            leader = replicas[turn % len(replicas)]
-        self._asked[placed.log_id] = leader
+            replicas = [replica.node for replica in described.replicas]
+            failed = self._failed.get(described.log_id)
+            following = replicas.index(failed) + 1 if failed in replicas else 0
+            leader = replicas[following % len(replicas)]
+        self._asked[described.log_id] = leader
         node = self.nodes.get(leader)
         if node is None:
             return None
-        shard = node.shard_of(placed.log_id)
-        found = self._addresses.get((leader, shard))
-        if found is None:
+        shard = node.shard_of(described.log_id)
+        address = self._addresses.get((leader, shard))
+        if address is None:
             data, control = self.routes.data(node, shard), self.routes.control(node, shard)
-            found = self._addresses[leader, shard] = ShardAddress(leader, shard, data, control)
-        return found
+            address = self._addresses[leader, shard] = ShardAddress(leader, shard, data, control)
+        return address
 
     def note_leader(self, log_id: LogId, leader: object) -> None:
         """Store the leader that a shard has named. If it does not know the leader, try the next

@@ -148,8 +148,8 @@ async def _hear_of_topics(cluster: ClusterClient, info: NodeInfo, deadline: floa
     topics."""
     with contextlib.suppress(AegisError):
         endpoint, request = control_endpoint(info.host, info.base_port), AskMetadata(0, None, True)
-        found = await cluster.ask(endpoint, request, deadline, connect_s=SHARD_S)
-        cluster.metadata.merge(found, None)
+        reply = await cluster.ask(endpoint, request, deadline, connect_s=SHARD_S)
+        cluster.metadata.merge(reply, None)
 
 
 async def ask_node(
@@ -157,7 +157,7 @@ async def ask_node(
 ) -> list[ShardStatus | None]:
     """The status of every shard of a node; None for a shard that does not answer."""
     endpoints = [cluster.metadata.routes.control(info, shard) for shard in range(info.shards)]
-    return await asyncio.gather(*(ask_shard(cluster, one, deadline) for one in endpoints))
+    return await asyncio.gather(*(ask_shard(cluster, endpoint, deadline) for endpoint in endpoints))
 
 
 async def ask_shard(cluster: ClusterClient, endpoint: str, deadline: float) -> ShardStatus | None:
@@ -176,7 +176,7 @@ async def _ask_shard(cluster: ClusterClient, endpoint: str, deadline: float) -> 
 def _release(finalized: int, nodes: dict[NodeInfo, list[ShardStatus | None]]) -> dict[str, Any]:
     """The release at which the cluster is finalized, and the one to which its nodes can go back."""
     programs = [_program(shard) for shards in nodes.values() for shard in shards if shard]
-    is_open = any(versions.release_of(one) > finalized for one in programs)
+    is_open = any(versions.release_of(program) > finalized for program in programs)
     name = versions.name_of(finalized)
     return {"finalized": name, "way_back": name if is_open else None}
 
@@ -249,22 +249,22 @@ def _topic_status(
     heard: set[tuple[int, int]],
 ) -> dict[str, Any]:
     partitions = []
-    for placed in topic.partitions:
-        found: dict[str, Any] = defaultdict(lambda: None, leading.get(placed.log_id, {}))
+    for described in topic.partitions:
+        report: dict[str, Any] = defaultdict(lambda: None, leading.get(described.log_id, {}))
         partitions.append(
             {
-                "partition": placed.partition,
-                "group": placed.log_id,
-                "leader": _name(cluster, found["leader"]),
-                "term": found["term"],
-                "replicas": [_name(cluster, member.node) for member in placed.replicas],
+                "partition": described.partition,
+                "group": described.log_id,
+                "leader": _name(cluster, report["leader"]),
+                "term": report["term"],
+                "replicas": [_name(cluster, member.node) for member in described.replicas],
                 "in_sync": [
                     _name(cluster, node)
-                    for node in found["in_sync"] or ()
-                    if (node, placed.log_id) in heard
+                    for node in report["in_sync"] or ()
+                    if (node, described.log_id) in heard
                 ],
                 **{
-                    name: found[name]
+                    name: report[name]
                     for name in (
                         "log_start",
                         "high_watermark",

@@ -80,23 +80,23 @@ class Columns:
         count = len(self.values)
         if self.keys is None or partitions == 1:
             return [(None if self.keys is None else 0, range(start, start + count), self)]
-        places: defaultdict[int, list[int]] = defaultdict(list)
-        for place, partition in enumerate(partitions_for(self.keys, partitions)):
-            places[partition].append(place)
+        indexes: defaultdict[int, list[int]] = defaultdict(list)
+        for index, partition in enumerate(partitions_for(self.keys, partitions)):
+            indexes[partition].append(index)
         return [
-            (partition, [start + place for place in mine], self.chosen(mine))
-            for partition, mine in places.items()
+            (partition, [start + index for index in mine], self.chosen(mine))
+            for partition, mine in indexes.items()
         ]
 
-    def chosen(self, places: Sequence[int]) -> Columns:
+    def chosen(self, indexes: Sequence[int]) -> Columns:
         """The records at these indexes."""
         keys, values, times = self.keys, self.values, self.times
         return Columns(
             self.timestamp_ms,
-            None if keys is None else [keys[place] for place in places],
-            [values[place] for place in places],
+            None if keys is None else [keys[index] for index in indexes],
+            [values[index] for index in indexes],
             self.headers,
-            None if times is None else [times[place] for place in places],
+            None if times is None else [times[index] for index in indexes],
             are_checked=True,
         )
 

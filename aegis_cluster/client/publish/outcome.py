@@ -19,16 +19,16 @@ NO_OFFSET: Final = -1
 
 
 class Stored(NamedTuple):
-    """The place of a stored batch. time_ms: the time at which the leader stored it, since 1970."""
+    """Where a batch is stored. time_ms: the time at which the leader stored it, since 1970."""
 
     partition: int
     base_offset: int
     count: int  # type: ignore[assignment]  # hides tuple.count
     time_ms: int
 
-    def offset_at(self, place: int) -> int:
+    def offset_at(self, index: int) -> int:
         """The offset of the record at this index of the batch."""
-        return NO_OFFSET if self.base_offset == NO_OFFSET else self.base_offset + place
+        return NO_OFFSET if self.base_offset == NO_OFFSET else self.base_offset + index
 
 
 @dataclass(slots=True)

@@ -293,10 +293,10 @@ class PartitionQueue:
         if self.failure is not None:
             batch.done(self.failure)
             return
-        place = 0
-        while place < len(self.waiting) and _precedes(self.waiting[place], batch):
-            place += 1
-        self.waiting.insert(place, batch)
+        index = 0
+        while index < len(self.waiting) and _precedes(self.waiting[index], batch):
+            index += 1
+        self.waiting.insert(index, batch)
 
     def _new_epoch(self) -> None:
         self._holding = True

@@ -112,8 +112,8 @@ class ProducerConfig(Options):
     def options(self, defaults: StreamingConfig) -> ProducerOptions:
         """The options as numbers, in bytes and seconds. Raises `ConfigError` for options that
         exclude each other."""
-        found = defaults.producer
-        acks = self.acks or found.acks
+        configured = defaults.producer
+        acks = self.acks or configured.acks
         if self.idempotent and acks != "quorum":
             raise ConfigError(
                 f"idempotent = True does not work with acks = {acks!r}. Use acks = 'quorum'.",
@@ -132,9 +132,9 @@ class ProducerConfig(Options):
                 key="transactional_id",
             )
         return ProducerOptions(
-            batch_bytes=self._plain("batch_size", found.batch_bytes),
-            buffer_bytes=self._plain("buffer_size", found.buffer_bytes),
-            linger_s=self._plain("linger", found.linger_ms) / 1000,
+            batch_bytes=self._plain("batch_size", configured.batch_bytes),
+            buffer_bytes=self._plain("buffer_size", configured.buffer_bytes),
+            linger_s=self._plain("linger", configured.linger_ms) / 1000,
             compression=self.compression,
             idempotent=self.idempotent is not False and acks == "quorum",
             acks=_ACKS[acks],
@@ -146,8 +146,8 @@ class ProducerConfig(Options):
 
     def timeout_s(self, default: float) -> float:
         """The request timeout in seconds."""
-        found = self._plain("request_timeout")
-        return default if found is None else float(found / 1000)
+        timeout_ms = self._plain("request_timeout")
+        return default if timeout_ms is None else float(timeout_ms / 1000)
 
 
 class ProducerKeywords(TypedDict, total=False):

@@ -139,12 +139,12 @@ class TransactionalProducer:
     def transaction(self, subscribers: tuple[Subscriber, ...]) -> Transaction:
         return Transaction(self, subscribers)
 
-    def begun(self, one: Transaction) -> None:
+    def begun(self, transaction: Transaction) -> None:
         if self._open is not None:
             raise Misuse(
                 f"The producer {self.name!r} already has an open transaction. End it first."
             )
-        self._open = one
+        self._open = transaction
         if self.identity is not None and self.cluster.now() - self._heard_at > IDLE_S:
             self.identity, self._last = None, self.identity
 
@@ -192,7 +192,7 @@ class Transaction(LoopPosting, EarlierCalls):
         self._accumulator: Accumulator | None = None
         self._joined = False
         """Whether the coordinator may have this transaction."""
-        self._places: set[TopicPartition] = set()
+        self._registered: set[TopicPartition] = set()
         """The partitions that are registered with the coordinator."""
         self._used: set[TopicPartition] = set()
         """The partitions with messages or positions."""
@@ -332,8 +332,8 @@ class Transaction(LoopPosting, EarlierCalls):
             if positions:
                 accumulator.close_batches()  # the messages are sent meanwhile
                 cluster, group = self._owner.cluster, subscriber.group_id
-                place = await coordinators.place_of_group(cluster, group, deadline)
-                await self._use([place])
+                partition = await coordinators.partition_of_group(cluster, group, deadline)
+                await self._use([partition])
                 assert self._identity is not None
                 await reader.commit_within(self._identity, positions, deadline)
                 self._positions.append((reader, positions))
@@ -363,7 +363,7 @@ class Transaction(LoopPosting, EarlierCalls):
     def _join_ahead(self) -> None:
         """Register the usual partitions while the program adds its first messages."""
         self._has_messages = True
-        owner, self._coming = self._owner, self._owner.usual - self._places
+        owner, self._coming = self._owner, self._owner.usual - self._registered
         if not self._coming:
             return
 
@@ -375,24 +375,26 @@ class Transaction(LoopPosting, EarlierCalls):
 
         self._ahead.start(join())
 
-    async def _use(self, places: list[TopicPartition]) -> None:
+    async def _use(self, partitions: list[TopicPartition]) -> None:
         """Register the partitions of messages or positions, if they are not registered yet."""
-        self._used.update(places)
-        missing = {*places} - self._places
+        self._used.update(partitions)
+        missing = {*partitions} - self._registered
         if new := missing - self._coming:
             await self._join(new)
         if not self._coming.isdisjoint(missing):
             await self._ahead.wait()
-            if left := missing - self._places:
+            if left := missing - self._registered:
                 await self._join(left)
 
-    async def _join(self, places: set[TopicPartition]) -> None:
+    async def _join(self, partitions: set[TopicPartition]) -> None:
         assert self._identity is not None
         self._joined = True
         owner = self._owner
         deadline = owner.cluster.deadline(owner.request_timeout)
-        await transaction_calls.join(owner.cluster, owner.name, self._identity, places, deadline)
-        self._places |= places
+        await transaction_calls.join(
+            owner.cluster, owner.name, self._identity, partitions, deadline
+        )
+        self._registered |= partitions
 
     # ---- its end
 

@@ -62,12 +62,12 @@ async def join(
     cluster: ClusterClient,
     name: str,
     identity: Identity,
-    places: Iterable[TopicPartition],
+    partitions: Iterable[TopicPartition],
     deadline: float,
 ) -> None:
     """Add partitions to the transaction. Raises `ProducerFenced`, `TransactionAborted`,
     `TopicNotFound`, `Throttled`, `RequestTimeout`, `OutcomeUnknown`."""
-    rows = tuple(Place(*place) for place in sorted(places))
+    rows = tuple(Place(*partition) for partition in sorted(partitions))
     request = JoinTransaction(name, *identity, rows, cluster.metadata.index)
     await ask_coordinator(cluster, request, deadline)
 
@@ -92,19 +92,21 @@ async def describe(cluster: ClusterClient, name: str, deadline: float) -> Transa
 
 async def list_all(cluster: ClusterClient, deadline: float) -> list[ListedTransaction]:
     """All transactional ids of the cluster, sorted by name. Raises `RequestTimeout`."""
-    pages = await ask_all(cluster, lambda one: ListTransactions(one, "", LIST_ROWS), deadline)
-    found: list[ListedTransaction] = []
+    pages = await ask_all(
+        cluster, lambda partition: ListTransactions(partition, "", LIST_ROWS), deadline
+    )
+    transactions: list[ListedTransaction] = []
     for number, page in enumerate(pages):
-        found += page.transactions
+        transactions += page.transactions
         while page.more and page.transactions:
             request = ListTransactions(number, page.transactions[-1].name, LIST_ROWS)
             page = await ask_coordinator(cluster, request, deadline)
-            found += page.transactions
-    return sorted(found, key=lambda one: one.name)
+            transactions += page.transactions
+    return sorted(transactions, key=lambda transaction: transaction.name)
 
 
 async def abort(cluster: ClusterClient, name: str, deadline: float) -> None:
     """Abort the open transaction on behalf of its producer. Raises `NoOpenTransaction`,
     `RequestTimeout`, `OutcomeUnknown`."""
-    found = await describe(cluster, name, deadline)
-    await ask_coordinator(cluster, AbortTransaction(name, *found.identity), deadline)
+    state = await describe(cluster, name, deadline)
+    await ask_coordinator(cluster, AbortTransaction(name, *state.identity), deadline)

@@ -71,32 +71,36 @@ async def list_ids(cluster: ClusterClient, deadline: float) -> list[TransactionL
     """All transactional ids, sorted by name. Raises `RequestTimeout`."""
     return [
         TransactionListing(
-            one.name, one.phase.name.lower(), one.age_ms / 1000, one.parts, one.client
+            listed.name,
+            listed.phase.name.lower(),
+            listed.age_ms / 1000,
+            listed.parts,
+            listed.client,
         )
-        for one in await transaction_calls.list_all(cluster, deadline)
+        for listed in await transaction_calls.list_all(cluster, deadline)
     ]
 
 
 async def describe_id(cluster: ClusterClient, name: str, deadline: float) -> TransactionDescription:
     """Describe a transactional id. Raises `NoOpenTransaction` for an unknown id, and
     `RequestTimeout`."""
-    found = await transaction_calls.describe(cluster, name, deadline)
-    is_decided = found.phase in (Phase.COMMITTING, Phase.ABORTING)
+    state = await transaction_calls.describe(cluster, name, deadline)
+    is_decided = state.phase in (Phase.COMMITTING, Phase.ABORTING)
     return TransactionDescription(
         transactional_id=name,
-        state=found.phase.name.lower(),
-        producer_id=found.producer,
-        epoch=found.epoch,
-        timeout_seconds=found.timeout_ms / 1000,
-        open_seconds=found.age_ms / 1000,
-        client=found.client,
-        partitions=tuple(part.place for part in found.parts),
-        waiting=tuple(part.place for part in found.parts if is_decided and not part.ended),
+        state=state.phase.name.lower(),
+        producer_id=state.producer,
+        epoch=state.epoch,
+        timeout_seconds=state.timeout_ms / 1000,
+        open_seconds=state.age_ms / 1000,
+        client=state.client,
+        partitions=tuple(part.place for part in state.parts),
+        waiting=tuple(part.place for part in state.parts if is_decided and not part.ended),
         outcomes=tuple(
             PastOutcome(
                 past.committed, past.reason, from_ms(past.time_ms), past.producer, past.epoch
             )
-            for past in found.past
+            for past in state.past
         ),
-        coordinator=found.coordinator,
+        coordinator=state.coordinator,
     )

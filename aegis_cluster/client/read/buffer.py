@@ -71,8 +71,8 @@ class ReadBuffer:
         """The next offset to deliver from each partition."""
         positions = self.fetcher.positions if self.fetcher else {}
         for block in chain(self._blocks, *self._held.values()):
-            if block.place in positions and not block.is_empty:
-                positions[block.place] = min(positions[block.place], block.next_offset)
+            if block.partition in positions and not block.is_empty:
+                positions[block.partition] = min(positions[block.partition], block.next_offset)
         return positions
 
     # ---- for the membership
@@ -81,20 +81,20 @@ class ReadBuffer:
         """Start to read new partitions."""
         fetcher = self.reader()
         topics = self._session.cluster.metadata.topics
-        for place, offset in positions.items():
-            fetcher.add(topics[place.topic], {place.partition: offset})
-            fetcher.hold(place, held=place in self.paused)
+        for partition, offset in positions.items():
+            fetcher.add(topics[partition.topic], {partition.partition: offset})
+            fetcher.hold(partition, held=partition in self.paused)
 
     def stop(self, places: Iterable[TopicPartition]) -> None:
         """Stop to read partitions, because they are revoked or the membership has ended."""
         self.end_run()  # an error may have ended the membership
         fetcher = self.reader()
-        gone = set(places)
-        fetcher.remove_places(gone)
-        for place in gone:
-            self.drop(place)
-            self.paused.discard(place)
-            self._delayed.pop(place, None)
+        gone = set(places)  # the argument has its name from release 0.1.0
+        fetcher.remove_partitions(gone)
+        for partition in gone:
+            self.drop(partition)
+            self.paused.discard(partition)
+            self._delayed.pop(partition, None)
         fetcher.wake()
 
     # ---- delivering
@@ -115,7 +115,7 @@ class ReadBuffer:
                 block.go_back(message)
                 raise
             if self.membership is not None:
-                self.membership.handed_out(block.place, message.offset, wanted=wanted)
+                self.membership.handed_out(block.partition, message.offset, wanted=wanted)
             if wanted:
                 return message
         return None
@@ -123,25 +123,25 @@ class ReadBuffer:
     def take_messages(self, source: Redelivery, limit: int) -> list[ReceivedMessage]:
         """At most `limit` fetched messages. An error of the decoder or the filter is raised only if
         it concerns the first message; otherwise the messages before it are returned."""
-        found: list[ReceivedMessage] = []
-        while len(found) < limit:
+        messages: list[ReceivedMessage] = []
+        while len(messages) < limit:
             try:
                 message = self.next_message(source)
             except Exception:
-                if found:
+                if messages:
                     break
                 raise
             if message is None:
                 break
-            found.append(message)
-        return found
+            messages.append(message)
+        return messages
 
     def take_batch(self) -> MessageBatch | None:
         """The fetched messages of the first partition that has some; None if there are none."""
         self.end_run()
         while self._blocks:
             block = self._blocks[0]
-            batch = block.take_rest(self._claimed.get(block.place, 0) if self.claims else None)
+            batch = block.take_rest(self._claimed.get(block.partition, 0) if self.claims else None)
             if not block.is_empty:
                 return batch
             self._blocks.popleft()
@@ -168,10 +168,10 @@ class ReadBuffer:
         block, start, self.run = self.run, self._run_start, None
         if block is not None and self.membership is not None and block.at > start:
             offsets = block.columns.offsets[start : block.at]
-            self.membership.run_handed_out(block.place, offsets)
+            self.membership.run_handed_out(block.partition, offsets)
 
     def _is_claimed(self, block: Block) -> bool:
-        return block.next_offset < self._claimed.get(block.place, 0)
+        return block.next_offset < self._claimed.get(block.partition, 0)
 
     async def claim(self, membership: Membership, most: int, timeout: float) -> None:
         """With AT_MOST_ONCE, commit the position after the next `most` messages before they are
@@ -180,55 +180,55 @@ class ReadBuffer:
             self._blocks.popleft()
         if not self._blocks or self._is_claimed(self._blocks[0]):
             return  # this runs for every message, so it must not look at all blocks
-        first, place = self._blocks[0], self._blocks[0].place
-        mine = takewhile(lambda block: block.place == place, self._blocks)
+        first, partition = self._blocks[0], self._blocks[0].partition
+        mine = takewhile(lambda block: block.partition == partition, self._blocks)
         offsets = (block.columns.offsets[block.at : block.at + most] for block in mine)
         upto = max(islice(chain.from_iterable(offsets), most)) + 1
-        await membership.claim(place, upto, asyncio.get_running_loop().time() + timeout)
+        await membership.claim(partition, upto, asyncio.get_running_loop().time() + timeout)
         if first in self._blocks:  # else the partition was lost meanwhile
-            self._claimed[place] = upto
+            self._claimed[partition] = upto
 
     # ---- seeks, pauses, and messages that are given back
 
-    def seek(self, place: TopicPartition, offset: int) -> None:
-        if place not in self.coming:  # those begin at the membership's position
-            self.reader().seek(place, offset)
-            self.drop(place)
+    def seek(self, partition: TopicPartition, offset: int) -> None:
+        if partition not in self.coming:  # those begin at the membership's position
+            self.reader().seek(partition, offset)
+            self.drop(partition)
 
-    def pause(self, place: TopicPartition) -> None:
-        self.paused.add(place)
-        if place not in self.coming:  # `begin` holds those
-            self._hold(place)
+    def pause(self, partition: TopicPartition) -> None:
+        self.paused.add(partition)
+        if partition not in self.coming:  # `begin` holds those
+            self._hold(partition)
 
-    def resume(self, place: TopicPartition) -> None:
-        self.paused.discard(place)
-        self._continue(place)
+    def resume(self, partition: TopicPartition) -> None:
+        self.paused.discard(partition)
+        self._continue(partition)
 
     def give_back(self, message: ReceivedMessage, delay: float | None) -> None:
         """Deliver a message again, before the others of its partition."""
-        place = TopicPartition(message.topic, message.partition)
-        if self.fetcher is None or place not in self.fetcher.positions:
+        partition = TopicPartition(message.topic, message.partition)
+        if self.fetcher is None or partition not in self.fetcher.positions:
             return
-        if self.membership and not self.membership.given_back(place, message.offset):
+        if self.membership and not self.membership.given_back(partition, message.offset):
             return
-        self._put_first([Block.of(place, message), *self._take_out(place)])
+        self._put_first([Block.of(partition, message), *self._take_out(partition)])
         if delay is not None and delay > 0:
             until = asyncio.get_running_loop().time() + delay
-            self._delayed[place] = max(until, self._delayed.get(place, until))
-        if place in self._delayed or place in self.paused:
-            self._hold(place)
+            self._delayed[partition] = max(until, self._delayed.get(partition, until))
+        if partition in self._delayed or partition in self.paused:
+            self._hold(partition)
 
-    def _hold(self, place: TopicPartition) -> None:
-        self.reader().hold(place, held=True)
+    def _hold(self, partition: TopicPartition) -> None:
+        self.reader().hold(partition, held=True)
         # Of two blocks with the same next offset, the last one stays. A message that was given back
         # must not replace a whole batch.
-        self._held[place] = [*self._take_out(place), *self._held.get(place, [])]
+        self._held[partition] = [*self._take_out(partition), *self._held.get(partition, [])]
 
-    def _take_out(self, place: TopicPartition) -> list[Block]:
+    def _take_out(self, partition: TopicPartition) -> list[Block]:
         """Remove the blocks of a partition, and return them."""
         self.end_run()
-        mine = [block for block in self._blocks if block.place == place]
-        self._blocks = deque(block for block in self._blocks if block.place != place)
+        mine = [block for block in self._blocks if block.partition == partition]
+        self._blocks = deque(block for block in self._blocks if block.partition != partition)
         return mine
 
     def _put_first(self, blocks: list[Block]) -> None:
@@ -237,23 +237,27 @@ class ReadBuffer:
         by_offset = {block.next_offset: block for block in blocks if not block.is_empty}
         self._blocks.extendleft(by_offset[offset] for offset in sorted(by_offset, reverse=True))
 
-    def _continue(self, place: TopicPartition) -> None:
+    def _continue(self, partition: TopicPartition) -> None:
         """Continue a partition, unless it is still paused or delayed."""
-        if place in self.paused or place in self._delayed:
+        if partition in self.paused or partition in self._delayed:
             return
-        self._put_first(self._held.pop(place, []))
+        self._put_first(self._held.pop(partition, []))
         reader = self.reader()
-        if place in reader.positions:
-            reader.hold(place, held=False)
+        if partition in reader.positions:
+            reader.hold(partition, held=False)
         reader.wake()
 
-    def drop(self, place: TopicPartition) -> None:
+    def drop(self, partition: TopicPartition) -> None:
         """Forget the fetched messages of a partition."""
-        waiting = [*self._take_out(place), *self._held.pop(place, [])]
-        self._claimed.pop(place, None)
-        new = [one.next_offset for one in waiting if not one.is_empty and one.given_back is None]
+        waiting = [*self._take_out(partition), *self._held.pop(partition, [])]
+        self._claimed.pop(partition, None)
+        new = [
+            block.next_offset
+            for block in waiting
+            if not block.is_empty and block.given_back is None
+        ]
         if self.claims and new and self.membership is not None:
-            self.membership.not_handed_out(place, min(new))
+            self.membership.not_handed_out(partition, min(new))
 
     # ---- filling
 
@@ -279,15 +283,15 @@ class ReadBuffer:
     def _pass_what_is_no_message(self) -> None:
         """Move the group's position over offsets without a message at the end, such as the marker
         of a transaction. Otherwise the group would seem to lag."""
-        place, self._filled = self._filled, None
-        if place is None or self.membership is None:
+        partition, self._filled = self._filled, None
+        if partition is None or self.membership is None:
             return
-        position = self.positions().get(place)
+        position = self.positions().get(partition)
         if position:
-            self.membership.passed(place, position - 1)
+            self.membership.passed(partition, position - 1)
 
     def _end_delays(self) -> None:
         now = asyncio.get_running_loop().time()
-        for place in [place for place, until in self._delayed.items() if until <= now]:
-            del self._delayed[place]
-            self._continue(place)
+        for partition in [partition for partition, until in self._delayed.items() if until <= now]:
+            del self._delayed[partition]
+            self._continue(partition)

@@ -97,17 +97,17 @@ class ConsumerGroup:
         """
         cluster, deadline = self._session.cluster, self._session.deadline(timeout)
         state = await coordinator.describe_group(cluster, self.name, deadline)
-        found = await coordinator.positions_of(cluster, self.name, None, deadline)
+        committed = await coordinator.positions_of(cluster, self.name, None, deadline)
         node = cluster.metadata.nodes.get(NodeId(state.coordinator))
         return GroupDescription(
             self.name,
             _state(len(state.members), settled=state.settled),
             state.epoch,
             node.name if node else f"node {state.coordinator}",
-            tuple(_member(one) for one in state.members),
-            {place: one.offset for place, one in sorted(found.items())},
+            tuple(_member(member) for member in state.members),
+            {partition: position.offset for partition, position in sorted(committed.items())},
             None if state.last is None else _left(state.last),
-            {place: one.time_ms for place, one in sorted(found.items())},
+            {partition: position.time_ms for partition, position in sorted(committed.items())},
         )
 
     async def positions(self, *, timeout: Timeout = None) -> dict[TopicPartition, int]:
@@ -143,25 +143,29 @@ class ConsumerGroup:
         to = Offset.of(to)
         if topics is not None and not isinstance(topics, str):
             hint = "give a topic's name or a list of names"
-            topics = [arguments.name(one) for one in arguments.many(topics, "topics", hint)]
+            topics = [arguments.name(name) for name in arguments.many(topics, "topics", hint)]
         cluster, deadline = self._session.cluster, self._session.deadline(timeout)
-        found = await self.describe(timeout=timeout)
-        if found.members:
+        description = await self.describe(timeout=timeout)
+        if description.members:
             raise GroupNotEmpty(
-                f"Group {self.name} has {len(found.members)} members. Stop them first.",
+                f"Group {self.name} has {len(description.members)} members. Stop them first.",
                 group=self.name,
-                members=len(found.members),
+                members=len(description.members),
             )
         names = [topics] if isinstance(topics, str) else topics
-        wanted = sorted({place.topic for place in found.positions} if names is None else set(names))
+        wanted = sorted(
+            {partition.topic for partition in description.positions}
+            if names is None
+            else set(names)
+        )
         if not wanted:
             raise Misuse(f"Group {self.name} has no positions yet; name the topics to set some.")
         positions: dict[TopicPartition, int] = {}
         for topic in wanted:
             ends = await offsets_at(cluster, topic, deadline, time_ms=to.time_ms)
             for number, offsets in ends.items():
-                place = TopicPartition(topic, number)
-                positions[place] = resolved(to, place, offsets)
+                partition = TopicPartition(topic, number)
+                positions[partition] = resolved(to, partition, offsets)
         logs = cluster.metadata.logs_of(positions)
         await coordinator.commit_positions(cluster, self.name, positions, logs, deadline)
         return positions
@@ -175,8 +179,8 @@ class ConsumerGroup:
 async def list_groups(cluster: ClusterClient, deadline: float) -> list[GroupListing]:
     """All groups, sorted by name."""
     return [
-        GroupListing(one.name, _state(one.members, settled=one.settled), one.members)
-        for one in await coordinator.list_groups(cluster, deadline)
+        GroupListing(group.name, _state(group.members, settled=group.settled), group.members)
+        for group in await coordinator.list_groups(cluster, deadline)
     ]
 
 
@@ -186,37 +190,47 @@ def _state(members: int, *, settled: bool) -> str:
     return "stable" if settled else "rebalancing"
 
 
-def resolved(to: Offset, place: TopicPartition, offsets: FoundOffsets) -> int:
+def resolved(to: Offset, partition: TopicPartition, offsets: FoundOffsets) -> int:
     """The offset of `to` in a partition. Raises `OffsetOutOfRange`."""
     at = offset_in(offsets, to, offsets.last_stable_offset)
     if offsets.log_start <= at <= offsets.high_watermark:
         return at
     raise OffsetOutOfRange(
-        f"{place} has offsets {offsets.log_start} to {offsets.high_watermark}, but not {at}.",
+        f"{partition} has offsets {offsets.log_start} to {offsets.high_watermark}, but not {at}.",
         have=at,
         log_start=offsets.log_start,
         high_watermark=offsets.high_watermark,
     )
 
 
-def _member(one: MemberState) -> MemberDescription:
+def _member(member: MemberState) -> MemberDescription:
     return MemberDescription(
-        member_id=one.name,
-        client=one.client,
-        static=one.static,
-        epoch=one.epoch,
-        topics=one.topics,
-        assigned=tuple(sorted(one.assigned)),
-        revoking=tuple(sorted(one.revoking)),
-        target=tuple(sorted(one.target)),
-        silent_until_ms=one.ms_left,
-        connected=one.connected,
-        session_timeout_ms=one.timeout_ms,
-        unacknowledged=one.unacknowledged,
+        member_id=member.name,
+        client=member.client,
+        static=member.static,
+        epoch=member.epoch,
+        topics=member.topics,
+        assigned=tuple(sorted(member.assigned)),
+        revoking=tuple(sorted(member.revoking)),
+        target=tuple(sorted(member.target)),
+        silent_until_ms=member.ms_left,
+        connected=member.connected,
+        session_timeout_ms=member.timeout_ms,
+        unacknowledged=member.unacknowledged,
     )
 
 
-def _left(one: LeftMember) -> MemberDescription:
+def _left(member: LeftMember) -> MemberDescription:
     return MemberDescription(
-        one.name, one.client, False, 0, (), (), (), (), 0, False, unacknowledged=one.unacknowledged
+        member.name,
+        member.client,
+        False,
+        0,
+        (),
+        (),
+        (),
+        (),
+        0,
+        False,
+        unacknowledged=member.unacknowledged,
     )

@@ -83,7 +83,7 @@ class _Chunk:
     aborted: ranges of aborted records, each with producer id, first and last offset.
     """
 
-    place: TopicPartition
+    partition: TopicPartition
     frames: bytes
     position: int
     aborted: Sequence[Sequence[int]] = ()
@@ -112,7 +112,7 @@ class _Cursor:
     skip_before_ms: skip the first records while they are older than this time; None: skip none.
     """
 
-    place: TopicPartition
+    partition: TopicPartition
     info: TopicInfo
     fetch_offset: int
     read_offset: int
@@ -125,7 +125,7 @@ class _Cursor:
 
     @property
     def log_id(self) -> LogId:
-        return self.info.partitions[self.place.partition].log_id
+        return self.info.partitions[self.partition.partition].log_id
 
 
 class Fetcher:
@@ -166,42 +166,44 @@ class Fetcher:
         self, info: TopicInfo, positions: Mapping[int, int], *, skip_before_ms: int | None = None
     ) -> None:
         """Start to read partitions of a topic, each from its position on."""
-        for partition, offset in positions.items():
-            place = TopicPartition(info.name, partition)
-            self._cursors[place] = _Cursor(place, info, offset, offset, skip_before_ms)
+        for number, offset in positions.items():
+            partition = TopicPartition(info.name, number)
+            self._cursors[partition] = _Cursor(partition, info, offset, offset, skip_before_ms)
         self._room.set()
 
     def remove(self, topic: str) -> None:
         """Stop reading a topic."""
-        self.remove_places([place for place in self._cursors if place.topic == topic])
+        self.remove_partitions(
+            [partition for partition in self._cursors if partition.topic == topic]
+        )
 
-    def remove_places(self, places: Iterable[TopicPartition]) -> None:
+    def remove_partitions(self, partitions: Iterable[TopicPartition]) -> None:
         """Stop reading these partitions."""
-        for place in places:
-            if place in self._cursors:
-                self._drop(place)
-                del self._cursors[place]
+        for partition in partitions:
+            if partition in self._cursors:
+                self._drop(partition)
+                del self._cursors[partition]
 
-    def seek(self, place: TopicPartition, offset: int) -> None:
+    def seek(self, partition: TopicPartition, offset: int) -> None:
         """Continue one partition at another offset. Raises `Misuse` if it is not read here."""
-        self._renew(place, offset, held=self._cursor(place).held)
+        self._renew(partition, offset, held=self._cursor(partition).held)
         self._failure = None
 
-    def hold(self, place: TopicPartition, *, held: bool) -> None:
+    def hold(self, partition: TopicPartition, *, held: bool) -> None:
         """Pause fetching a partition, or continue. Raises `Misuse` if it is not read here."""
-        cursor = self._cursor(place)
+        cursor = self._cursor(partition)
         if cursor.held != held:
-            self._renew(place, cursor.read_offset, held=held)
+            self._renew(partition, cursor.read_offset, held=held)
 
     @property
     def positions(self) -> dict[TopicPartition, int]:
         """The next offset to deliver from each partition."""
-        return {place: cursor.read_offset for place, cursor in self._cursors.items()}
+        return {partition: cursor.read_offset for partition, cursor in self._cursors.items()}
 
     @property
     def log_starts(self) -> dict[TopicPartition, int]:
         """The first offset that each partition had at its last fetch."""
-        return {place: cursor.log_start for place, cursor in self._cursors.items()}
+        return {partition: cursor.log_start for partition, cursor in self._cursors.items()}
 
     def log_id_of(self, topic: str) -> LogId | None:
         """The log of a topic's first partition. A topic that was deleted and created again has
@@ -211,31 +213,31 @@ class Fetcher:
 
     def partitions_of(self, topic: str) -> int:
         """The number of partitions of a topic that are read."""
-        return sum(place.topic == topic for place in self._cursors)
+        return sum(partition.topic == topic for partition in self._cursors)
 
-    def _cursor(self, place: TopicPartition) -> _Cursor:
+    def _cursor(self, partition: TopicPartition) -> _Cursor:
         try:
-            return self._cursors[place]
+            return self._cursors[partition]
         except KeyError:
-            raise Misuse(f"{place} is not read here; see `assignment`.") from None
+            raise Misuse(f"{partition} is not read here; see `assignment`.") from None
 
-    def _renew(self, place: TopicPartition, offset: int, *, held: bool) -> None:
+    def _renew(self, partition: TopicPartition, offset: int, *, held: bool) -> None:
         """Replace the cursor of a partition, so that replies for the old one are ignored."""
-        old = self._cursors[place]
-        self._drop(place)
+        old = self._cursors[partition]
+        self._drop(partition)
         skip = old.skip_before_ms if offset == old.read_offset else None
-        self._cursors[place] = _Cursor(place, old.info, offset, offset, skip, held=held)
+        self._cursors[partition] = _Cursor(partition, old.info, offset, offset, skip, held=held)
         self._room.set()
 
-    def _drop(self, place: TopicPartition) -> None:
+    def _drop(self, partition: TopicPartition) -> None:
         """Drop the fetch and the fetched records of a partition, and the failure if this partition
         has caused it."""
-        if (poll := self._cursors[place].poll) is not None:
+        if (poll := self._cursors[partition].poll) is not None:
             poll.leave()
-        if place == self.failure_of:
+        if partition == self.failure_of:
             self._failure = self.failure_of = None
-        dropped = sum(len(c.frames) for c in self._chunks if c.place == place)
-        self._chunks = deque(chunk for chunk in self._chunks if chunk.place != place)
+        dropped = sum(len(c.frames) for c in self._chunks if c.partition == partition)
+        self._chunks = deque(chunk for chunk in self._chunks if chunk.partition != partition)
         self._release(dropped)
 
     async def close(self) -> None:
@@ -271,7 +273,7 @@ class Fetcher:
                 return None
         if self._chunks:
             chunk = self._chunks[0]
-            return chunk.place, self._decode(chunk)
+            return chunk.partition, self._decode(chunk)
         if (failure := self._failure) is None:
             return None
         if not isinstance(failure, LASTING):
@@ -285,17 +287,17 @@ class Fetcher:
         Batches before a damaged one are returned first. After that, each call raises
         `CorruptRecord` until `seek`.
         """
-        cursor = self._cursors[chunk.place]
+        cursor = self._cursors[chunk.partition]
         batches: list[RecordColumns] = []
         try:
             self._decode_some(chunk, cursor, batches)
         except Corruption as error:
             if not batches:
                 raise CorruptRecord(
-                    f"{chunk.place} is damaged at offset {cursor.read_offset} or shortly after:"
+                    f"{chunk.partition} is damaged at offset {cursor.read_offset} or shortly after:"
                     f" {error}. Seek past it to continue.",
-                    topic=chunk.place.topic,
-                    partition=chunk.place.partition,
+                    topic=chunk.partition.topic,
+                    partition=chunk.partition.partition,
                     offset=cursor.read_offset,
                 ) from error
             cursor.read_offset = batches[-1].last_offset + 1
@@ -320,16 +322,16 @@ class Fetcher:
                 described = batch_header(payload)
                 budget -= header.size
                 if not is_hidden(described, chunk.aborted):
-                    found = decode_columns(payload)
-                    found.appended_ms = header.time_ms
+                    columns = decode_columns(payload)
+                    columns.appended_ms = header.time_ms
                     if header.annotation_size:
-                        found.annotation = bytes(frame_annotation(frames, header, position))
-                        found.base_offset = described.base_offset
-                    batch = _from(found, cursor)
+                        columns.annotation = bytes(frame_annotation(frames, header, position))
+                        columns.base_offset = described.base_offset
+                    batch = _from(columns, cursor)
                     if len(batch):
                         batches.append(batch)
                     if described.codec != CODEC_NONE:
-                        budget -= sum(len(value or b"") for value in found.values)
+                        budget -= sum(len(value or b"") for value in columns.values)
             chunk.decoded = position + header.size
             if budget <= 0:
                 return
@@ -365,10 +367,10 @@ class Fetcher:
                 left = cursor.retry_at - now
                 pause = left if pause is None else min(pause, left)
                 continue
-            address = self._cluster.metadata.address_of(cursor.info, cursor.place.partition)
+            address = self._cluster.metadata.address_of(cursor.info, cursor.partition.partition)
             if address is None:
                 self._pause(cursor)
-                self._locate(cursor.place.topic)
+                self._locate(cursor.partition.topic)
                 continue
             by_shard[address].append(cursor)
         for address, cursors in by_shard.items():
@@ -403,7 +405,7 @@ class Fetcher:
         except AegisError as error:
             for cursor in cursors:
                 self._failed(cursor, error)
-            for topic in dict.fromkeys(cursor.place.topic for cursor in cursors):
+            for topic in dict.fromkeys(cursor.partition.topic for cursor in cursors):
                 self._locate(topic)
         finally:
             self._asked -= asked
@@ -426,7 +428,7 @@ class Fetcher:
                 self._take_frames(cursor, bytes(part), result)
 
     def _is_current(self, cursor: _Cursor) -> bool:
-        return self._cursors.get(cursor.place) is cursor
+        return self._cursors.get(cursor.partition) is cursor
 
     def _take_frames(self, cursor: _Cursor, frames: bytes, result: FetchResult) -> None:
         if not frames:
@@ -439,7 +441,7 @@ class Fetcher:
                     frames = frames[:position]
                     break
                 cursor.fetch_offset = batch.base_offset + batch.last_offset_delta + 1
-        self._chunks.append(_Chunk(cursor.place, frames, cursor.fetch_offset, result.aborted))
+        self._chunks.append(_Chunk(cursor.partition, frames, cursor.fetch_offset, result.aborted))
         self._buffered += len(frames)
         self._news.set()
 
@@ -448,11 +450,13 @@ class Fetcher:
             self._cluster.metadata.note_leader(cursor.log_id, error.details.get("leader"))
             if cursor.log_id not in self._cluster.metadata.leaders:  # the leader is not known
                 self._pause(cursor, error)
-                self._locate(cursor.place.topic)
+                self._locate(cursor.partition.topic)
         elif isinstance(error, OffsetOutOfRange) or not error.retriable:
-            error.details |= cursor.place._asdict()  # name the partition, because others are read
+            error.details |= (
+                cursor.partition._asdict()
+            )  # name the partition, because others are read
             self._fail(error)
-            self.failure_of = cursor.place
+            self.failure_of = cursor.partition
         else:
             self._pause(cursor, error)
 
@@ -462,7 +466,9 @@ class Fetcher:
             self._fail(error)
             return
         if isinstance(error, Throttled):
-            self._seldom.warn("limit", f"A limit holds reading {cursor.place.topic} back: {error}")
+            self._seldom.warn(
+                "limit", f"A limit holds reading {cursor.partition.topic} back: {error}"
+            )
         self._cluster.metadata.forget_leader(cursor.log_id)
         self._pause(cursor, error)
 
@@ -502,11 +508,11 @@ class Fetcher:
     def _follow(self, fresh: TopicInfo) -> None:
         """Use the newest replicas of the topic."""
         for cursor in self._cursors.values():
-            place = cursor.place
+            partition = cursor.partition
             if (
-                place.topic == fresh.name
-                and place.partition < len(fresh.partitions)
-                and fresh.partitions[place.partition].log_id == cursor.log_id
+                partition.topic == fresh.name
+                and partition.partition < len(fresh.partitions)
+                and fresh.partitions[partition.partition].log_id == cursor.log_id
             ):
                 cursor.info = fresh
 
@@ -528,10 +534,10 @@ async def fetch_once(
     await link.ready(min(deadline, cluster.now() + CONNECT_S))
     request = Fetch(wait_ms, [item])
     reply = await link.request(request.api, request, deadline=deadline + wait_ms / 1000)
-    found = reply_to(request, reply).results
-    if len(found) != 1 or len(reply.parts) != 1:
+    results = reply_to(request, reply).results
+    if len(results) != 1 or len(reply.parts) != 1:
         raise OutcomeUnknown("A node's reply to a fetch holds other partitions than the request.")
-    return read_result(FetchResult, found[0]), bytes(reply.parts[0])
+    return read_result(FetchResult, results[0]), bytes(reply.parts[0])
 
 
 def is_hidden(batch: BatchHeader, aborted: Sequence[Sequence[int]]) -> bool:

@@ -67,7 +67,7 @@ class Assigned:
     session: str
     epoch: int
     version: int
-    places: frozenset[TopicPartition]
+    partitions: frozenset[TopicPartition]
     logs: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -111,10 +111,10 @@ class GroupSession:
         self._owned = frozenset()
         self._running = self._background.spawn(self._run(self._session))
 
-    def reads(self, places: frozenset[TopicPartition], version: int) -> None:
+    def reads(self, partitions: frozenset[TopicPartition], version: int) -> None:
         """Report at once which partitions the member reads or will read. The other partitions are
         given up. version: the version of the assignment that the member follows."""
-        self._owned, self._version = places, version
+        self._owned, self._version = partitions, version
         self._background.call(self._wake)
 
     async def leave(self, *, is_awaited: bool = True) -> None:
@@ -151,8 +151,8 @@ class GroupSession:
                 return
             if reply is not None and reply.version != heard:
                 heard = reply.version
-                places = places_from(reply.assigned)
-                self._report(session, Assigned(session, reply.epoch, heard, places, reply.logs))
+                partitions = places_from(reply.assigned)
+                self._report(session, Assigned(session, reply.epoch, heard, partitions, reply.logs))
             if heard != self._version:
                 # The coordinator would answer at once until the member has followed the new
                 # assignment. A slow member still sends heartbeats.

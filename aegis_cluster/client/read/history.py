@@ -59,10 +59,10 @@ async def last_messages(
     while back:
         ranges = {}
         for partition, width in back.items():
-            found = offsets[partition]
+            bounds = offsets[partition]
             ranges[partition] = (
-                max(found.log_start, found.last_stable_offset - width),
-                found.last_stable_offset,
+                max(bounds.log_start, bounds.last_stable_offset - width),
+                bounds.last_stable_offset,
             )
         got: defaultdict[int, list[ReceivedMessage]] = defaultdict(list)
         async for message in _read(cluster, info, ranges, deadline):
@@ -86,9 +86,9 @@ async def messages_after(
     info = await cluster.topic(topic, deadline)
     offsets = await list_offsets(cluster, topic, deadline, time_ms=time_ms)
     ranges = {
-        partition: (found.at_time, found.last_stable_offset)
-        for partition, found in offsets.items()
-        if found.at_time is not None
+        partition: (bounds.at_time, bounds.last_stable_offset)
+        for partition, bounds in offsets.items()
+        if bounds.at_time is not None
     }
     async for message in _read(cluster, info, ranges, deadline, not_before_ms=time_ms):
         yield message
@@ -113,21 +113,21 @@ async def _read(
     }
     fetcher = Fetcher(cluster, required=[info.name])
     try:
-        fetcher.add(info, {place.partition: ranges[place.partition][0] for place in left})
+        fetcher.add(info, {number: ranges[number][0] for _, number in left})
         while left:
-            found = await fetcher.next_batches(deadline)
-            if found is None or cluster.now() > deadline:
+            fetched = await fetcher.next_batches(deadline)
+            if fetched is None or cluster.now() > deadline:
                 raise RequestTimeout(
                     f"Reading {info.name} took longer than its timeout. Use a longer one."
                     + cluster.absent()
                 )
-            place, batches = found
-            end = left.get(place, 0)
+            partition, batches = fetched
+            end = left.get(partition, 0)
             for record in chain.from_iterable(batch.records() for batch in batches):
                 if record.offset < end and record.timestamp_ms >= not_before_ms:
-                    yield from_record(place.topic, place.partition, record)
-            if place in left and fetcher.positions[place] >= end:
-                del left[place]
-                fetcher.hold(place, held=True)
+                    yield from_record(*partition, record)
+            if partition in left and fetcher.positions[partition] >= end:
+                del left[partition]
+                fetcher.hold(partition, held=True)
     finally:
         await fetcher.close()

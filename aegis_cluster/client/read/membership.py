@@ -67,7 +67,7 @@ class Reading(Protocol):
     def begin(self, positions: Mapping[TopicPartition, int]) -> None:
         """Start to read these partitions, each from its position on."""
 
-    def stop(self, places: Iterable[TopicPartition]) -> None:
+    def stop(self, partitions: Iterable[TopicPartition], /) -> None:
         """Deliver no more messages of these partitions, and drop the fetched ones."""
 
     def end_run(self) -> None:
@@ -182,7 +182,7 @@ class Membership:
         return self._partitions
 
     @property
-    def places(self) -> frozenset[TopicPartition]:
+    def partitions(self) -> frozenset[TopicPartition]:
         return frozenset(self._partitions)
 
     @property
@@ -195,35 +195,35 @@ class Membership:
         """The number of delivered messages if none was ever acknowledged; else 0."""
         return self._messages if self._commits and not self._acknowledges else 0
 
-    def handed_out(self, place: TopicPartition, offset: int, *, wanted: bool = True) -> None:
+    def handed_out(self, partition: TopicPartition, offset: int, *, wanted: bool = True) -> None:
         """Note that a message was delivered. wanted: False if a filter has excluded it."""
-        handled = self._partitions.get(place)
+        handled = self._partitions.get(partition)
         if not wanted:
-            self.passed(place, offset)
+            self.passed(partition, offset)
         elif handled is not None and self._keeps_positions:
             handled.handed_out(offset)
             self._messages += 1
 
-    def run_handed_out(self, place: TopicPartition, offsets: Sequence[int]) -> None:
+    def run_handed_out(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
         """Note that messages were delivered one after the other. The program has handled all of
         them, and those before, except the last one."""
-        handled = self._partitions.get(place)
+        handled = self._partitions.get(partition)
         if handled is not None and self._keeps_positions:
             handled.all_handled()
             handled.handed_out(offsets[-1])
             self._messages += len(offsets)
             self._moved()
 
-    def batch_handed_out(self, place: TopicPartition, offsets: Sequence[int]) -> None:
+    def batch_handed_out(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
         """Note that messages were delivered as one batch."""
-        handled = self._handled.get(place)
+        handled = self._handled.get(partition)
         if handled is not None and self._keeps_positions:
             handled.many_out(offsets)
 
-    def batch_handled(self, place: TopicPartition, offsets: Sequence[int]) -> None:
+    def batch_handled(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
         """Mark the messages of a batch as handled."""
         self._acknowledges = True
-        handled = self._handled.get(place)
+        handled = self._handled.get(partition)
         if handled is not None:
             handled.many_handled(offsets)
             self._moved()
@@ -234,27 +234,27 @@ class Membership:
             handled.batches_handled()
         self._moved()
 
-    def passed(self, place: TopicPartition, offset: int) -> None:
+    def passed(self, partition: TopicPartition, offset: int) -> None:
         """Skip an offset, because a filter has excluded its message or it has none."""
-        handled = self._handled.get(place)
+        handled = self._handled.get(partition)
         if handled is not None and self._keeps_positions:
             before = handled.position
             handled.passed(offset)
             if handled.position != before:
                 self._moved()
 
-    def handled(self, place: TopicPartition, offset: int) -> None:
+    def handled(self, partition: TopicPartition, offset: int) -> None:
         self._acknowledges = True
-        handled = self._handled.get(place)
+        handled = self._handled.get(partition)
         if handled is not None:
             handled.handled(offset)
             self._moved()
 
-    def given_back(self, place: TopicPartition, offset: int) -> bool:
+    def given_back(self, partition: TopicPartition, offset: int) -> bool:
         """Note that a message has to be delivered again. Returns whether the subscriber has to do
         that; if not, the message will be fetched again."""
         self._acknowledges = True
-        handled = self._handled.get(place)
+        handled = self._handled.get(partition)
         return handled is None or handled.given_back(offset) or not self._keeps_positions
 
     def all_handled(self) -> None:
@@ -264,11 +264,11 @@ class Membership:
             handled.all_handled()
         self._moved()
 
-    def moved_to(self, place: TopicPartition, offset: int) -> None:
+    def moved_to(self, partition: TopicPartition, offset: int) -> None:
         """Move the group's position to the target of the program's `seek`."""
-        if place in self._handled:
-            self._handled[place].restart(offset)
-            self._sought[place] = offset
+        if partition in self._handled:
+            self._handled[partition].restart(offset)
+            self._sought[partition] = offset
             self._moved()
 
     async def commit(self, deadline: float, *, asked: bool = True) -> None:
@@ -303,27 +303,27 @@ class Membership:
     ) -> dict[TopicPartition, tuple[int, int]]:
         """The targets of `seek` that are beyond the end of their partition, with that end."""
         sought = [p for p, offset in positions.items() if self._sought.get(p) == offset]
-        found = {}
-        for place, offsets in (await offsets_of(self._cluster, sought, deadline)).items():
-            if positions[place] <= offsets.high_watermark:
-                del self._sought[place]
+        beyond = {}
+        for partition, offsets in (await offsets_of(self._cluster, sought, deadline)).items():
+            if positions[partition] <= offsets.high_watermark:
+                del self._sought[partition]
             else:
-                found[place] = positions[place], offsets.high_watermark
-        return found
+                beyond[partition] = positions[partition], offsets.high_watermark
+        return beyond
 
-    async def claim(self, place: TopicPartition, upto: int, deadline: float) -> None:
+    async def claim(self, partition: TopicPartition, upto: int, deadline: float) -> None:
         """With AT_MOST_ONCE, commit a position before the messages below it are delivered. Raises
         the errors of `commit`."""
         self._acknowledges = True
-        if place in self._handled:
-            self._handled[place].restart(upto)
+        if partition in self._handled:
+            self._handled[partition].restart(upto)
         await self.commit(deadline)
 
-    def not_handed_out(self, place: TopicPartition, offset: int) -> None:
+    def not_handed_out(self, partition: TopicPartition, offset: int) -> None:
         """Move the position back, because messages from this offset on were committed and not
         delivered."""
-        if place in self._handled:
-            self._handled[place].restart(offset)
+        if partition in self._handled:
+            self._handled[partition].restart(offset)
 
     async def close(self, *, has_begun: bool = True) -> None:
         """Give up all partitions, commit, and leave the group. Errors of `on_revoked` are raised at
@@ -404,30 +404,30 @@ class Membership:
         self._news, self._fenced = None, False  # also drop an assignment of the old session
         self._session.join()
 
-    async def _call(self, callback: Callback, places: Iterable[TopicPartition]) -> None:
+    async def _call(self, callback: Callback, partitions: Iterable[TopicPartition]) -> None:
         """Call a callback of the program. An `AegisError` in it ends the membership, like any other
         error. Otherwise `_follow` would retry, as after an error of the coordinator."""
         try:
-            await callback(sorted(places))
+            await callback(sorted(partitions))
         except AegisError as error:
             self._hear(_broken(error))
             raise
         if self._closed:  # the callback has closed the subscriber
             raise asyncio.CancelledError
 
-    def _going(self, places: Iterable[TopicPartition]) -> list[TopicPartition]:
+    def _going(self, partitions: Iterable[TopicPartition]) -> list[TopicPartition]:
         """The partitions for which `on_revoked` still has to be called."""
-        going = sorted(set(places) - self._revoked)
+        going = sorted(set(partitions) - self._revoked)
         self._revoked.update(going)
         return going
 
     async def _reconcile(self, news: Assigned) -> None:
-        gone, new = self.places - news.places, news.places - self.places
+        gone, new = self.partitions - news.partitions, news.partitions - self.partitions
         # Report new partitions before reading them. Otherwise another member could get them, too.
-        self._session.reads(self.places | new, news.version)
+        self._session.reads(self.partitions | new, news.version)
         if gone:
             await self._give_up(gone)
-            self._session.reads(self.places | new, news.version)
+            self._session.reads(self.partitions | new, news.version)
         if new:
             await self._take(new, news.logs)
 
@@ -438,13 +438,17 @@ class Membership:
         self._note_lost(gone)
         if self._commits:
             await self._commit_last()
-        for place in gone:
-            self._handled.pop(place, None)
-            self._committed.pop(place, None)
+        for partition in gone:
+            self._handled.pop(partition, None)
+            self._committed.pop(partition, None)
 
-    async def _until_handled(self, places: frozenset[TopicPartition]) -> None:
+    async def _until_handled(self, partitions: frozenset[TopicPartition]) -> None:
         """Wait until the handlers of these partitions have finished."""
-        while any(not self._handled[place].is_idle for place in places if place in self._handled):
+        while any(
+            not self._handled[partition].is_idle
+            for partition in partitions
+            if partition in self._handled
+        ):
             self._progress.clear()
             if not await is_set_within(self._progress, IDLE_S) and self._reading.is_waiting:
                 return
@@ -456,15 +460,15 @@ class Membership:
         until = min(deadline, patience)
         self._forget_deleted()
         await self._look_up(sorted(new), logs, deadline)
-        found = await positions_of(self._cluster, group, new, until, stable=True)
-        positions = {place: one.offset for place, one in found.items() if one.offset >= 0}
+        stored = await positions_of(self._cluster, group, new, until, stable=True)
+        positions = {partition: at.offset for partition, at in stored.items() if at.offset >= 0}
         committed = dict(positions)
-        later = {place for place, one in found.items() if one.offset == FROM_BEGINNING}
+        later = {partition for partition, at in stored.items() if at.offset == FROM_BEGINNING}
         positions |= await self._starts_of(set(new) - set(positions) - later, self._start, deadline)
         positions |= await self._starts_of(later, Offset.EARLIEST, deadline)
-        for place, offset in positions.items():
-            self._handled[place] = Handled(offset)
-            self._revoked.discard(place)
+        for partition, offset in positions.items():
+            self._handled[partition] = Handled(offset)
+            self._revoked.discard(partition)
         # Commit a start such as LATEST. Otherwise a restart would skip the messages since then.
         self._committed |= committed
         new_starts = {p: offset for p, offset in positions.items() if p not in committed}
@@ -476,57 +480,59 @@ class Membership:
                     await self._commit(starts, deadline)
                     self._committed.update(starts)
             except AegisError:
-                for place in new:  # they are not read yet, so that `_follow` tries them again
-                    self._handled.pop(place, None)
+                for partition in new:  # they are not read yet, so that `_follow` tries them again
+                    self._handled.pop(partition, None)
                 raise
         self._moved()
         await self._call(self._on_assigned, new)
-        here = [place for place in positions if self._is_still(place)]
-        self._reading.begin({place: self._handled[place].position for place in here})
+        here = [partition for partition in positions if self._is_still(partition)]
+        self._reading.begin({partition: self._handled[partition].position for partition in here})
 
     def _forget_deleted(self) -> None:
         """Forget the partitions that were given up, and whose topic no longer exists."""
-        for place in self._logs.keys() - self._handled.keys():
-            if self._cluster.metadata.is_deleted(place.topic):
-                del self._logs[place]
-                self._revoked.discard(place)
-                self._sought.pop(place, None)
+        for partition in self._logs.keys() - self._handled.keys():
+            if self._cluster.metadata.is_deleted(partition.topic):
+                del self._logs[partition]
+                self._revoked.discard(partition)
+                self._sought.pop(partition, None)
 
     async def _look_up(
-        self, places: Iterable[TopicPartition], logs: Mapping[str, int], deadline: float
+        self, partitions: Iterable[TopicPartition], logs: Mapping[str, int], deadline: float
     ) -> None:
         """Find the logs of partitions. Raises `NotReady` if the metadata does not have them yet, or
         if the coordinator has assigned partitions of an older topic with that name."""
-        for place in places:
-            info = await self._cluster.topic(place.topic, deadline)
-            if not _holds(info, place, logs):
-                await self._cluster.refresh([place.topic], deadline)
-                info = await self._cluster.topic(place.topic, deadline)
-            if not _holds(info, place, logs):
-                raise NotReady(f"{place} is not known here yet.")
-            self._logs[place] = info.partitions[place.partition].log_id
+        for partition in partitions:
+            info = await self._cluster.topic(partition.topic, deadline)
+            if not _holds(info, partition, logs):
+                await self._cluster.refresh([partition.topic], deadline)
+                info = await self._cluster.topic(partition.topic, deadline)
+            if not _holds(info, partition, logs):
+                raise NotReady(f"{partition} is not known here yet.")
+            self._logs[partition] = info.partitions[partition.partition].log_id
 
-    def _is_still(self, place: TopicPartition) -> bool:
+    def _is_still(self, partition: TopicPartition) -> bool:
         """Whether the topic is still the one that was looked up. If it was deleted, the coordinator
         will change the assignment soon."""
-        info = self._cluster.metadata.topics.get(place.topic)
-        logs = [] if info is None else [placed.log_id for placed in info.partitions]
-        return self._logs[place] in logs
+        info = self._cluster.metadata.topics.get(partition.topic)
+        logs = [] if info is None else [described.log_id for described in info.partitions]
+        return self._logs[partition] in logs
 
     async def _starts_of(
-        self, places: set[TopicPartition], start: Offset, deadline: float
+        self, partitions: set[TopicPartition], start: Offset, deadline: float
     ) -> dict[TopicPartition, int]:
         """The first offset to read in partitions without a position of the group."""
-        found = {}
-        for topic in sorted({place.topic for place in places}):
+        starts = {}
+        for topic in sorted({partition.topic for partition in partitions}):
             ends = await offsets_at(self._cluster, topic, deadline, time_ms=start.time_ms)
-            for place in sorted(place for place in places if place.topic == topic):
-                one = ends[place.partition]
+            for partition in sorted(
+                partition for partition in partitions if partition.topic == topic
+            ):
+                offsets = ends[partition.partition]
                 # The messages of an open transaction are either all read or all skipped.
-                found[place] = offset_in(one, start, one.last_stable_offset)
-                if found[place] > one.high_watermark:
-                    self._sought[place] = found[place]
-        return found
+                starts[partition] = offset_in(offsets, start, offsets.last_stable_offset)
+                if starts[partition] > offsets.high_watermark:
+                    self._sought[partition] = starts[partition]
+        return starts
 
     # ---- in transactions
 
@@ -536,29 +542,29 @@ class Membership:
         """The positions that are not committed yet. unmoved: include the others. Revoked partitions
         are included if their messages are still being handled. Raises `MemberFenced`, `Misuse`."""
         if self._lost_in_hand:
-            place = min(self._lost_in_hand)
+            partition = min(self._lost_in_hand)
             raise MemberFenced(
-                f"{place} has moved to another member of the group. Abort the transaction.",
-                partition=str(place),
+                f"{partition} has moved to another member of the group. Abort the transaction.",
+                partition=str(partition),
             )
         leaving = {
-            place: handled.end
-            for place, handled in self._handled.items()
-            if place not in positions and not handled.is_idle
+            partition: handled.end
+            for partition, handled in self._handled.items()
+            if partition not in positions and not handled.is_idle
         }
-        found = {
-            place: offset
-            for place, offset in (leaving | dict(positions)).items()
-            if place in self._handled and (unmoved or self._committed.get(place) != offset)
+        moved = {
+            partition: offset
+            for partition, offset in (leaving | dict(positions)).items()
+            if partition in self._handled and (unmoved or self._committed.get(partition) != offset)
         }
-        self._in_hand = {place: self._handled[place] for place in found}
-        for place, handled in self._in_hand.items():
+        self._in_hand = {partition: self._handled[partition] for partition in moved}
+        for partition, handled in self._in_hand.items():
             if handled.has_gap:
                 raise Misuse(
-                    f"A message of {place} was given back with nack(). Give back later ones too,"
-                    " or abort the transaction."
+                    f"A message of {partition} was given back with nack(). Give back later ones"
+                    " too, or abort the transaction."
                 )
-        return found
+        return moved
 
     async def commit_within(
         self, producer: Sequence[int], positions: Mapping[TopicPartition, int], deadline: float
@@ -569,35 +575,35 @@ class Membership:
             beyond = await self._beyond_the_end(positions, deadline)
             if beyond:
                 raise _out_of_range(*beyond.popitem())
-            held = {place: self._in_hand.get(place) for place in positions}
+            held = {partition: self._in_hand.get(partition) for partition in positions}
             await self._commit(positions, deadline, producer, held)
 
     def committed_within(self, positions: Mapping[TopicPartition, int]) -> None:
         """Note that the transaction with these positions is committed."""
-        for place, offset in positions.items():
-            if place in self._handled:
-                self._committed[place] = offset
-                self._handled[place].all_before(offset)
+        for partition, offset in positions.items():
+            if partition in self._handled:
+                self._committed[partition] = offset
+                self._handled[partition].all_before(offset)
         self._moved()  # markers may have been read since the positions were added
 
     async def go_back(self, deadline: float) -> dict[TopicPartition, int]:
         """Return to the group's committed positions, after a transaction that may not be committed.
         Waits until no open transaction can change them. Raises `RequestTimeout`, ….
         """
-        group, places = self._config.group, self.places
-        found = await positions_of(self._cluster, group, places, deadline, stable=True)
-        back = {p: found[p].offset for p in self.places & places if found[p].offset >= 0}
-        for place, offset in back.items():
-            self._handled[place] = Handled(offset)
-            self._committed[place] = offset
+        group, partitions = self._config.group, self.partitions
+        stored = await positions_of(self._cluster, group, partitions, deadline, stable=True)
+        back = {p: stored[p].offset for p in self.partitions & partitions if stored[p].offset >= 0}
+        for partition, offset in back.items():
+            self._handled[partition] = Handled(offset)
+            self._committed[partition] = offset
         self._lost_in_hand.clear()
         self._progress.set()
         return back
 
-    def _note_lost(self, places: Iterable[TopicPartition]) -> None:
+    def _note_lost(self, partitions: Iterable[TopicPartition]) -> None:
         if self._in_transactions:
             self._lost_in_hand |= {
-                p for p in places if p in self._handled and not self._handled[p].is_idle
+                p for p in partitions if p in self._handled and not self._handled[p].is_idle
             }
 
     # ---- committing
@@ -613,10 +619,10 @@ class Membership:
     def _warn_of_repeats(self, why: str) -> None:
         """Log which handled messages will be delivered again."""
         again = [
-            f"offsets {self._committed.get(place, handled.start)} to {handled.position - 1} of"
-            f" {place}"
-            for place, handled in sorted(self._handled.items())
-            if handled.position > self._committed.get(place, handled.start)
+            f"offsets {self._committed.get(partition, handled.start)} to {handled.position - 1} of"
+            f" {partition}"
+            for partition, handled in sorted(self._handled.items())
+            if handled.position > self._committed.get(partition, handled.start)
         ]
         if again and self._commits:
             group = self._config.group
@@ -655,13 +661,13 @@ class Membership:
         """
         self._commit_number += 1
         if held is None:
-            held = {place: self._handled.get(place) for place in positions}
+            held = {partition: self._handled.get(partition) for partition in positions}
         while True:
-            for place, handled in held.items():
-                if self._handled.get(place) is not handled or place not in self._logs:
+            for partition, handled in held.items():
+                if self._handled.get(partition) is not handled or partition not in self._logs:
                     raise MemberFenced(
-                        f"{place} was revoked. Uncommitted messages are delivered again.",
-                        partition=str(place),
+                        f"{partition} was revoked. Uncommitted messages are delivered again.",
+                        partition=str(partition),
                     )
             news = self._news
             if news is None:
@@ -703,16 +709,16 @@ def _broken(error: BaseException) -> Misuse:
     return Misuse(f"The membership has ended because of an error: {error!r}.")
 
 
-def _holds(info: TopicInfo, place: TopicPartition, logs: Mapping[str, int]) -> bool:
+def _holds(info: TopicInfo, partition: TopicPartition, logs: Mapping[str, int]) -> bool:
     """Whether the topic has this partition, and is the one that the coordinator has assigned."""
     first = info.partitions[0].log_id
-    return place.partition < len(info.partitions) and logs.get(info.name, first) == first
+    return partition.partition < len(info.partitions) and logs.get(info.name, first) == first
 
 
-def _out_of_range(place: TopicPartition, found: tuple[int, int]) -> OffsetOutOfRange:
-    offset, end = found
+def _out_of_range(partition: TopicPartition, offset_and_end: tuple[int, int]) -> OffsetOutOfRange:
+    offset, end = offset_and_end
     return OffsetOutOfRange(
-        f"{place} ends at offset {end}, so the group's position cannot be {offset}. Nothing was"
+        f"{partition} ends at offset {end}, so the group's position cannot be {offset}. Nothing was"
         " committed.",
         have=offset,
         high_watermark=end,

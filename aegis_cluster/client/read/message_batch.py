@@ -87,7 +87,7 @@ class Block:
     """Messages of one partition that wait for the program: a fetched batch, or one message that was
     given back. at: the number of its records that were delivered."""
 
-    place: TopicPartition
+    partition: TopicPartition
     columns: RecordColumns
     at: int = 0
     messages: Iterator[ReceivedMessage] | None = None
@@ -95,10 +95,10 @@ class Block:
     given_back: ReceivedMessage | None = None
 
     @classmethod
-    def of(cls, place: TopicPartition, message: ReceivedMessage) -> Block:
+    def of(cls, partition: TopicPartition, message: ReceivedMessage) -> Block:
         """A block for a message that was given back."""
         columns = RecordColumns([message.offset], [0], [None], [None], None)
-        return cls(place, columns, messages=iter((message,)), given_back=message)
+        return cls(partition, columns, messages=iter((message,)), given_back=message)
 
     @property
     def next_offset(self) -> int:
@@ -110,12 +110,12 @@ class Block:
         time."""
         if self.messages is None:
             left = self.columns.after(self.at) if self.at else self.columns
-            self.messages = from_columns(self.place.topic, self.place.partition, left, source)
+            self.messages = from_columns(*self.partition, left, source)
         try:
             message = next(self.messages, None)
         except Corruption as error:
             self.messages = None  # the iterator has passed the damaged record
-            raise undecodable(self.place, self.columns.offsets[self.at], error) from error
+            raise undecodable(self.partition, self.columns.offsets[self.at], error) from error
         if message is not None:
             self.at += 1
         return message
@@ -133,11 +133,13 @@ class Block:
             end = len(columns) if below is None else bisect_left(columns.offsets, below)
             columns = columns.part(self.at, end)
         if self.given_back is not None and len(columns):
-            one = self.given_back
-            times = [to_ms(one.timestamp or EPOCH)]
-            batch = MessageBatch(*self.place, [one.offset], times, [one.key], [one.payload])
+            message = self.given_back
+            times = [to_ms(message.timestamp or EPOCH)]
+            batch = MessageBatch(
+                *self.partition, [message.offset], times, [message.key], [message.payload]
+            )
         else:
-            batch = _as_batch(self.place, columns)
+            batch = _as_batch(self.partition, columns)
         self.at, self.messages = self.at + len(batch), None
         return batch
 
@@ -147,22 +149,22 @@ class Block:
         return self.at == len(self.columns)
 
 
-def _as_batch(place: TopicPartition, columns: RecordColumns) -> MessageBatch:
+def _as_batch(partition: TopicPartition, columns: RecordColumns) -> MessageBatch:
     if not columns.has_headers:
-        return MessageBatch(place.topic, place.partition, None, None, None, columns.values, columns)
+        return MessageBatch(*partition, None, None, None, columns.values, columns)
     try:
-        return _decoded_batch(place, columns)
+        return _decoded_batch(partition, columns)
     except Corruption:
-        return _decoded_batch(place, columns.part(0, _good(place, columns)))
+        return _decoded_batch(partition, columns.part(0, _good(partition, columns)))
 
 
-def _decoded_batch(place: TopicPartition, columns: RecordColumns) -> MessageBatch:
+def _decoded_batch(partition: TopicPartition, columns: RecordColumns) -> MessageBatch:
     values = decode_payloads(columns.values, columns.headers)
     keys = decode_keys(columns.keys, columns.headers)
-    return MessageBatch(place.topic, place.partition, None, None, keys, values, columns)
+    return MessageBatch(*partition, None, None, keys, values, columns)
 
 
-def _good(place: TopicPartition, columns: RecordColumns) -> int:
+def _good(partition: TopicPartition, columns: RecordColumns) -> int:
     """The number of records before the first damaged one."""
     for count, record in enumerate(columns.records()):
         try:
@@ -171,15 +173,15 @@ def _good(place: TopicPartition, columns: RecordColumns) -> int:
         except Corruption as error:
             if count:
                 return count
-            raise undecodable(place, record.offset, error) from error
+            raise undecodable(partition, record.offset, error) from error
     return len(columns)
 
 
-def undecodable(place: TopicPartition, offset: int, error: Corruption) -> CorruptRecord:
+def undecodable(partition: TopicPartition, offset: int, error: Corruption) -> CorruptRecord:
     """The error for a damaged record."""
     return CorruptRecord(
-        f"The message at offset {offset} of {place} cannot be decoded: {error}. Seek past it.",
-        topic=place.topic,
-        partition=place.partition,
+        f"The message at offset {offset} of {partition} cannot be decoded: {error}. Seek past it.",
+        topic=partition.topic,
+        partition=partition.partition,
         offset=offset,
     )

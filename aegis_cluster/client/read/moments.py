@@ -27,14 +27,14 @@ async def offsets_at(
 
     Raises `TopicNotFound`, `RequestTimeout`.
     """
-    found = await list_offsets(cluster, topic, deadline, time_ms=time_ms)
+    offsets = await list_offsets(cluster, topic, deadline, time_ms=time_ms)
     begin = {
-        partition: one.at_time
-        for partition, one in found.items()
-        if one.at_time is not None and one.at_time < one.last_stable_offset
+        partition: bounds.at_time
+        for partition, bounds in offsets.items()
+        if bounds.at_time is not None and bounds.at_time < bounds.last_stable_offset
     }
     if time_ms is None or not begin:
-        return found
+        return offsets
     exact: dict[int, int] = {}
     fetcher = Fetcher(cluster, required=[topic])
     try:
@@ -44,15 +44,15 @@ async def offsets_at(
             fetched = await fetcher.next_batches(deadline)
             if fetched is None:
                 raise RequestTimeout(f"Finding a moment in {topic} took longer than the deadline.")
-            place, batches = fetched
+            partition, batches = fetched
             late = next((batch.first_offset for batch in batches if len(batch)), None)
-            position = fetcher.positions[place]
-            if late is not None or position >= found[place.partition].last_stable_offset:
-                exact[place.partition] = position if late is None else late
-                fetcher.remove_places([place])
+            position = fetcher.positions[partition]
+            if late is not None or position >= offsets[partition.partition].last_stable_offset:
+                exact[partition.partition] = position if late is None else late
+                fetcher.remove_partitions([partition])
     finally:
         await fetcher.close()
     return {
-        partition: replace(one, at_time=exact.get(partition, one.at_time))
-        for partition, one in found.items()
+        partition: replace(bounds, at_time=exact.get(partition, bounds.at_time))
+        for partition, bounds in offsets.items()
     }

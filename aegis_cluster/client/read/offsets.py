@@ -47,22 +47,22 @@ async def list_offsets(
     time on. Raises `TopicNotFound`, `RequestTimeout`."""
     info = await cluster.topic(topic, deadline)
     count = len(info.partitions)
-    found: dict[int, FoundOffsets] = {}
+    offsets: dict[int, FoundOffsets] = {}
     failures: dict[int, AegisError] = {}
     is_cluster_there = False
     pauses = Pauses(RETRY, deadline)
     while True:
         by_leader: defaultdict[ShardAddress, list[PartitionInfo]] = defaultdict(list)
-        for placed in info.partitions[:count]:
-            if placed.partition not in found:
-                leader = cluster.metadata.address_of(info, placed.partition)
+        for described in info.partitions[:count]:
+            if described.partition not in offsets:
+                leader = cluster.metadata.address_of(info, described.partition)
                 if leader is not None:
-                    by_leader[leader].append(placed)
+                    by_leader[leader].append(described)
         for leader, partitions in by_leader.items():
-            found |= await _ask(cluster, leader, partitions, time_ms, deadline, failures)
-        missing = sorted(set(range(count)) - set(found))
+            offsets |= await _ask(cluster, leader, partitions, time_ms, deadline, failures)
+        missing = sorted(set(range(count)) - set(offsets))
         if not missing:
-            return dict(sorted(found.items()))
+            return dict(sorted(offsets.items()))
         await pauses.wait(max(map(failures.get, missing), key=asked_s))
         if cluster.now() >= deadline:
             break
@@ -80,18 +80,18 @@ async def list_offsets(
 
 
 async def offsets_of(
-    cluster: ClusterClient, places: Collection[TopicPartition], deadline: float
+    cluster: ClusterClient, partitions: Collection[TopicPartition], deadline: float
 ) -> dict[TopicPartition, FoundOffsets]:
     """The offsets of these partitions, without those that were deleted. Raises `RequestTimeout`."""
-    found = {}
-    for topic in sorted({place.topic for place in places}):
+    by_partition = {}
+    for topic in sorted({partition.topic for partition in partitions}):
         offsets: dict[int, FoundOffsets] = {}
         with suppress(TopicNotFound):
             offsets = await list_offsets(cluster, topic, deadline)
-        for place in places:
-            if place.topic == topic and place.partition in offsets:
-                found[place] = offsets[place.partition]
-    return found
+        for partition in partitions:
+            if partition.topic == topic and partition.partition in offsets:
+                by_partition[partition] = offsets[partition.partition]
+    return by_partition
 
 
 async def lag_of(
@@ -101,9 +101,9 @@ async def lag_of(
     `RequestTimeout`."""
     ends = await offsets_of(cluster, positions.keys(), deadline)
     return {
-        place: max(0, ends[place].high_watermark - position)
-        for place, position in sorted(positions.items())
-        if place in ends
+        partition: max(0, ends[partition].high_watermark - position)
+        for partition, position in sorted(positions.items())
+        if partition in ends
     }
 
 
@@ -118,11 +118,11 @@ async def _ask(
     """The offsets of the partitions that one shard leads. The others are missing in the result, and
     get their best reason in `failures`."""
 
-    def failed(placed: PartitionInfo, error: AegisError) -> None:
-        failures[placed.partition] = better(failures.get(placed.partition), error)
+    def failed(described: PartitionInfo, error: AegisError) -> None:
+        failures[described.partition] = better(failures.get(described.partition), error)
 
     metadata = cluster.metadata
-    logs = [placed.log_id for placed in partitions]
+    logs = [described.log_id for described in partitions]
     request = ListOffsets(logs, UNSET if time_ms is None else time_ms)
     until = min(deadline, cluster.now() + TRY_S)
     try:
@@ -130,21 +130,21 @@ async def _ask(
     except AegisError as error:
         if not is_passing(error):
             raise
-        for placed in partitions:
-            metadata.forget_leader(placed.log_id)
-            failed(placed, error)
+        for described in partitions:
+            metadata.forget_leader(described.log_id)
+            failed(described, error)
         return {}
-    found = {}
-    for placed, fields in zip(partitions, results, strict=False):
+    by_number = {}
+    for described, fields in zip(partitions, results, strict=False):
         try:
-            one = found[placed.partition] = read_result(FoundOffsets, fields)
-            if time_ms is not None and one.at_time is None:
-                one.at_time = one.high_watermark
+            offsets = by_number[described.partition] = read_result(FoundOffsets, fields)
+            if time_ms is not None and offsets.at_time is None:
+                offsets.at_time = offsets.high_watermark
         except NotLeader as error:
-            metadata.note_leader(placed.log_id, error.details.get("leader"))
-            failed(placed, error)
+            metadata.note_leader(described.log_id, error.details.get("leader"))
+            failed(described, error)
         except AegisError as error:
             if not error.retriable and not isinstance(error, PeerViolation):
                 raise
-            failed(placed, error)
-    return found
+            failed(described, error)
+    return by_number

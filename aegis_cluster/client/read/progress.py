@@ -51,7 +51,7 @@ class Handled:
         """Whether a message was given back and a later one was not, which no position can
         express."""
         end, back = self.end, self._back
-        return bool(back) and any(one > end and one not in back for one in self._open)
+        return bool(back) and any(offset > end and offset not in back for offset in self._open)
 
     @property
     def is_settled(self) -> bool:
@@ -87,7 +87,7 @@ class Handled:
 
     def many_handled(self, offsets: Sequence[int]) -> None:
         """Mark the messages of a batch as handled. This has no effect after a `restart`."""
-        for offset in [one for one in self._open if one == offsets[0] or one in offsets]:
+        for offset in [at for at in self._open if at == offsets[0] or at in offsets]:
             self._batches.discard(offset)
             self.handled(offset)
 
@@ -129,9 +129,9 @@ class Handled:
 
     def all_before(self, offset: int) -> None:
         """Mark all messages before this offset as handled."""
-        for one in [one for one in self._open if one < offset]:
-            self._open[one] = True
-            self._back.discard(one)
+        for earlier in [at for at in self._open if at < offset]:
+            self._open[earlier] = True
+            self._back.discard(earlier)
         self._settle()
         self._next = max(self._next, offset)
         self._has_jumped &= offset < self.start

@@ -155,8 +155,8 @@ class Subscriber(EarlierCalls):
             await self._topics.close()
             if self._membership is not None:
                 if self._buffer.claims:  # gives back what was committed and not delivered
-                    for place in self._membership.places:
-                        self._buffer.drop(place)
+                    for partition in self._membership.partitions:
+                        self._buffer.drop(partition)
                 await self._membership.close(has_begun=has_begun)
         finally:
             if self._buffer.fetcher is not None:
@@ -237,9 +237,9 @@ class Subscriber(EarlierCalls):
                 if deadline is not None and self._now() >= deadline:
                     break
                 continue
-            found = take()
-            if found or is_late:
-                return found or None
+            taken = take()
+            if taken or is_late:
+                return taken or None
             is_late = deadline is not None and self._now() >= deadline
             # After the deadline, messages that are fetched already are still returned.
             if not await self._fill(deadline):
@@ -303,16 +303,18 @@ class Subscriber(EarlierCalls):
         """
         if self._topics.only is None:
             raise Misuse("This subscription has several topics; use position(partition).")
-        return {place.partition: offset for place, offset in self._buffer.positions().items()}
+        return {
+            partition.partition: offset for partition, offset in self._buffer.positions().items()
+        }
 
     def position(self, partition: int | TopicPartition) -> int:
         """The next offset to deliver from one partition. Raises `Misuse` if this subscriber does
         not read it."""
-        place = self._place(partition)
+        partition = self._named(partition)
         positions = self._buffer.positions()
-        if place not in positions:
-            raise Misuse(f"{place} is not read here; see `assignment`.")
-        return positions[place]
+        if partition not in positions:
+            raise Misuse(f"{partition} is not read here; see `assignment`.")
+        return positions[partition]
 
     async def lag(self, *, timeout: Timeout = None) -> dict[TopicPartition, int]:
         """The number of offsets in each partition that were not delivered yet.
@@ -339,53 +341,54 @@ class Subscriber(EarlierCalls):
         Reading raises `OffsetOutOfRange` if the partition does not have that offset.
         """
         await self._start()
-        place = self._place(partition)
+        partition = self._named(partition)
         if isinstance(offset, Offset | str | datetime):
             offset = Offset.of(offset)
             deadline = self._session.deadline(timeout, self._timeout)
             asked = await offsets_at(
-                self._session.cluster, place.topic, deadline, time_ms=offset.time_ms
+                self._session.cluster, partition.topic, deadline, time_ms=offset.time_ms
             )
-            found = asked.get(place.partition)
-            if found is None:
-                raise Misuse(f"{place} is not read here; see `assignment`.")
-            target = self._topics.offset_of(offset, found)
+            offsets = asked.get(partition.partition)
+            if offsets is None:
+                raise Misuse(f"{partition} is not read here; see `assignment`.")
+            target = self._topics.offset_of(offset, offsets)
         else:
             target = Offset.at(offset).number
-        self._buffer.seek(place, target)
+        self._buffer.seek(partition, target)
         if self._membership is not None:
-            self._membership.moved_to(place, target)
+            self._membership.moved_to(partition, target)
 
     def pause(self, partitions: Iterable[int | TopicPartition] | None = None) -> None:
         """Deliver no messages of these partitions until `resume`. None: all partitions that are
         read now. Raises `Misuse` for a partition that is not read."""
-        for place in self._places(partitions):
-            self._buffer.pause(place)
+        for partition in self._chosen(partitions):
+            self._buffer.pause(partition)
 
     def resume(self, partitions: Iterable[int | TopicPartition] | None = None) -> None:
         """Continue to deliver messages of these partitions. None: all paused partitions."""
-        places = self._buffer.paused if partitions is None else self._places(partitions)
-        for place in sorted(places):
-            self._buffer.resume(place)
+        for partition in sorted(
+            self._buffer.paused if partitions is None else self._chosen(partitions)
+        ):
+            self._buffer.resume(partition)
 
     def _hand_out_again(self, message: ReceivedMessage, delay: float | None) -> None:
         """Deliver a message again; `message.nack(delay)` calls this."""
         if not self._closed:
             self._buffer.give_back(message, delay)
 
-    def _places(self, partitions: Iterable[int | TopicPartition] | None) -> list[TopicPartition]:
+    def _chosen(self, partitions: Iterable[int | TopicPartition] | None) -> list[TopicPartition]:
         known = [*self._buffer.reader().positions, *self._buffer.coming]
         if partitions is None:
             return known
         hint = "give a list of partitions"
         listed = arguments.many(partitions, "partitions", hint)
-        places = [self._place(partition) for partition in listed]
-        missing = [place for place in places if place not in known]
+        chosen = [self._named(partition) for partition in listed]
+        missing = [partition for partition in chosen if partition not in known]
         if missing:
             raise Misuse(f"{missing[0]} is not read here; see `assignment`.")
-        return places
+        return chosen
 
-    def _place(self, partition: int | TopicPartition) -> TopicPartition:
+    def _named(self, partition: int | TopicPartition) -> TopicPartition:
         if isinstance(partition, tuple):
             return TopicPartition(*partition)
         partition = arguments.whole(partition, "partition", least=0)
@@ -426,13 +429,13 @@ class Subscriber(EarlierCalls):
     def _batch_in_hand(self, batch: MessageBatch) -> None:
         if self._membership is not None:
             self._buffer.asked_by = caller()
-            place = TopicPartition(batch.topic, batch.partition)
-            self._membership.batch_handed_out(place, batch.offsets)
+            partition = TopicPartition(batch.topic, batch.partition)
+            self._membership.batch_handed_out(partition, batch.offsets)
 
     def _batch_done(self, batch: MessageBatch) -> None:
-        place = TopicPartition(batch.topic, batch.partition)
+        partition = TopicPartition(batch.topic, batch.partition)
         if self._membership is not None and not self._transactional.is_on:
-            self._membership.batch_handled(place, batch.offsets)
+            self._membership.batch_handled(partition, batch.offsets)
 
     def _all_done(self, membership: Membership) -> None:
         """Mark as handled the messages and batches that the program does not acknowledge."""
@@ -609,29 +612,29 @@ class Subscriber(EarlierCalls):
         )
         await membership.join(deadline)
 
-    async def _call_assigned(self, places: list[TopicPartition]) -> None:
-        self._buffer.coming = frozenset(places)
+    async def _call_assigned(self, partitions: list[TopicPartition]) -> None:
+        self._buffer.coming = frozenset(partitions)
         try:
-            await self._call(self.on_assigned, places)
+            await self._call(self.on_assigned, partitions)
         finally:
             self._buffer.coming = frozenset()
 
-    async def _call_revoked(self, places: list[TopicPartition]) -> None:
+    async def _call_revoked(self, partitions: list[TopicPartition]) -> None:
         self._warn_of_missing_acks()
-        await self._call(self.on_revoked, places)
+        await self._call(self.on_revoked, partitions)
 
     async def _call(
         self,
         callback: Callable[[list[TopicPartition]], object] | None,
-        places: list[TopicPartition],
+        partitions: list[TopicPartition],
     ) -> None:
         """Call a callback of the program, which may be async."""
-        if callback is None or not places:
+        if callback is None or not partitions:
             return
         self._callback = object()
         before = _CALLBACK.set(self._callback)
         try:
-            result = callback(places)
+            result = callback(partitions)
             if asyncio.iscoroutine(result):
                 await result
         finally:

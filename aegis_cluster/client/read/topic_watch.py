@@ -90,12 +90,12 @@ class TopicWatch:
     async def _positions_of(
         self, info: TopicInfo, start: Offset, deadline: float
     ) -> dict[int, int]:
-        found = await list_offsets(
+        by_number = await list_offsets(
             self._session.cluster, info.name, deadline, time_ms=start.time_ms
         )
         return {
             partition: self.offset_of(start, offsets)
-            for partition, offsets in found.items()
+            for partition, offsets in by_number.items()
             if partition < len(info.partitions)  # `info` may be older
         }
 

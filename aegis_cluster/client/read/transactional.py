@@ -94,9 +94,9 @@ class TransactionalPositions:
         if self._committer is not None:
             await self._committer.ready(deadline)  # ends a transaction that is still open
         reader = self._buffer.reader()
-        for place, offset in (await membership.go_back(deadline)).items():
-            if place in reader.positions:  # else it is being revoked, or not read yet
-                reader.seek(place, offset)
-                self._buffer.drop(place)
+        for partition, offset in (await membership.go_back(deadline)).items():
+            if partition in reader.positions:  # else it is being revoked, or not read yet
+                reader.seek(partition, offset)
+                self._buffer.drop(partition)
         self.must_go_back = False
         self._given_up.clear()

@@ -104,7 +104,7 @@ class SubscriptionCalls:
     def _number(self, partitions: int) -> int:
         return DescribeSubscription(*self.key).partition_of(partitions)
 
-    async def place(self, deadline: float) -> TopicPartition:
+    async def home(self, deadline: float) -> TopicPartition:
         """The partition that holds the subscription. Raises `RequestTimeout`."""
         info = await internal_topic(self.cluster, deadline, SUBSCRIPTIONS_TOPIC)
         return TopicPartition(SUBSCRIPTIONS_TOPIC, self._number(len(info.partitions)))

@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
-    from aegis_cluster.client.subscriptions.holdings import Lease
-    from aegis_cluster.client.subscriptions.session import Burial, SubscriptionSession
+    from aegis_cluster.client.subscriptions.holdings import MessageLock
+    from aegis_cluster.client.subscriptions.session import DeadLetter, SubscriptionSession
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.transactions import Identity
 
-BURY_S: Final = 20.0
+WRITE_S: Final = 20.0
 ABORT_S: Final = 5.0
 NAME_CHARS: Final = 100
 TOPIC_HEADER: Final = "aegis-dead-letter-topic"
@@ -41,83 +41,87 @@ OFFSET_HEADER: Final = "aegis-dead-letter-offset"
 SUBSCRIPTION_HEADER: Final = "aegis-dead-letter-subscription"
 DELIVERIES_HEADER: Final = "aegis-dead-letter-deliveries"
 LOST_HEADER: Final = "aegis-dead-letter-lost"
-"""Set if the message was deleted before its letter was written. The letter then only has the place
-of the message."""
+"""Set if the message was deleted before its letter was written. The letter then only says where
+the message was."""
 
 
 class _Letter(NamedTuple):
-    burial: Burial
+    original: DeadLetter
     row: Row
     partition: int
 
 
-async def bury(session: SubscriptionSession, burials: Sequence[Burial]) -> None:
+async def write_dead_letters(
+    session: SubscriptionSession, dead_letters: Sequence[DeadLetter]
+) -> None:
     """Write these messages to the dead letter topic, and settle them. After a failure, the
     coordinator chooses a consumer again."""
-    deadline = session.calls.cluster.now() + BURY_S
-    leases = [one.lease for one in burials]
+    deadline = session.calls.cluster.now() + WRITE_S
+    locks = [original.lock for original in dead_letters]
     try:
         rules = (
             await session.calls.open("look", deadline)
         ).rules  # they may have changed meanwhile
         info = await session.calls.cluster.topic(rules.dead_letter, deadline)
     except TopicNotFound as error:
-        session.settle_soon(Decision("park", reason=str(error)), leases)
+        session.settle_soon(Decision("park", reason=str(error)), locks)
         return
     except AegisError:
-        session.settle_soon(RELEASE, leases)
+        session.settle_soon(RELEASE, locks)
         return
-    letters = _letters(session, burials, info)
+    letters = _letters(session, dead_letters, info)
     if not letters:
         return
     try:
-        await _bury(session, letters, info, deadline)
+        await _transact(session, letters, info, deadline)
     except AegisError as error:
-        session.settle_soon(RELEASE, [one.burial.lease for one in letters])
+        session.settle_soon(RELEASE, [letter.original.lock for letter in letters])
         session.notices.waits(f"Its dead letters cannot be written: {error}")
         return
-    for lease in _lost(session, letters):
-        session.tell_lost([lease])
+    for lock in _lost(session, letters):
+        session.tell_lost([lock])
 
 
-def _lost(session: SubscriptionSession, letters: Sequence[_Letter]) -> list[Lease]:
+def _lost(session: SubscriptionSession, letters: Sequence[_Letter]) -> list[MessageLock]:
     """The messages of these letters that retention has removed."""
-    gone = [one.burial.lease for one in letters if one.burial.record is None]
-    return [lease for lease in gone if lease.offset < session.reader.start_of(lease.log)]
+    gone = [letter.original.lock for letter in letters if letter.original.record is None]
+    return [lock for lock in gone if lock.offset < session.reader.start_of(lock.log)]
 
 
 def _letters(
-    session: SubscriptionSession, burials: Sequence[Burial], info: TopicInfo
+    session: SubscriptionSession, dead_letters: Sequence[DeadLetter], info: TopicInfo
 ) -> list[_Letter]:
     """Create the dead letters. Messages that the topic would never accept are parked instead."""
     letters = []
-    for burial in burials:
-        letter = _letter(session, burial, info)
+    for original in dead_letters:
+        letter = _letter(session, original, info)
         reason = _unfit(letter, info)
         if reason:
-            session.settle_soon(Decision("park", reason=reason), [burial.lease])
+            session.settle_soon(Decision("park", reason=reason), [original.lock])
         else:
             letters.append(letter)
     return letters
 
 
-def _letter(session: SubscriptionSession, burial: Burial, info: TopicInfo) -> _Letter:
-    """Create a dead letter: the original message, with its place in additional headers."""
-    lease, record = burial
+def _letter(session: SubscriptionSession, original: DeadLetter, info: TopicInfo) -> _Letter:
+    """Create a dead letter: the original message, with its position in additional headers."""
+    lock, record = original
     where: list[tuple[str, bytes | None]] = [
         (TOPIC_HEADER, session.calls.topic.encode()),
-        (PARTITION_HEADER, str(session.partition_of(lease.log)).encode()),
-        (OFFSET_HEADER, str(lease.offset).encode()),
+        (PARTITION_HEADER, str(session.partition_of(lock.log)).encode()),
+        (OFFSET_HEADER, str(lock.offset).encode()),
         (SUBSCRIPTION_HEADER, session.calls.name.encode()),
-        (DELIVERIES_HEADER, str(lease.deliveries).encode()),
+        (DELIVERIES_HEADER, str(lock.deliveries).encode()),
     ]
     count = len(info.partitions)
     if record is None:
         row: Row = (0, None, None, [*where, (LOST_HEADER, b"1")])
-        return _Letter(burial, row, lease.offset % count)
+        return _Letter(original, row, lock.offset % count)
     row = (record.timestamp_ms, record.key, record.value, [*record.headers, *where])
-    keyless = lease.offset % count
-    return _Letter(burial, row, keyless if record.key is None else partition_for(record.key, count))
+    keyless = lock.offset % count
+    return _Letter(
+        original, row, keyless if record.key is None else partition_for(record.key, count)
+    )
 
 
 def _unfit(letter: _Letter, info: TopicInfo) -> str:
@@ -130,20 +134,20 @@ def _unfit(letter: _Letter, info: TopicInfo) -> str:
     return ""
 
 
-async def _bury(
+async def _transact(
     session: SubscriptionSession, letters: Sequence[_Letter], info: TopicInfo, deadline: float
 ) -> None:
     """Write and settle letters in one transaction. After an error it is aborted, at once or by its
     timeout."""
     calls = session.calls
     name = transactional_id(calls, session.opened.token)
-    client, timeout_ms = session.client, round(BURY_S * 1000)
+    client, timeout_ms = session.client, round(WRITE_S * 1000)
     identity = await transaction_calls.begin_producer(
         calls.cluster, name, timeout_ms=timeout_ms, client=client, deadline=deadline
     )
-    places = {TopicPartition(info.name, one.partition) for one in letters}
-    places.add(await calls.place(deadline))
-    await transaction_calls.join(calls.cluster, name, identity, places, deadline)
+    partitions = {TopicPartition(info.name, letter.partition) for letter in letters}
+    partitions.add(await calls.home(deadline))
+    await transaction_calls.join(calls.cluster, name, identity, partitions, deadline)
 
     async def end(until: float, *, committed: bool) -> None:
         await transaction_calls.end(
@@ -173,11 +177,11 @@ async def _settle_within(
 ) -> list[_Letter]:
     """Add the acknowledgement of the messages to the transaction. Returns the letters whose
     messages this consumer may still settle."""
-    rows = tuple(Letter(*one.burial.lease[:3]) for one in letters)
+    rows = tuple(Letter(*letter.original.lock[:3]) for letter in letters)
     request = BuryMessages(*session.key, *identity, rows, len(_lost(session, letters)))
     mine = (await session.calls.ask(request, deadline)).messages
-    found = {(one.log, one.offset) for one in mine}
-    return [one for one in letters if one.burial.lease[:2] in found]
+    granted = {(message.log, message.offset) for message in mine}
+    return [letter for letter in letters if letter.original.lock[:2] in granted]
 
 
 async def _write(
@@ -188,7 +192,7 @@ async def _write(
     identity: Identity,
     deadline: float,
 ) -> None:
-    async def join(places: list[TopicPartition]) -> None:
+    async def join(partitions: list[TopicPartition]) -> None:
         """Do nothing, because all partitions are registered already."""
 
     within = InTransaction(name, *identity, join, {})
@@ -196,8 +200,8 @@ async def _write(
     try:
         await accumulator.sender.start(deadline)
         stored = {
-            (await accumulator.add(info, one.partition, one.row, deadline))[0]: None
-            for one in letters
+            (await accumulator.add(info, letter.partition, letter.row, deadline))[0]: None
+            for letter in letters
         }
         accumulator.close_batches()
         await asyncio.gather(*(batch.waiter(0) for batch in stored))

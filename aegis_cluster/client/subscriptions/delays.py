@@ -15,7 +15,7 @@ from aegis_cluster.errors import AegisError, ConfigError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from aegis_cluster.client.subscriptions.holdings import Lease
+    from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.subscriptions.session import SubscriptionSession
 
 LOOK_UP_S: Final = 1.0
@@ -24,15 +24,15 @@ CLOCKS_MS: Final = 60_000
 
 
 async def check_delay(
-    session: SubscriptionSession, leases: Sequence[Lease], delay_ms: int, deadline: float
+    session: SubscriptionSession, locks: Sequence[MessageLock], delay_ms: int, deadline: float
 ) -> None:
     """Raise `ConfigError` if the topic does not promise to keep these messages for the delay. The
     usual case needs no request."""
     cluster, topic = session.calls.cluster, session.calls.topic
-    if not leases or (retention_ms := _retention_ms(session)) is None:
+    if not locks or (retention_ms := _retention_ms(session)) is None:
         return
     deadline = min(deadline, cluster.now() + LOOK_UP_S)
-    age_ms = await _age_ms(session, leases, deadline)
+    age_ms = await _age_ms(session, locks, deadline)
     if age_ms > 2 * retention_ms + CLOCKS_MS:
         age_ms = 0  # no message gets so old: a clock is wrong, and retention does not go by it
     if age_ms + delay_ms <= retention_ms:
@@ -56,9 +56,11 @@ def _retention_ms(session: SubscriptionSession) -> int | None:
     return info.settings.retention_ms if info is not None and info.settings.deletes else None
 
 
-async def _age_ms(session: SubscriptionSession, leases: Sequence[Lease], deadline: float) -> int:
+async def _age_ms(
+    session: SubscriptionSession, locks: Sequence[MessageLock], deadline: float
+) -> int:
     """The time since the oldest of these messages was stored; 0 if that cannot be found out."""
-    oldest = {lease.log: lease.offset for lease in sorted(leases, reverse=True)}
+    oldest = {lock.log: lock.offset for lock in sorted(locks, reverse=True)}
     since_ms = present_ms = now_ms()
     for log, offset in oldest.items():
         with suppress(AegisError):

@@ -33,7 +33,7 @@ MOMENTS_TO_WAIT: Final = 3
 """Messages that have waited for this many moments are given back."""
 
 
-class Lease(NamedTuple):
+class MessageLock(NamedTuple):
     """A message that this consumer may handle. count: the number of times that the coordinator has
     delivered it to a consumer; it identifies this delivery when the message is settled. deliveries:
     the number of times that a program has got it."""
@@ -55,7 +55,7 @@ class Portion:
     """
 
     since: float
-    leases: Sequence[Lease]
+    locks: Sequence[MessageLock]
     messages: Sequence[Any]
     alone: bool = False
     announced: int = 0
@@ -67,7 +67,7 @@ class _Batch:
     """Messages that the program got together, in order. passed: the index after the last one that
     it has settled. ends: the time at which the locks of the others end."""
 
-    leases: Sequence[Lease]
+    locks: Sequence[MessageLock]
     ends: float
     passed: int = 0
 
@@ -86,7 +86,7 @@ class Holdings:
         self._portions: deque[Portion] = deque()
         self.waiting = 0
         """The number of messages that wait for the program."""
-        self._in_hand: dict[Lease, tuple[_Batch, int]] = {}
+        self._in_hand: dict[MessageLock, tuple[_Batch, int]] = {}
         """The messages that the program has, with their batch and the index in it."""
         self._moved: dict[_Batch, None] = {}
         """Batches that the program got or partly settled since locks were last extended."""
@@ -126,9 +126,9 @@ class Holdings:
 
     def add(self, portion: Portion) -> None:
         """Add received messages after all others."""
-        if portion.leases:
+        if portion.locks:
             self._portions.append(portion)
-            self.waiting += len(portion.leases)
+            self.waiting += len(portion.locks)
 
     def is_stale(self, now: float) -> bool:
         """Whether messages wait for too long, because the program does not ask for them."""
@@ -139,44 +139,47 @@ class Holdings:
         `since`."""
         return since + MOMENTS_TO_WAIT * self.moment_s
 
-    def give_up(self) -> list[Lease]:
+    def give_up(self) -> list[MessageLock]:
         """Remove and return all waiting messages, to give them back."""
-        leases = [lease for one in self._portions for lease in one.leases[one.taken :]]
+        locks = [lock for portion in self._portions for lock in portion.locks[portion.taken :]]
         self._portions.clear()
         self.waiting = 0
-        return leases
+        return locks
 
     def take(
-        self, at_most: int, now: float, announce: Callable[[list[Lease]], bool] = lambda _: True
+        self,
+        at_most: int,
+        now: float,
+        announce: Callable[[list[MessageLock]], bool] = lambda _: True,
     ) -> list[Any]:
         """Take up to `at_most` messages for the program, in order.
 
         announce: informs the coordinator that the program gets these messages. If it returns False,
         the program gets none.
         """
-        leases: list[Lease] = []
+        locks: list[MessageLock] = []
         messages: list[Any] = []
-        unseen: list[Lease] = []
+        unseen: list[MessageLock] = []
         parts: list[tuple[Portion, int]] = []
-        for one in () if self.is_stale(now) else self._portions:
-            if len(messages) >= at_most or (messages and (one.alone or parts[0][0].alone)):
+        for portion in () if self.is_stale(now) else self._portions:
+            if len(messages) >= at_most or (messages and (portion.alone or parts[0][0].alone)):
                 break
-            end = one.taken + (1 if one.alone else at_most - len(messages))
-            parts.append((one, end))
-            leases += one.leases[one.taken : end]
-            messages += one.messages[one.taken : end]
-            unseen += one.leases[max(one.announced, one.taken) : end]
-        if not leases or (unseen and not announce(unseen)):
+            end = portion.taken + (1 if portion.alone else at_most - len(messages))
+            parts.append((portion, end))
+            locks += portion.locks[portion.taken : end]
+            messages += portion.messages[portion.taken : end]
+            unseen += portion.locks[max(portion.announced, portion.taken) : end]
+        if not locks or (unseen and not announce(unseen)):
             return []
-        for one, end in parts:
-            one.taken = end
-            if end >= len(one.leases):
+        for portion, end in parts:
+            portion.taken = end
+            if end >= len(portion.locks):
                 self._portions.popleft()
-        self.waiting -= len(leases)
-        self._moved[self._hold(leases, now)] = None
+        self.waiting -= len(locks)
+        self._moved[self._hold(locks, now)] = None
         return messages
 
-    def coming(self) -> list[Lease]:
+    def coming(self) -> list[MessageLock]:
         """The message that the program gets next, if the coordinator was not informed of that yet.
         It goes into the same request as the last acknowledgement. So a program that handles one
         message after the other needs no extra requests."""
@@ -186,52 +189,52 @@ class Holdings:
         if first.announced > first.taken:
             return []
         first.announced = first.taken + 1
-        return [first.leases[first.taken]]
+        return [first.locks[first.taken]]
 
-    def put_back(self, messages: Iterable[tuple[Lease, Any]], now: float) -> None:
+    def put_back(self, messages: Iterable[tuple[MessageLock, Any]], now: float) -> None:
         """Take back messages that the program did not get, and deliver them first next time."""
-        back = [one for one in messages if self._in_hand.pop(one[0], None) is not None]
+        back = [pair for pair in messages if self._in_hand.pop(pair[0], None) is not None]
         if back:
-            leases, given = zip(*back, strict=True)
-            self._portions.appendleft(Portion(now, leases, given))
+            locks, given = zip(*back, strict=True)
+            self._portions.appendleft(Portion(now, locks, given))
             self.waiting += len(back)
 
     # ---- messages in hand
 
     @property
-    def in_hand(self) -> list[Lease]:
+    def in_hand(self) -> list[MessageLock]:
         return list(self._in_hand)
 
-    def settled(self, leases: Sequence[Lease], now: float) -> None:
+    def settled(self, locks: Sequence[MessageLock], now: float) -> None:
         """Remove settled messages, whatever the result is. The program handles the next ones
         now."""
-        for lease in leases:
-            batch, place = self._in_hand.pop(lease, _NOWHERE)
-            if place >= batch.passed:
-                batch.passed = place + 1
+        for lock in locks:
+            batch, index = self._in_hand.pop(lock, _NOWHERE)
+            if index >= batch.passed:
+                batch.passed = index + 1
                 self._moved[batch] = None
-        self._settled.append((now, len(leases)))
-        self._settled_count += len(leases)
+        self._settled.append((now, len(locks)))
+        self._settled_count += len(locks)
 
-    def extended(self, lease: Lease, now: float) -> None:
-        """Note that the program has extended a lock. The messages after it wait for their turn."""
-        batch, place = self._in_hand.get(lease, _NOWHERE)
-        if place >= batch.passed:
-            batch.passed = place
+    def extended(self, lock: MessageLock, now: float) -> None:
+        """Note that the program has extended a lock. The messages after it wait in line."""
+        batch, index = self._in_hand.get(lock, _NOWHERE)
+        if index >= batch.passed:
+            batch.passed = index
             self._moved[batch] = None
-        elif place >= 0:
-            self._hold([lease], now)
+        elif index >= 0:
+            self._hold([lock], now)
 
-    def extend(self, now: float) -> list[Lease]:
+    def extend(self, now: float) -> list[MessageLock]:
         """The messages whose locks should start again, because the program has just got them or has
         settled an earlier one of their batch."""
         moved, self._moved = self._moved, {}
-        extended: list[Lease] = []
+        extended: list[MessageLock] = []
         for batch in moved:
             left = [
-                lease
-                for lease in batch.leases[batch.passed :]
-                if self._in_hand.get(lease, _NOWHERE)[0] is batch
+                lock
+                for lock in batch.locks[batch.passed :]
+                if self._in_hand.get(lock, _NOWHERE)[0] is batch
             ]
             self._hold(left, now)
             extended += left
@@ -242,18 +245,18 @@ class Holdings:
         which messages."""
         self._moved.update(dict.fromkeys(batch for batch, _ in self._in_hand.values()))
 
-    def lost(self, leases: Iterable[Lease]) -> None:
+    def lost(self, locks: Iterable[MessageLock]) -> None:
         """Remove messages whose locks have ended."""
-        for lease in leases:
-            self._in_hand.pop(lease, None)
+        for lock in locks:
+            self._in_hand.pop(lock, None)
 
     def forget_lost(self, now: float) -> None:
         """Remove messages that the program has not settled in time. They are delivered again."""
-        for lease in [one for one, (batch, _) in self._in_hand.items() if batch.ends <= now]:
-            del self._in_hand[lease]
+        for lock in [lock for lock, (batch, _) in self._in_hand.items() if batch.ends <= now]:
+            del self._in_hand[lock]
 
-    def _hold(self, leases: Sequence[Lease], now: float) -> _Batch:
+    def _hold(self, locks: Sequence[MessageLock], now: float) -> _Batch:
         """Note that the program has these messages, with new locks."""
-        batch = _Batch(leases, now + self.lock_s)
-        self._in_hand.update(zip(leases, zip(repeat(batch), count()), strict=False))
+        batch = _Batch(locks, now + self.lock_s)
+        self._in_hand.update(zip(locks, zip(repeat(batch), count()), strict=False))
         return batch

@@ -40,9 +40,9 @@ from aegis_cluster.client.read.consumer_group import resolved
 from aegis_cluster.client.read.moments import offsets_at
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.calls import PARKED_ROWS, SubscriptionCalls
-from aegis_cluster.client.subscriptions.dead_letters import bury
+from aegis_cluster.client.subscriptions.dead_letters import write_dead_letters
 from aegis_cluster.client.subscriptions.delays import check_delay
-from aegis_cluster.client.subscriptions.record_reader import LeaseReader
+from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import ACK, EXTEND, Decision, most_at_once
 from aegis_cluster.client.topics import TOPIC_KIND, TopicConfig, create_topic
@@ -77,7 +77,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.message import StartAt
     from aegis_cluster.client.session import Session
-    from aegis_cluster.client.subscriptions.holdings import Lease
+    from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.wire.messages.subscriptions import Opened, Parked
     from aegis_cluster.wire.records import Record
 
@@ -109,7 +109,7 @@ class PersistentConfig(Options):
 
     These are stored with the subscription, and are the same for all of its consumers:
     ack_timeout: a message that is not settled within this time is delivered again. In a batch
-    (`poll`), the time of the messages that wait for their turn starts again whenever one before
+    (`poll`), the time of the messages that wait in line starts again whenever one before
     them is settled or extended.
     max_deliveries: the largest number of deliveries of a message; None: no limit. Only messages
     that a program has got count as delivered. If `max_deliveries` is more than 1, the last delivery
@@ -119,7 +119,7 @@ class PersistentConfig(Options):
     strategy: see `Strategy`.
     ordered: deliver the messages of a key one after the other, each when the one before is settled.
     Different keys do not wait for each other.
-    start: the place where a new subscription begins. If a partition does not have the offset, it
+    start: where a new subscription begins. If a partition does not have the offset, it
     begins at the nearer end. Raises `ConfigError`.
     """
 
@@ -175,25 +175,25 @@ class LeasedMessage(ReceivedMessage):
     `ack_timeout` has passed, or because the message was settled before.
     """
 
-    __slots__ = ("_lease", "_subscription")
+    __slots__ = ("_lock", "_subscription")
 
     def __init__(
-        self, record: ReceivedMessage, lease: Lease, subscription: PersistentSubscription
+        self, record: ReceivedMessage, lease: MessageLock, subscription: PersistentSubscription
     ) -> None:
         super().__init__(*record._made_of())
-        self._lease = lease
+        self._lock = lease  # the argument has its name from release 0.1.0
         self._subscription = subscription
 
     @property
     def delivery_count(self) -> int:
         """The number of times that a program has got this message, including this one. Failures do
         not reset it."""
-        return self._lease.deliveries
+        return self._lock.deliveries
 
     async def ack(self, *, timeout: Timeout = None) -> None:
         """Mark the message as handled, so that it is never delivered again."""
         # The acknowledgement is sent even if the caller is cancelled.
-        await asyncio.shield(self._subscription._settled(ACK, [self._lease], timeout))
+        await asyncio.shield(self._subscription._settled(ACK, [self._lock], timeout))
 
     async def nack(self, delay: Seconds | None = None, *, timeout: Timeout = None) -> None:
         """Have the message delivered again, after `delay` at the earliest. After `max_deliveries`,
@@ -322,10 +322,10 @@ class PersistentSubscription:
     async def __anext__(self) -> LeasedMessage:
         if self._closed:
             raise StopAsyncIteration  # another task closed it while this one handled a message
-        found = await self._next(1, None)
-        if not found:
+        messages = await self._next(1, None)
+        if not messages:
             raise StopAsyncIteration
-        message: LeasedMessage = found[0]
+        message: LeasedMessage = messages[0]
         return message
 
     async def poll(self, max_records: int = 500, timeout: Timeout = 1.0) -> list[LeasedMessage]:
@@ -387,7 +387,7 @@ class PersistentSubscription:
             max_in_flight=config.max_in_flight,
             skip_lost=config.lost == "skip",
             make=self._make,
-            bury=bury,
+            write_dead_letters=write_dead_letters,
         )
         consumer.start()
         return consumer
@@ -399,9 +399,9 @@ class PersistentSubscription:
         await cluster.topic(self.topic, deadline)
         await cluster.refresh([self.topic], deadline)  # it may have been altered, or made anew
         info = cluster.metadata.topic(self.topic)
-        found = await offsets_at(cluster, self.topic, deadline, time_ms=config.start.time_ms)
+        ends = await offsets_at(cluster, self.topic, deadline, time_ms=config.start.time_ms)
         starts = []
-        for number, offsets in found.items():
+        for number, offsets in ends.items():
             if number < len(info.partitions):
                 low, high = offsets.log_start, offsets.high_watermark
                 start = offset_in(offsets, config.start, high)
@@ -428,8 +428,8 @@ class PersistentSubscription:
             allowed = f"a topic for messages; this one is of the kind {kind!r}"
             raise refusal("dead_letter", config.dead_letter, allowed)
 
-    def _make(self, partition: int, lease: Lease, record: Record) -> LeasedMessage:
-        return LeasedMessage(from_record(self.topic, partition, record), lease, self)
+    def _make(self, partition: int, lock: MessageLock, record: Record) -> LeasedMessage:
+        return LeasedMessage(from_record(self.topic, partition, record), lock, self)
 
     # ---- settling
 
@@ -448,9 +448,9 @@ class PersistentSubscription:
             raise Misuse(f"delay = {delay}: a message may wait for 0 s to 30 days (2592000).")
         if delay_ms and self._consumer is not None:
             messages = [messages] if isinstance(messages, LeasedMessage) else list(messages)
-            leases = [message._lease for message in messages]
+            locks = [message._lock for message in messages]
             deadline = self._session.deadline(timeout)
-            await check_delay(self._consumer, leases, delay_ms, deadline)
+            await check_delay(self._consumer, locks, delay_ms, deadline)
         await self._settle(Decision("nack", delay_ms), messages, timeout)
 
     async def park(self, messages: Several, reason: str = "", *, timeout: Timeout = None) -> None:
@@ -464,35 +464,35 @@ class PersistentSubscription:
     def _put_back(self, messages: Iterable[LeasedMessage]) -> None:
         """Take back messages that the program has not seen, and deliver them first."""
         if self._consumer is not None:
-            self._consumer.put_back([(message._lease, message) for message in messages])
+            self._consumer.put_back([(message._lock, message) for message in messages])
 
     def _lose(self, message: LeasedMessage) -> None:
         """Take back a message that the program cannot get, because retention has removed it."""
         if self._consumer is not None:
-            self._consumer.lose([message._lease])
+            self._consumer.lose([message._lock])
 
     async def _settle(self, decision: Decision, messages: Several, timeout: Timeout) -> None:
         if isinstance(messages, LeasedMessage):
-            leases = [messages._lease]
+            locks = [messages._lock]
         else:
-            leases = list(dict.fromkeys(message._lease for message in messages))
+            locks = list(dict.fromkeys(message._lock for message in messages))
         at_once = most_at_once(decision.reason)
         settling = [
-            self._settled(decision, leases[start : start + at_once], timeout)
-            for start in range(0, len(leases), at_once)
+            self._settled(decision, locks[start : start + at_once], timeout)
+            for start in range(0, len(locks), at_once)
         ]
         if settling:
             await asyncio.wait(settling)
-        for one in settling:
-            one.result()
+        for future in settling:
+            future.result()
 
     def _settled(
-        self, decision: Decision, leases: Sequence[Lease], timeout: Timeout
+        self, decision: Decision, locks: Sequence[MessageLock], timeout: Timeout
     ) -> asyncio.Future[None]:
         consumer = self._consumer
         if consumer is None:
             raise Misuse("The subscription is not open, so it cannot settle messages.")
-        return consumer.settling.settle(decision, leases, self._session.deadline(timeout))
+        return consumer.settling.settle(decision, locks, self._session.deadline(timeout))
 
     # ---- administration
 
@@ -506,21 +506,21 @@ class PersistentSubscription:
         cluster, deadline = self._session.cluster, self._session.deadline(timeout)
         state = await self._calls.ask(DescribeSubscription(self.topic, self.name), deadline)
         ends = await list_offsets(cluster, self.topic, deadline)
-        if starts := tuple((n, one.log_start) for n, one in ends.items() if one.log_start):
+        if starts := tuple((n, end.log_start) for n, end in ends.items() if end.log_start):
             request = DescribeSubscription(self.topic, self.name, starts)
             state = await self._calls.ask(request, deadline)
         node = cluster.metadata.nodes.get(NodeId(state.coordinator))
         positions, lag, lost = {}, {}, state.skipped
-        for one in state.progress:
-            place = TopicPartition(self.topic, one.partition)
-            positions[place] = one.position
-            if one.partition in ends:
-                found, settled = ends[one.partition], one.position + one.ahead
-                lag[place] = max(0, found.high_watermark - settled) + one.replayed
-                if one.lost_unread is None:  # from a node before release 0.3: at least so many
-                    lost += max(0, found.log_start - settled)
+        for progress in state.progress:
+            partition = TopicPartition(self.topic, progress.partition)
+            positions[partition] = progress.position
+            if progress.partition in ends:
+                bounds, settled = ends[progress.partition], progress.position + progress.ahead
+                lag[partition] = max(0, bounds.high_watermark - settled) + progress.replayed
+                if progress.lost_unread is None:  # from a node before release 0.3: at least so many
+                    lost += max(0, bounds.log_start - settled)
                 else:
-                    lost += one.lost_unread + one.lost_open + one.lost_parked
+                    lost += progress.lost_unread + progress.lost_open + progress.lost_parked
         return SubscriptionDescription(
             topic=self.topic,
             name=self.name,
@@ -528,13 +528,13 @@ class PersistentSubscription:
             coordinator=node.name if node else f"node {state.coordinator}",
             positions=positions,
             lag=lag,
-            unsettled=sum(one.unsettled for one in state.progress),
-            parked=sum(one.parked for one in state.progress),
+            unsettled=sum(part.unsettled for part in state.progress),
+            parked=sum(part.parked for part in state.progress),
             ready=state.counts.ready,
             held=state.counts.held,
             delayed=state.counts.delayed,
             to_bury=state.counts.to_bury,
-            consumers=tuple(SubscriptionConsumer(*one) for one in state.consumers),
+            consumers=tuple(SubscriptionConsumer(*consumer) for consumer in state.consumers),
             lost=lost,
             skipped=state.skipped,
             limits=state.limits,
@@ -549,14 +549,14 @@ class PersistentSubscription:
     ) -> list[ParkedMessage]:
         """All parked messages, or the first `count`. Raises `SubscriptionNotFound`."""
         deadline = self._session.deadline(timeout)
-        return [one async for one in self._each_parked(count, lambda: deadline)]
+        return [message async for message in self._each_parked(count, lambda: deadline)]
 
     async def _each_parked(
         self, count: int | None, deadline_of: Callable[[], float]
     ) -> AsyncIterator[ParkedMessage]:
         """Iterate over parked messages, with several requests. deadline_of: returns the deadline of
         each request."""
-        reader, calls = LeaseReader(self._session.cluster, self.topic), self._calls
+        reader, calls = RecordReader(self._session.cluster, self.topic), self._calls
         after, left = (0, -1), sys.maxsize if count is None else count
         while left > 0:
             wanted = min(left, PARKED_ROWS)
@@ -579,8 +579,8 @@ class PersistentSubscription:
             return None
         log = info.partitions[partition].log_id
         rows = await self._calls.parked((log, offset - 1), 1, deadline)
-        found = (one for one in rows if (one.log, one.offset) == (log, offset))
-        return next((_parked(one, None) for one in found), None)
+        matching = (row for row in rows if (row.log, row.offset) == (log, offset))
+        return next((_parked(row, None) for row in matching), None)
 
     async def replay_parked(
         self, messages: Sequence[ParkedMessage] | None = None, *, timeout: Timeout = None
@@ -590,7 +590,7 @@ class PersistentSubscription:
         messages: None: all. In ordered mode they come after the messages that were delivered since.
         Raises `SubscriptionNotFound`.
         """
-        rows = None if messages is None else [(one.log, one.offset) for one in messages]
+        rows = None if messages is None else [(message.log, message.offset) for message in messages]
         return await self._calls.replay(rows, self._session.deadline(timeout))
 
     async def update(self, config: PersistentConfig, *, timeout: Timeout = None) -> None:
@@ -615,11 +615,11 @@ class PersistentSubscription:
         to = Offset.of(to)
         cluster, deadline = self._session.cluster, self._session.deadline(timeout)
         info = await cluster.topic(self.topic, deadline)
-        found = await offsets_at(cluster, self.topic, deadline, time_ms=to.time_ms)
+        ends = await offsets_at(cluster, self.topic, deadline, time_ms=to.time_ms)
         positions = {
-            place: resolved(to, place, offsets)
-            for number, offsets in found.items()
-            if (place := TopicPartition(self.topic, number)).partition < len(info.partitions)
+            partition: resolved(to, partition, offsets)
+            for number, offsets in ends.items()
+            if (partition := TopicPartition(self.topic, number)).partition < len(info.partitions)
         }
         starts = (Start(info.partitions[p.partition].log_id, at) for p, at in positions.items())
         request = ResetSubscription(self.topic, self.name, uuid.uuid4().hex, tuple(starts))
@@ -639,12 +639,12 @@ async def listed(
     cluster: ClusterClient, topic: str | None, deadline: float
 ) -> list[SubscriptionListing]:
     """Persistent subscriptions, sorted by topic and name. topic: None: those of all topics."""
-    found = await ask_all(cluster, ListSubscriptions, deadline)
-    rows = [SubscriptionListing(*one) for part in found for one in part.subscriptions]
-    rows = [one for one in rows if topic in (None, one.topic)]
-    if unknown := sorted({one.topic for one in rows} - cluster.metadata.topics.keys()):
+    replies = await ask_all(cluster, ListSubscriptions, deadline)
+    rows = [SubscriptionListing(*row) for part in replies for row in part.subscriptions]
+    rows = [row for row in rows if topic in (None, row.topic)]
+    if unknown := sorted({row.topic for row in rows} - cluster.metadata.topics.keys()):
         await cluster.refresh(unknown, deadline)  # a coordinator may hear of a deletion after us
-    kept = (one for one in rows if not cluster.metadata.is_deleted(one.topic))
+    kept = (row for row in rows if not cluster.metadata.is_deleted(row.topic))
     return sorted(kept, key=attrgetter("topic", "name"))
 
 

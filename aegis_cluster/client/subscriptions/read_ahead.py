@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
     from aegis_cluster.client.subscriptions.notices import Notices
-    from aegis_cluster.client.subscriptions.record_reader import LeaseReader
+    from aegis_cluster.client.subscriptions.record_reader import RecordReader
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.records import RecordColumns
 
@@ -36,10 +36,10 @@ ROOM_S: Final = 0.05
 """Pause before asking again whether the coordinator has room for more."""
 FETCH_S: Final = 1.0
 LOOK_BACK_S: Final = 1.0
-"""The shortest time between two questions about lost messages."""
+"""The shortest time between two requests about lost messages."""
 
 
-class Scout:
+class AheadReader:
     """Reads partitions ahead and reports their messages to the coordinator.
 
     key: identifies the consumer in reports. keyed: whether reports need keys; the replies of the
@@ -49,7 +49,7 @@ class Scout:
     def __init__(
         self,
         calls: SubscriptionCalls,
-        reader: LeaseReader,
+        reader: RecordReader,
         key: ConsumerKey,
         notices: Notices,
         *,
@@ -93,7 +93,7 @@ class Scout:
                 self._restarts = False
                 self._give_up(set(self._reported) - kept)
                 now = self._loop.time()
-                self._again_at = {one: at for one, at in self._again_at.items() if at > now}
+                self._again_at = {number: at for number, at in self._again_at.items() if at > now}
                 for partition in sorted({*self.partitions} - {*self._reported, *self._again_at}):
                     if partition >= len(info.partitions):
                         await self._calls.cluster.refresh([self._calls.topic], self._deadline())
@@ -117,46 +117,46 @@ class Scout:
 
     def _give_up(self, partitions: set[int]) -> None:
         for partition in partitions:
-            self._fetcher.remove_places([TopicPartition(self._calls.topic, partition)])
+            self._fetcher.remove_partitions([TopicPartition(self._calls.topic, partition)])
             del self._reported[partition]
 
     async def _read_some(self) -> None:
         """Report the next messages of any partition."""
         deadline = min(self._again_at.values(), default=self._loop.time() + FETCH_S)
         try:
-            found = await self._fetcher.next_batches(deadline)
+            fetched = await self._fetcher.next_batches(deadline)
         except OffsetOutOfRange as error:
             await self._meet_loss(error)
             return
-        if found is None or found[0].partition not in self._reported:
+        if fetched is None or fetched[0].partition not in self._reported:
             return
-        place, batches = found
-        self._reader.remember(self._logs[place.partition], batches)
-        end = self._fetcher.positions[place]
-        behind = await self._report_batches(place.partition, end, batches)
-        self._reported[place.partition] = behind
+        partition, batches = fetched
+        self._reader.remember(self._logs[partition.partition], batches)
+        end = self._fetcher.positions[partition]
+        behind = await self._report_batches(partition.partition, end, batches)
+        self._reported[partition.partition] = behind
         if behind != end:
-            self._fetcher.seek(place, behind)
+            self._fetcher.seek(partition, behind)
 
     async def _meet_loss(self, error: OffsetOutOfRange) -> None:
         """Skip messages that retention has removed, or stop there until another consumer has."""
-        place, log_start = self._fetcher.failure_of, error.details.get("log_start")
-        if place is None or not isinstance(log_start, int):
+        partition, log_start = self._fetcher.failure_of, error.details.get("log_start")
+        if partition is None or not isinstance(log_start, int):
             raise error
-        partition, first = place.partition, self._reported[place.partition]
+        number, first = partition.partition, self._reported[partition.partition]
         if log_start <= first:
             raise error  # it is beyond the end
         what = f"messages at offsets {first} to {log_start - 1}"
-        self._notices.lost(partition, what, have=first, log_start=log_start)
+        self._notices.lost(number, what, have=first, log_start=log_start)
         if not self._notices.skips_lost:
-            self._give_up({partition})
-            self._again_at[partition] = self._loop.time() + LOST_AGAIN_MS / 1000
+            self._give_up({number})
+            self._again_at[number] = self._loop.time() + LOST_AGAIN_MS / 1000
             return
-        behind, room = await self._report(partition, first, log_start, [], b"", lost=True)
+        behind, room = await self._report(number, first, log_start, [], b"", lost=True)
         if not room:
             await asyncio.sleep(ROOM_S)
-        self._reported[partition] = behind
-        self._fetcher.seek(place, behind)
+        self._reported[number] = behind
+        self._fetcher.seek(partition, behind)
 
     async def _look_back(self) -> None:
         """Tell of lost messages that are put off or parked, which nobody would read for long."""
@@ -165,18 +165,20 @@ class Scout:
             return
         self._look_back_at = now + LOOK_BACK_S
         self._calls.cluster.renew_aside(now)  # `nack` needs the present retention
-        starts = {(one.partition, at) for one, at in self._fetcher.log_starts.items() if at}
+        starts = {
+            (partition.partition, at) for partition, at in self._fetcher.log_starts.items() if at
+        }
         if moved := dict(starts - self._starts):
             request = DescribeSubscription(*self._calls.key, tuple(sorted(moved.items())))
             progress = (await self._calls.ask(request, self._deadline())).progress
-            for one in progress:
-                if one.lost_open:
-                    start = moved[one.partition]
-                    what = f"{one.lost_open:,} of the delivered messages"
-                    self._notices.lost(one.partition, what, log_start=start)
+            for part in progress:
+                if part.lost_open:
+                    start = moved[part.partition]
+                    what = f"{part.lost_open:,} of the delivered messages"
+                    self._notices.lost(part.partition, what, log_start=start)
                     if self._notices.skips_lost:
-                        await self._report(one.partition, start, start, [], b"", lost=True)
-            if parked := sum(one.lost_parked for one in progress):
+                        await self._report(part.partition, start, start, [], b"", lost=True)
+            if parked := sum(part.lost_parked for part in progress):
                 self._notices.lost_parked(parked)
             self._starts = {*(dict(self._starts) | moved).items()}
 

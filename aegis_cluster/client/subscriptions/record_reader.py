@@ -68,7 +68,7 @@ class Kept:
         return self._batch.part(low, bisect_left(self.offsets, end)).records()
 
 
-class LeaseReader:
+class RecordReader:
     """Reads messages of one topic; belongs to one event loop."""
 
     def __init__(self, cluster: ClusterClient, topic: str) -> None:
@@ -92,15 +92,15 @@ class LeaseReader:
         kept = self._kept[log].get(offset)
         if kept is None:
             fetched, _ = await self._fetch(log, offset, deadline)
-            kept = next((one for one in fetched if offset in one.offsets), None)
+            kept = next((batch for batch in fetched if offset in batch.offsets), None)
         return None if kept is None else kept.appended_ms
 
     def remember(self, log: LogId, batches: Iterable[RecordColumns]) -> None:
         """Add batches to the cache. The oldest ones are removed if it is full."""
         self._keep(log, map(Kept, batches))
 
-    def _keep(self, log: LogId, found: Iterable[Kept]) -> None:
-        for kept in found:
+    def _keep(self, log: LogId, batches: Iterable[Kept]) -> None:
+        for kept in batches:
             self._kept[log].update(dict.fromkeys(kept.offsets, kept))
             self._order.append((log, kept))
             self._size += kept.size
@@ -117,21 +117,21 @@ class LeaseReader:
 
         Raises `RequestTimeout`, `TopicNotFound`, `Corruption`.
         """
-        found: list[Record] = []
-        place = first
-        while place < end:
-            kept = self._kept[log].get(place)
+        records: list[Record] = []
+        offset = first
+        while offset < end:
+            kept = self._kept[log].get(offset)
             if kept is not None:
-                found += kept.between(place, end)
-                place = kept.last + 1
+                records += kept.between(offset, end)
+                offset = kept.last + 1
                 continue
-            fetched, behind = await self._fetch(log, place, deadline)
+            fetched, behind = await self._fetch(log, offset, deadline)
             self._keep(log, fetched)
             for kept in fetched:
-                if place <= kept.last and kept.offsets[0] < end:
-                    found += kept.between(place, end)
-            place = behind
-        return found
+                if offset <= kept.last and kept.offsets[0] < end:
+                    records += kept.between(offset, end)
+            offset = behind
+        return records
 
     async def _fetch(self, log: LogId, offset: int, deadline: float) -> tuple[list[Kept], int]:
         """Fetch batches from an offset on. Returns them with the offset after the fetched range.

@@ -2,7 +2,7 @@
 
 Several tasks run at the same time. One *polls* the coordinator for messages. One renews locks
 (`Holdings` decides which). One sends acknowledgements (`Settling`). One reads some partitions ahead
-for all consumers, if the coordinator assigns them to it (`Scout`). All belong to one event loop.
+for all consumers, if the coordinator assigns them to it (`AheadReader`). All share one event loop.
 
 The rules it protects: a message that the program never received does not count as a delivery. Each
 poll has the number of messages that the program waits for. When the program gets other messages,
@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.connection.retries import RESTART
-from aegis_cluster.client.subscriptions.holdings import Holdings, Lease, Portion
+from aegis_cluster.client.subscriptions.holdings import Holdings, MessageLock, Portion
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, Notices
-from aegis_cluster.client.subscriptions.read_ahead import Scout
-from aegis_cluster.client.subscriptions.record_reader import LeaseReader
+from aegis_cluster.client.subscriptions.read_ahead import AheadReader
+from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.settling import (
     ACK,
     EXTEND,
@@ -71,16 +71,15 @@ LONG_TRY_EVERY: Final = 8
 LEAVE_S: Final = 2.0
 
 
-class Burial(NamedTuple):
+class DeadLetter(NamedTuple):
     """A message to write to the dead letter topic. record: None if it no longer exists."""
 
-    lease: Lease
+    lock: MessageLock
     record: Record | None
 
 
 class SubscriptionSession:
-    """A consumer: call `start`, then `next`, and finally `close`. bury: writes dead letters; see
-    `dead_letters`."""
+    """A consumer: call `start`, then `next`, and finally `close`."""
 
     def __init__(
         self,
@@ -89,17 +88,19 @@ class SubscriptionSession:
         *,
         max_in_flight: int,
         skip_lost: bool,
-        make: Callable[[int, Lease, Record], Any],
-        bury: Callable[[SubscriptionSession, list[Burial]], Coroutine[Any, Any, None]],
+        make: Callable[[int, MessageLock, Record], Any],
+        write_dead_letters: Callable[
+            [SubscriptionSession, list[DeadLetter]], Coroutine[Any, Any, None]
+        ],
     ) -> None:
-        """make: creates a message from its partition, lease and record."""
+        """make: creates a message from its partition, lock and record."""
         self.calls = calls
         self.opened = opened
         self.key: ConsumerKey = (*calls.key, opened.token, uuid.uuid4().hex)
-        self.reader = LeaseReader(calls.cluster, calls.topic)
+        self.reader = RecordReader(calls.cluster, calls.topic)
         self.client = f"{socket.gethostname()}:{os.getpid()}"[:255]
         self._make = make
-        self._bury = bury
+        self._write_dead_letters = write_dead_letters
         self._loop = asyncio.get_running_loop()
         self._held = Holdings(max_in_flight, opened.rules.ack_timeout_ms / 1000)
         self.settling = Settling(
@@ -108,7 +109,9 @@ class SubscriptionSession:
         self._news = asyncio.Event()
         """Set when there are messages or an error for the program."""
         self.notices = Notices(*calls.key, skip_lost=skip_lost, wake=self._news.set)
-        self._scout = Scout(calls, self.reader, self.key, self.notices, keyed=opened.rules.keyed)
+        self._ahead_reader = AheadReader(
+            calls, self.reader, self.key, self.notices, keyed=opened.rules.keyed
+        )
         self._asked = 0
         """The number of messages that the program waits for."""
         self._polls = 0
@@ -142,7 +145,7 @@ class SubscriptionSession:
         self._polling = self._tasks.start(self._keep_on(self._poll))
         self._looking = self._tasks.start(self._look_after())
         self._sending = self._tasks.start(self.settling.run())
-        self._tasks.start(self._keep_on(self._scout.run))
+        self._tasks.start(self._keep_on(self._ahead_reader.run))
 
     # ---- for callers
 
@@ -160,10 +163,10 @@ class SubscriptionSession:
             is_late = deadline is not None and deadline <= now
             is_enough = self._held.waiting >= count or self._held.free <= 0
             if is_late or self._is_all or is_enough or self._closed:
-                found = self._held.take(count, now, self._announce)
-                if found or is_late or self._closed:
+                messages = self._held.take(count, now, self._announce)
+                if messages or is_late or self._closed:
                     self._room.set()
-                    return found
+                    return messages
             if self._failure is not None:
                 raise self._failure
             await self._until_news(count, deadline)
@@ -188,7 +191,7 @@ class SubscriptionSession:
         finally:
             self._asked -= count
 
-    def _announce(self, leases: Sequence[Lease]) -> bool:
+    def _announce(self, locks: Sequence[MessageLock]) -> bool:
         """Inform the coordinator that the program gets these messages, before it does. The program
         may crash while it handles them.
 
@@ -198,34 +201,34 @@ class SubscriptionSession:
         """
         if self._heard_over is None or self.calls.connection is not self._heard_over:
             return False
-        self.calls.tell(SettleMessages(*self.key, NUMBER_MAX, marks([(EXTEND, leases)])))
+        self.calls.tell(SettleMessages(*self.key, NUMBER_MAX, marks([(EXTEND, locks)])))
         return True
 
-    def put_back(self, messages: Iterable[tuple[Lease, Any]]) -> None:
+    def put_back(self, messages: Iterable[tuple[MessageLock, Any]]) -> None:
         """Take back messages that the program did not get, and deliver them first next time."""
         self._held.put_back(messages, self._loop.time())
 
-    def settle_soon(self, decision: Decision, leases: Sequence[Lease]) -> None:
+    def settle_soon(self, decision: Decision, locks: Sequence[MessageLock]) -> None:
         """Settle messages that the program does not settle itself."""
-        if leases:
-            self.settling.settle(decision, leases, self._loop.time() + PATIENCE_S, own=True)
+        if locks:
+            self.settling.settle(decision, locks, self._loop.time() + PATIENCE_S, own=True)
 
-    def lose(self, leases: Sequence[Lease]) -> None:
+    def lose(self, locks: Sequence[MessageLock]) -> None:
         """Handle messages of one log that retention has removed. Without `skip_lost` they stay
         unsettled, so that the error also reaches a program that is restarted now."""
-        if not leases:
+        if not locks:
             return
-        self.tell_lost(leases)
+        self.tell_lost(locks)
         if self.notices.skips_lost:
-            self._held.settled(leases, self._loop.time())  # so that more are fetched at once
-            self.settle_soon(SKIP, leases)
+            self._held.settled(locks, self._loop.time())  # so that more are fetched at once
+            self.settle_soon(SKIP, locks)
         else:
-            self._held.lost(leases)
-            self.settle_soon(Decision("release", LOST_AGAIN_MS), leases)
+            self._held.lost(locks)
+            self.settle_soon(Decision("release", LOST_AGAIN_MS), locks)
 
-    def tell_lost(self, leases: Sequence[Lease]) -> None:
+    def tell_lost(self, locks: Sequence[MessageLock]) -> None:
         """Tell the program of neighbouring messages that retention has removed."""
-        log, first, last = leases[0].log, leases[0].offset, leases[-1].offset
+        log, first, last = locks[0].log, locks[0].offset, locks[-1].offset
         start = max(last + 1, self.reader.start_of(log))
         what = f"messages at offsets {first} to {last}"
         self.notices.lost(self.partition_of(log), what, have=first, log_start=start)
@@ -270,11 +273,11 @@ class SubscriptionSession:
             with contextlib.suppress(AegisError):
                 self._hear(await self._ask(0, deadline))
 
-    def _unseen(self) -> list[Lease]:
+    def _unseen(self) -> list[MessageLock]:
         """Remove and return the messages that this consumer has got and its program has not."""
         left = self._held.give_up()
         for run, _ in self._runs:
-            left += _leases(run)
+            left += _locks(run)
         self._runs.clear()
         return left
 
@@ -298,15 +301,15 @@ class SubscriptionSession:
     def _settled(self, wanted: Wanted, refused: set[tuple[int, int]]) -> None:
         now = self._loop.time()
         if wanted.own:
-            self._held.lost(one for one in wanted.leases if one[:2] in refused)
+            self._held.lost(lock for lock in wanted.locks if lock[:2] in refused)
         elif wanted.decision == EXTEND:
-            for lease in wanted.leases:
-                if lease[:2] in refused:
-                    self._held.lost([lease])
+            for lock in wanted.locks:
+                if lock[:2] in refused:
+                    self._held.lost([lock])
                 else:
-                    self._held.extended(lease, now)
+                    self._held.extended(lock, now)
         else:
-            self._held.settled(wanted.leases, now)
+            self._held.settled(wanted.locks, now)
         self._room.set()
 
     # ---- polling
@@ -354,7 +357,7 @@ class SubscriptionSession:
             self.client,
             self._polls,
             want,
-            self._scout.partitions,
+            self._ahead_reader.partitions,
             self._era,
             min(want, self._asked),
             bool(self._asked and self._held.waiting),
@@ -372,7 +375,7 @@ class SubscriptionSession:
             # shorter.
             self._held.move_all()
             self.settle_soon(RELEASE, self._held.give_up())
-        self._scout.tell(reply.scouting, restart=is_new)
+        self._ahead_reader.tell(reply.scouting, restart=is_new)
         self.notices.limited(reply.limits)
         # After a blocked event loop, the reply may be old. The locks count from the poll then.
         now = self._loop.time()
@@ -380,7 +383,7 @@ class SubscriptionSession:
         self._runs += [(run, since) for run in reply.runs]
         self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._want
         if reply.burials and not self._closed:
-            self._tasks.start(self._read_and_bury([Lease(*one) for one in reply.burials]))
+            self._tasks.start(self._read_dead_letters([MessageLock(*row) for row in reply.burials]))
 
     async def _read(self, run: Run, since: float) -> None:
         """Read the messages of a run, so that they wait for the program."""
@@ -400,42 +403,44 @@ class SubscriptionSession:
             self._put_off(run)
             return
         self._unreadable.pop(run.log, None)
-        leases = _leases(run, (record.offset for record in records))
-        messages = list(map(self._make, repeat(partition), leases, records))
-        announced = 0 if run.unseen else len(leases)
-        self._held.add(Portion(since, leases, messages, run.alone, announced))
+        locks = _locks(run, (record.offset for record in records))
+        messages = list(map(self._make, repeat(partition), locks, records))
+        announced = 0 if run.unseen else len(locks)
+        self._held.add(Portion(since, locks, messages, run.alone, announced))
         if len(records) != run.end - run.first:
             there, start = {record.offset for record in records}, self.reader.start_of(run.log)
-            gone = [lease for lease in _leases(run) if lease.offset not in there]
-            self.lose([lease for lease in gone if lease.offset < start])
+            gone = [lock for lock in _locks(run) if lock.offset not in there]
+            self.lose([lock for lock in gone if lock.offset < start])
             # Compaction has replaced the others by later records, which are delivered.
-            self.settle_soon(ACK, [lease for lease in gone if lease.offset >= start])
+            self.settle_soon(ACK, [lock for lock in gone if lock.offset >= start])
 
     def _put_off(self, run: Run) -> None:
         """Give messages back for a later delivery, so that a partition without a leader does not
         delay the others."""
-        self.settle_soon(Decision("release", PUT_OFF_MS), _leases(run))
+        self.settle_soon(Decision("release", PUT_OFF_MS), _locks(run))
 
     def partition_of(self, log: LogId) -> int:
         """The partition of a log; -1 if the topic no longer has it."""
         info = self.calls.cluster.metadata.topics.get(self.calls.topic)
-        placed = () if info is None else info.partitions
-        return next((one.partition for one in placed if one.log_id == log), -1)
+        partitions = () if info is None else info.partitions
+        return next(
+            (described.partition for described in partitions if described.log_id == log), -1
+        )
 
-    async def _read_and_bury(self, leases: Sequence[Lease]) -> None:
+    async def _read_dead_letters(self, locks: Sequence[MessageLock]) -> None:
         deadline = self._loop.time() + PATIENCE_S
-        burials = []
-        for lease in leases:
+        dead_letters = []
+        for lock in locks:
             try:
-                found = await self.reader.read(lease.log, lease.offset, lease.offset + 1, deadline)
+                records = await self.reader.read(lock.log, lock.offset, lock.offset + 1, deadline)
             except FINAL:
                 raise
             except AegisError as error:
                 self.notices.failed(error)
-                self.settle_soon(RELEASE, [lease])
+                self.settle_soon(RELEASE, [lock])
                 continue
-            burials.append(Burial(lease, found[0] if found else None))
-        await self._bury(self, burials)
+            dead_letters.append(DeadLetter(lock, records[0] if records else None))
+        await self._write_dead_letters(self, dead_letters)
 
     # ---- tasks
 
@@ -465,7 +470,7 @@ async def _end(task: asyncio.Task[None] | None) -> None:
         await asyncio.wait({task})
 
 
-def _leases(run: Run, offsets: Iterable[int] | None = None) -> list[Lease]:
-    """The leases of a run's messages. offsets: only of these; None: of all."""
+def _locks(run: Run, offsets: Iterable[int] | None = None) -> list[MessageLock]:
+    """The locks of a run's messages. offsets: only of these; None: of all."""
     offsets = range(run.first, run.end) if offsets is None else offsets
-    return [Lease(run.log, offset, run.count, run.deliveries) for offset in offsets]
+    return [MessageLock(run.log, offset, run.count, run.deliveries) for offset in offsets]

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
-    from aegis_cluster.client.subscriptions.holdings import Lease
+    from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.wire.messages.subscriptions import Range
 
     Refused = set[tuple[int, int]]
@@ -75,7 +75,7 @@ class Wanted:
     consumer does this itself, and not its program."""
 
     decision: Decision
-    leases: Sequence[Lease]
+    locks: Sequence[MessageLock]
     deadline: float
     future: asyncio.Future[None]
     own: bool = False
@@ -91,7 +91,7 @@ class Settling:
         key: ConsumerKey,
         *,
         on_settled: Callable[[Wanted, Refused], None],
-        coming: Callable[[], Sequence[Lease]],
+        coming: Callable[[], Sequence[MessageLock]],
     ) -> None:
         """on_settled: called after each reply, with the refused messages. coming: returns messages
         that the program gets next, if the coordinator was not informed of that yet."""
@@ -112,7 +112,12 @@ class Settling:
     # ---- for callers
 
     def settle(
-        self, decision: Decision, leases: Sequence[Lease], deadline: float, *, own: bool = False
+        self,
+        decision: Decision,
+        locks: Sequence[MessageLock],
+        deadline: float,
+        *,
+        own: bool = False,
     ) -> asyncio.Future[None]:
         """Settle messages. The returned future ends when the result is durable. Its error is
         `LockLost` if the lock of any message has ended, `Throttled` if too many messages are parked
@@ -121,7 +126,7 @@ class Settling:
         if self._failure is not None:
             future.set_exception(self._failure)
             return future
-        self._gathered.append(Wanted(decision, leases, deadline, future, own))
+        self._gathered.append(Wanted(decision, locks, deadline, future, own))
         self._alarm.ring_by(deadline)
         self._news.set()
         return future
@@ -135,7 +140,9 @@ class Settling:
     @property
     def pending(self) -> list[Wanted]:
         """The messages without a result yet."""
-        return [one for one in (*self._under_way, *self._gathered) if not one.future.done()]
+        return [
+            wanted for wanted in (*self._under_way, *self._gathered) if not wanted.future.done()
+        ]
 
     async def run(self) -> None:
         """Send requests until cancelled. A new call continues where this one was."""
@@ -153,11 +160,11 @@ class Settling:
         """
         pending = self.pending
         if pending:
-            await asyncio.wait([one.future for one in pending])
+            await asyncio.wait([wanted.future for wanted in pending])
         unsure = sum(
-            len(one.leases)
-            for one in pending
-            if not one.own and isinstance(one.future.exception(), OutcomeUnknown)
+            len(wanted.locks)
+            for wanted in pending
+            if not wanted.own and isinstance(wanted.future.exception(), OutcomeUnknown)
         )
         if unsure:
             log.warning(
@@ -184,7 +191,7 @@ class Settling:
         if not self._under_way:
             self._under_way = self._next()
             self._number += 1
-        decided = marks((one.decision, one.leases) for one in self._under_way)
+        decided = marks((wanted.decision, wanted.locks) for wanted in self._under_way)
         request = SettleMessages(*self._key, self._number, decided)
         try:
             reply = await self._calls.ask(request, self._loop.time() + PATIENCE_S)
@@ -196,7 +203,7 @@ class Settling:
             if isinstance(error, FINAL):
                 raise
             return
-        refused, crowded = _places(reply.refused), _places(reply.crowded)
+        refused, crowded = _messages_in(reply.refused), _messages_in(reply.crowded)
         for wanted in self._taken():
             self._on_settled(wanted, refused)
             if not wanted.future.done():
@@ -210,28 +217,28 @@ class Settling:
     def _next(self) -> list[Wanted]:
         """Take as many messages as fit into one request."""
         taken: list[Wanted] = []
-        places: set[tuple[int, int]] = set()
+        offsets: set[tuple[int, int]] = set()
         full = 0.0
         while self._gathered:
             wanted = self._gathered[0]
-            full += len(wanted.leases) / most_at_once(wanted.decision.reason)
+            full += len(wanted.locks) / most_at_once(wanted.decision.reason)
             # The reply lists refused messages without their locks. So a message that is settled
             # twice needs two requests, and each caller gets its own result.
-            named = {lease[:2] for lease in wanted.leases}
-            if taken and (full > 1 or not places.isdisjoint(named)):
+            named = {lock[:2] for lock in wanted.locks}
+            if taken and (full > 1 or not offsets.isdisjoint(named)):
                 break
-            places |= named
+            offsets |= named
             taken.append(self._gathered.popleft())
-        goes_on = any(one.decision != EXTEND and not one.own for one in taken)
+        goes_on = any(wanted.decision != EXTEND and not wanted.own for wanted in taken)
         if goes_on and full < 1 and (coming := self._coming()):
             taken.append(Wanted(EXTEND, coming, taken[0].deadline, self._future(), own=True))
         return taken
 
     def _answer(self, wanted: Wanted, refused: Refused, crowded: Refused) -> None:
-        lost = [one for one in wanted.leases if one[:2] in refused] if refused else []
+        lost = [lock for lock in wanted.locks if lock[:2] in refused] if refused else []
         if not lost:
             wanted.future.set_result(None)
-        elif all(one[:2] in crowded for one in lost):
+        elif all(lock[:2] in crowded for lock in lost):
             why = f"The subscription {self._calls.name} has too many parked messages; replay some."
             wanted.future.set_exception(Throttled(why))
         else:
@@ -251,33 +258,33 @@ def most_at_once(reason: str = "") -> int:
     return min(SUBSCRIPTION_IN_FLIGHT_MAX, LINES_BYTES // (LINE_BYTES + 4 * len(reason)))
 
 
-def marks(decided: Iterable[tuple[Decision, Iterable[Lease]]]) -> tuple[Mark, ...]:
+def marks(decided: Iterable[tuple[Decision, Iterable[MessageLock]]]) -> tuple[Mark, ...]:
     """Encode decisions for a request, with one mark for consecutive messages with the same
     decision."""
-    found: list[Mark] = []
+    encoded: list[Mark] = []
     last = Mark("", LogId(0), 0, -1, 0, 0, "")
-    for (kind, delay_ms, reason), leases in decided:
+    for (kind, delay_ms, reason), locks in decided:
         is_alike = (last.kind, last.delay_ms, last.reason) == (kind, delay_ms, reason)
-        for log, offset, count, _ in leases:
+        for log, offset, count, _ in locks:
             if is_alike and last.end == offset and last.log == log and last.count == count:
                 last.end = offset + 1
             else:
                 last = Mark(kind, log, offset, offset + 1, count, delay_ms, reason)
-                found.append(last)
+                encoded.append(last)
                 is_alike = True
-    return tuple(found)
+    return tuple(encoded)
 
 
-def _places(ranges: Iterable[Range]) -> Refused:
+def _messages_in(ranges: Iterable[Range]) -> Refused:
     """The single messages in these ranges."""
-    return {(one.log, offset) for one in ranges for offset in range(one.first, one.end)}
+    return {(run.log, offset) for run in ranges for offset in range(run.first, run.end)}
 
 
-def _lock_lost(topic: str, lost: Sequence[Lease], wanted: Wanted) -> LockLost:
+def _lock_lost(topic: str, lost: Sequence[MessageLock], wanted: Wanted) -> LockLost:
     first = lost[0]
     which = f"Offset {first.offset} of {topic}"
     if len(lost) > 1:
-        which = f"{len(lost)} of {len(wanted.leases)} messages of {topic}, offset {first.offset}"
+        which = f"{len(lost)} of {len(wanted.locks)} messages of {topic}, offset {first.offset}"
     return LockLost(
         f"{which} can no longer be settled here: the lock has ended (`ack_timeout`), or the message"
         " was settled before. This call changed nothing; the next consumer that gets the message"

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
-from aegis_cluster.client.connection.coordinators import ask_coordinator, place_of_group
+from aegis_cluster.client.connection.coordinators import ask_coordinator, partition_of_group
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import (
     AegisError,
@@ -115,7 +115,7 @@ async def add_offsets(
     deadline = cluster.now() + TRANSACTION_STEP_S
     try:
         with _refusals():
-            partition = await place_of_group(cluster, request.group_id, deadline)
+            partition = await partition_of_group(cluster, request.group_id, deadline)
             await _join(cluster, request, [partition], deadline)
     except Refusal as refusal:
         return AddOffsetsToTxnResponse(error_code=_code_for(caller, refusal))
@@ -182,7 +182,7 @@ async def open_serial(gateway: Gateway, caller: Caller, request: TxnOffsetCommit
     cluster = gateway.cluster
     deadline = cluster.now() + TRANSACTION_STEP_S
     with _refusals():
-        partition = await place_of_group(cluster, request.group_id, deadline)
+        partition = await partition_of_group(cluster, request.group_id, deadline)
         if caller.version >= SECOND_PROTOCOL_SINCE:
             await _join(cluster, request, [partition], deadline)
         state = await _own_state(cluster, request.transactional_id, _identity_of(request), deadline)

@@ -17,7 +17,7 @@ from aegis_cluster.client.read import fetcher
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.subscriptions import persistent
 from aegis_cluster.client.subscriptions.notices import Notices
-from aegis_cluster.client.subscriptions.read_ahead import Scout
+from aegis_cluster.client.subscriptions.read_ahead import AheadReader
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import ACK
 from aegis_cluster.errors import Unavailable
@@ -69,7 +69,7 @@ async def _nothing(*_):
 
 def a_queue_acknowledges_jobs_that_are_gone(patch):
     patch.setattr(SubscriptionSession, "lose", lambda self, gone: self.settle_soon(ACK, gone))
-    patch.setattr(Scout, "_look_back", _nothing)
+    patch.setattr(AheadReader, "_look_back", _nothing)
 
 
 def a_job_is_put_off_beyond_its_retention_and_forgotten(patch):
@@ -78,7 +78,7 @@ def a_job_is_put_off_beyond_its_retention_and_forgotten(patch):
 
 
 def nobody_looks_for_jobs_that_are_put_off_and_gone(patch):
-    patch.setattr(Scout, "_look_back", _nothing)
+    patch.setattr(AheadReader, "_look_back", _nothing)
 
 
 def a_worker_gives_up_in_an_outage(patch):
