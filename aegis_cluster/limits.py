@@ -16,6 +16,8 @@ MIB: Final = 1024 * 1024
 # Records, batches and topics
 MESSAGE_BYTES_DEFAULT: Final = 1 * MIB
 MESSAGE_BYTES_MAX: Final = 8 * MIB
+BUFFERED_RECORD_EXTRA_BYTES: Final = 64
+"""What a record counts in a producer's buffer, beside its key, value and headers."""
 RECORD_EXTRA_BYTES_MAX: Final = 4 * KIB
 """The most that the key, headers and framing of a record may add to the largest message."""
 BATCH_BYTES_DEFAULT: Final = 1 * MIB

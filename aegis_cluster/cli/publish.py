@@ -31,6 +31,7 @@ from aegis_cluster.cli.records import (
 from aegis_cluster.cli.tally import Tally
 from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -229,6 +230,6 @@ def _messages(rows: Iterator[Row], keys: KeyField, topic: TopicDescription) -> I
 def _size(key: str | None, payload: object) -> int:
     """The size of a message in bytes, as its topic counts it."""
     from aegis_cluster.client.message import Message, to_row
-    from aegis_cluster.client.publish.columns import RECORD_OVERHEAD_BYTES, row_bytes
+    from aegis_cluster.client.publish.columns import row_bytes
 
-    return row_bytes(to_row(Message(key, payload), 0)) - RECORD_OVERHEAD_BYTES
+    return row_bytes(to_row(Message(key, payload), 0)) - BUFFERED_RECORD_EXTRA_BYTES

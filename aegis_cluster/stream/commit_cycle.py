@@ -10,8 +10,9 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.client.message import Message, now_ms, to_row
-from aegis_cluster.client.publish.columns import RECORD_OVERHEAD_BYTES, Columns, row_bytes
+from aegis_cluster.client.publish.columns import Columns, row_bytes
 from aegis_cluster.errors import AegisError, MessageTooLarge, UnsupportedPayload
+from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES
 from aegis_cluster.stream.changelog import record_key
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.state import NO_TIME
@@ -162,7 +163,7 @@ class Cycle:
         for index, (key, value, time, window) in enumerate(rows):
             try:
                 message = result_message(key, value, time, window)
-                self._check_size(row_bytes(to_row(message, 0)) - RECORD_OVERHEAD_BYTES, topic)
+                self._check_size(row_bytes(to_row(message, 0)) - BUFFERED_RECORD_EXTRA_BYTES, topic)
                 messages.append(message)
                 self.counts["written"] += 1
             except AegisError as error:
@@ -321,7 +322,7 @@ def dead_message(dead: Dead, task: Task, original: Message, limit: int) -> Messa
 
 def _fits(message: Message, limit: int) -> bool:
     try:
-        return row_bytes(to_row(message, 0)) - RECORD_OVERHEAD_BYTES <= limit
+        return row_bytes(to_row(message, 0)) - BUFFERED_RECORD_EXTRA_BYTES <= limit
     except MessageTooLarge:
         return False
 

@@ -16,12 +16,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.publish.batches import OpenBatch, PartitionBuffer
-from aegis_cluster.client.publish.columns import RECORD_OVERHEAD_BYTES, check_message, row_bytes
+from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.client.publish.pending import Pending
 from aegis_cluster.client.publish.posts import Posts
 from aegis_cluster.client.publish.sender import Sender
 from aegis_cluster.errors import AegisError, KeyRequired, MessageTooLarge, RequestTimeout
-from aegis_cluster.limits import BATCH_RECORDS_MAX
+from aegis_cluster.limits import BATCH_RECORDS_MAX, BUFFERED_RECORD_EXTRA_BYTES
 from aegis_cluster.wire.batch import check_row
 from aegis_cluster.wire.partitioner import partition_for
 
@@ -103,7 +103,7 @@ class Accumulator:
         run = self._runs.get(topic)
         if run is None or run.time_ms != time.time_ns() // 1_000_000:
             return None
-        batch, size = run.batch, len(value) + RECORD_OVERHEAD_BYTES
+        batch, size = run.batch, len(value) + BUFFERED_RECORD_EXTRA_BYTES
         if size > run.size_max or self.sender.backlog or not batch.admit(1, size, batch.deadline):
             return None
         batch.rows.append((run.time_ms, None, value, ()))

@@ -11,12 +11,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.client.publish.columns import RECORD_OVERHEAD_BYTES
 from aegis_cluster.client.publish.outcome import NO_OFFSET, BatchOutcome, Stored
 from aegis_cluster.client.publish.partition_queue import Outcome, PartitionQueue, PendingBatch
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.limits import BATCH_BYTES_DEFAULT, BATCH_RECORDS_MAX, CLIENT_BUFFER_BYTES_DEFAULT
+from aegis_cluster.limits import (
+    BATCH_BYTES_DEFAULT,
+    BATCH_RECORDS_MAX,
+    BUFFERED_RECORD_EXTRA_BYTES,
+    CLIENT_BUFFER_BYTES_DEFAULT,
+)
 from aegis_cluster.wire.batch import BatchBuilder
 from aegis_cluster.wire.protocol import Acks
 
@@ -32,7 +36,7 @@ if TYPE_CHECKING:
 DEADLINE_SPREAD_S: Final = 1.0
 """Records can share a batch if their deadlines differ by this time at most. The earliest deadline
 then applies to all."""
-PACKED_SAVES_BYTES: Final = RECORD_OVERHEAD_BYTES - 20
+PACKED_SAVES_BYTES: Final = BUFFERED_RECORD_EXTRA_BYTES - 20
 """By how much a record is smaller in a batch than in the buffer. Its lengths, deltas and counts
 rarely take more than 20 bytes."""
 
@@ -173,7 +177,7 @@ class PartitionBuffer:
         """Use the newest settings and replicas of the topic."""
         self.info = info
         self.needs_keys = info.settings.compacts
-        self.record_bytes_max = info.settings.max_message_bytes + RECORD_OVERHEAD_BYTES
+        self.record_bytes_max = info.settings.max_message_bytes + BUFFERED_RECORD_EXTRA_BYTES
 
     def close_batch(self) -> None:
         """Move the open batch to the queue."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from itertools import repeat
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from aegis_cluster.errors import KeyRequired, MessageTooLarge
+from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES
 from aegis_cluster.wire.batch import check_row
 from aegis_cluster.wire.partitioner import partitions_for
 
@@ -15,9 +16,6 @@ if TYPE_CHECKING:
 
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
-
-RECORD_OVERHEAD_BYTES: Final = 64
-"""Estimated overhead of a buffered record, in bytes."""
 
 
 class Columns:
@@ -118,7 +116,7 @@ def _lengths(values: Sequence[bytes | None]) -> list[int]:
 def row_bytes(row: Row) -> int:
     """The approximate size of a record in the buffer."""
     _, key, value, headers = row
-    size = RECORD_OVERHEAD_BYTES
+    size = BUFFERED_RECORD_EXTRA_BYTES
     if key is not None:
         size += len(key)
     if value is not None:
@@ -141,7 +139,7 @@ def check_message(info: TopicInfo, size: int, *, has_key: bool) -> None:
 
 def check_size(topic: str, size: int, at_most: int) -> None:
     """Raise `MessageTooLarge` if a record of this size in the buffer is over a topic's limit."""
-    have = size - RECORD_OVERHEAD_BYTES
+    have = size - BUFFERED_RECORD_EXTRA_BYTES
     if have > at_most:
         raise MessageTooLarge(
             f"A message of {have} bytes is over the limit of {topic}: {at_most}.",

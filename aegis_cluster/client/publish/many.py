@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import BatchReceipt, Message, Receipt, now_ms, to_row
-from aegis_cluster.client.publish.columns import RECORD_OVERHEAD_BYTES, Columns
+from aegis_cluster.client.publish.columns import Columns
 from aegis_cluster.errors import AegisError, Misuse, OutcomeUnknown, PartlyPublished
+from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES
 from aegis_cluster.wire.payload import encode_keys, encode_payloads
 
 if TYPE_CHECKING:
@@ -166,7 +167,9 @@ class Publication:
         longest key and the largest value count together, and may belong to two records."""
         settings = self._info.settings
         lacks_keys = columns.keys is None and settings.compacts
-        return lacks_keys or columns.largest > settings.max_message_bytes + RECORD_OVERHEAD_BYTES
+        return (
+            lacks_keys or columns.largest > settings.max_message_bytes + BUFFERED_RECORD_EXTRA_BYTES
+        )
 
     def _parts(self, start: int, columns: Columns) -> list[Part]:
         """Split records by partition."""

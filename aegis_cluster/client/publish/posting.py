@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.message import now_ms, to_row
 from aegis_cluster.client.publish.columns import (
-    RECORD_OVERHEAD_BYTES,
     row_bytes,
 )
 from aegis_cluster.client.publish.posts import NO_QUEUE
 from aegis_cluster.errors import BufferFull, Misuse
+from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES
 from aegis_cluster.wire.batch import check_row
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class Posting:
             and timestamp is None
             and (key is None or (type(key) is str and key.isascii()))
         ):
-            size = RECORD_OVERHEAD_BYTES + len(value)
+            size = BUFFERED_RECORD_EXTRA_BYTES + len(value)
             if key is not None:
                 key = key.encode()
                 item = key, value

@@ -15,13 +15,12 @@ from weakref import WeakSet
 from aegis_cluster.basics import arguments, system
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.publish.columns import (
-    RECORD_OVERHEAD_BYTES,
     Columns,
     check_message,
     check_size,
 )
 from aegis_cluster.errors import AegisError, BufferFull, RequestTimeout
-from aegis_cluster.limits import MESSAGE_BYTES_MAX, MIB
+from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES, MESSAGE_BYTES_MAX, MIB
 
 if TYPE_CHECKING:
     import asyncio
@@ -67,7 +66,7 @@ class Queue:
         """`left`: the bytes that the queue still accepts, of those `reserved` in the buffer."""
         self.settings = None if info is None else info.settings
         size_max = MESSAGE_BYTES_MAX if info is None else info.settings.max_message_bytes
-        self.size_max = size_max + RECORD_OVERHEAD_BYTES
+        self.size_max = size_max + BUFFERED_RECORD_EXTRA_BYTES
         self.needs_keys = info is not None and info.settings.compacts
         self.deadline = deadline
         self.is_taken = False
