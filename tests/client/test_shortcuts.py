@@ -1,4 +1,4 @@
-"""The shortcuts of `send` and `post` for bare values store what the general way stores."""
+"""The client's shortcuts store and deliver what the general way does."""
 
 from __future__ import annotations
 
@@ -57,3 +57,48 @@ def test_the_comparison_has_every_option(call):
     """A shortcut must not drop a new one."""
     options = set(list(inspect.signature(call).parameters)[3:])
     assert options - {"timeout"} == OPTIONS.keys()
+
+
+@pytest.mark.parametrize("keys", [None, [f"key-{number % 7}" for number in range(200)]])
+@pytest.mark.parametrize("kind", [b"%d".__mod__, str, int])
+def test_columns_are_stored_like_single_messages(kind, keys):
+    values = list(map(kind, range(200)))
+
+    async def test():
+        count = 3 if keys else 1
+        topics = topic_info(partitions=count), topic_info("rows", partitions=count, first_log=4)
+        async with fake_node(*topics) as node, StreamingEngine.connect(node.endpoint) as engine:
+            await engine.publish_many("t", values, keys)
+            await engine.publish_many("rows", [Message(payload=value) for value in values], keys)
+            columns, rows = [await engine.history(topic, 200) for topic in ("t", "rows")]
+            assert len(columns) == 200
+            assert sorted(map(contents, columns)) == sorted(map(contents, rows))
+
+    run(test())
+
+
+def test_a_loop_delivers_what_single_steps_do():
+    async def test():
+        async with (
+            fake_node(topic_info()) as node,
+            StreamingEngine.connect(node.endpoint) as engine,
+        ):
+            for size in (1, 2, 50, 1, 6):
+                await engine.publish_many("t", range(size))
+            looped = []
+            async with engine.subscribe("t", start="earliest") as subscriber:
+                async for message in subscriber:
+                    looped.append((contents(message), subscriber.position(0)))
+                    if len(looped) == 60:
+                        break
+            async with engine.subscribe("t", start="earliest") as subscriber:
+                stepped = [
+                    (contents(await anext(subscriber)), subscriber.position(0)) for _ in looped
+                ]
+            assert looped == stepped
+
+    run(test())
+
+
+def contents(message):
+    return message.partition, message.offset, message.key, message.payload, message.headers

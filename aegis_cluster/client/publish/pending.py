@@ -20,10 +20,11 @@ class Pending:
 
     __slots__ = ("_batch", "_index", "_topic")
 
-    def __init__(self, topic: str, batch: BatchOutcome, index: int) -> None:
+    def __init__(self, topic: str, batch: BatchOutcome, place: int) -> None:
+        """place: the index of the message in its batch."""
         self._topic = topic
         self._batch = batch
-        self._index = index
+        self._index = place
 
     @property
     def done(self) -> bool:

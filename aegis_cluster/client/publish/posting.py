@@ -63,7 +63,7 @@ class Posting:
         also a `BufferError`: `await drain()` now and then prevents it.
         """
         item: Any = value
-        if (
+        if (  # a shortcut for bytes, which need no encoding; a call would cost what it gains
             type(value) is bytes
             and headers is None
             and timestamp is None
