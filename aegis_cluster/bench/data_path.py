@@ -112,15 +112,14 @@ async def publish_large(stage: Stage, seconds: float) -> Sample:
     """Publish in turns with bare writers, because a disk's rate changes from second to second."""
     values = values_of(LARGE, 4_000)
     rounds = math.ceil(seconds / ROUND_SECONDS)
+    round_s = seconds / rounds
     clock, count, disk = Clock(stage), 0, []
     async with stage.topic() as topic:
         await stage.engine.publish_many(topic, values)
         for _ in range(rounds):
-            disk.append(
-                await asyncio.to_thread(disk_per_replica, stage.directory, seconds / rounds)
-            )
+            disk.append(await asyncio.to_thread(disk_per_replica, stage.directory, round_s))
             with clock:
-                count += await _publish_for(stage, topic, values, seconds / rounds)
+                count += await _publish_for(stage, topic, values, round_s)
         await check_count(stage, topic, count + len(values))
     sample = sample_of(clock, count, _rates(count / clock.seconds, LARGE))
     return replace(sample, limits={PER_REPLICA: statistics.mean(disk)})
@@ -204,7 +203,7 @@ async def _round_robin(stage: Stage, partitions: int, seconds: float) -> Sample:
         messages = [Message(key=key, payload=value) for key in keys]
         for start in range(0, partitions, WINDOW):
             first = messages[start : start + WINDOW]
-            await asyncio.gather(*(stage.engine.publish(topic, payload) for payload in first))
+            await asyncio.gather(*(stage.engine.publish(topic, message) for message in first))
         syncs = -await stage.syncs()
         with Clock(stage) as clock:
             end = time.perf_counter() + seconds

@@ -88,14 +88,14 @@ def _what_runs() -> str:
         return "nothing was started."
     running = [node.name for node in nodes if running_mark(node.config.data) is not None]
     stopped = [node.name for node in nodes if node.name not in running]
-    causes = []
+    parts = []
     if running:
         verb, them = ("runs", "it") if len(running) == 1 else ("run", "them")
-        causes.append(f"{listed(running)} still {verb} (`aegis cluster down` stops {them})")
+        parts.append(f"{listed(running)} still {verb} (`aegis cluster down` stops {them})")
     if stopped:
         verb, them = ("does", "it") if len(stopped) == 1 else ("do", "them")
-        causes.append(f"{listed(stopped)} {verb} not run (`aegis cluster up` starts {them})")
-    return f"{', '.join(causes)}."
+        parts.append(f"{listed(stopped)} {verb} not run (`aegis cluster up` starts {them})")
+    return f"{', '.join(parts)}."
 
 
 @cluster.command()

@@ -237,7 +237,7 @@ async def until_stopped(
             task.result()
 
 
-# Questions to nodes that need no engine
+# Requests to nodes that need no engine
 
 
 async def status_now() -> dict[str, Any]:

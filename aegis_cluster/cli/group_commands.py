@@ -35,13 +35,11 @@ async def list_command(engine: StreamingEngine) -> Found:
     Example:
       aegis group list --json
     """
-    listings = await engine.list_groups()
+    groups = await engine.list_groups()
     limit = min(LAG_S, engine.request_timeout)
-    lags = await total_lags(
-        {listed.name: engine.group(listed.name).lag(timeout=limit) for listed in listings}
-    )
-    pairs = list(zip(listings, lags, strict=True))
-    rows = [(listed.name, listed.state, str(listed.members), amount(lag)) for listed, lag in pairs]
+    lags = await total_lags({g.name: engine.group(g.name).lag(timeout=limit) for g in groups})
+    pairs = list(zip(groups, lags, strict=True))
+    rows = [(listed.name, listed.state, listed.members, amount(lag)) for listed, lag in pairs]
     columns, empty = ("group", "state", "members", "lag"), "There are no consumer groups."
     values = [asdict(listed) | {"lag": lag} for listed, lag in pairs]
     return values, partial(show, columns, rows, empty=empty)
@@ -115,23 +113,11 @@ def _show(described: GroupDescription, lag: dict[TopicPartition, int]) -> None:
         f"{described.name}: {described.state}, epoch {described.epoch},"
         f" coordinator {described.coordinator}"
     )
-    members = [
-        (
-            member.member_id if member.static else member.member_id[:MEMBER_CHARS],
-            member.client,
-            ", ".join(map(str, member.assigned)) or "-",
-            ", ".join(map(str, member.revoking)) or "-",
-            "yes" if member.connected else Red("no"),
-        )
-        for member in described.members
-    ]
+    members = []
+    for member in described.members:
+        name = member.member_id if member.static else member.member_id[:MEMBER_CHARS]
+        connected = "yes" if member.connected else Red("no")
+        members.append((name, member.client, member.assigned, member.revoking, connected))
     show(("member", "client", "reads", "gives up", "connected"), members)
-    positions = [
-        (partition.topic, str(partition.partition), str(offset), amount(lag.get(partition)))
-        for partition, offset in described.positions.items()
-    ]
-    show(
-        ("topic", "partition", "position", "lag"),
-        positions,
-        empty="It has committed no position yet.",
-    )
+    rows = [(*p, offset, amount(lag.get(p))) for p, offset in described.positions.items()]
+    show(("topic", "partition", "position", "lag"), rows, empty="It has committed no position yet.")

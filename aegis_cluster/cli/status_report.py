@@ -27,11 +27,7 @@ def print_status(
 ) -> None:
     """Print a `status`. expected: names of nodes that should be in it. with_internal: also the
     internal topics that are well. partitions: a row for each."""
-    topics = [
-        topic
-        for topic in view["topics"]
-        if with_internal or trouble_of(topic) or not is_internal(topic)
-    ]
+    topics = [t for t in view["topics"] if with_internal or trouble_of(t) or not is_internal(t)]
     troubles = "; ".join(problems(view, expected))
     say(f"Needs attention: {troubles}." if troubles else f"All is well: {_whole(view, topics)}.")
     say(*_details(view["nodes"]), colour="red")
@@ -112,12 +108,8 @@ def _show_nodes(nodes: list[dict[str, Any]]) -> None:
     for node in nodes:
         loads = [shard["load"] for shard in node["shards"] if shard.get("load")]
         free = node.get("load", {}).get("disk_free_bytes")
-        row = (
-            node["name"],
-            node["endpoint"].removeprefix("tcp://"),
-            node.get("version") or "-",
-            str(len(node["shards"])),
-        )
+        address = node["endpoint"].removeprefix("tcp://")
+        row = node["name"], address, node.get("version") or None, len(node["shards"])
         figures = (
             _age(node.get("since_ms"), node.get("clock_ahead_ms") or 0),
             f"{sum(each['cpu_percent'] for each in loads):.0f} %" if loads else "-",
@@ -125,10 +117,7 @@ def _show_nodes(nodes: list[dict[str, Any]]) -> None:
             size(free),
         )
         rows.append((*row, *figures) if node["alive"] else (*row, Red("no answer")))
-    show(
-        ("node", "address", "version", "shards", "up for", "cpu", "memory", "disk free"),
-        rows,
-    )
+    show(("node", "address", "version", "shards", "up for", "cpu", "memory", "disk free"), rows)
 
 
 def _show_leases(view: dict[str, Any]) -> None:
@@ -137,7 +126,7 @@ def _show_leases(view: dict[str, Any]) -> None:
     if view.get("leases"):
         say("")
         rows = [
-            (lease["name"], lease["holder"], str(lease["token"]), f"{lease['ends_in_s']:.0f} s")
+            (lease["name"], lease["holder"], lease["token"], f"{lease['ends_in_s']:.0f} s")
             for lease in view["leases"]
         ]
         show(("lease", "holder", "token", "ends in"), rows)

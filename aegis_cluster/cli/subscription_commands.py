@@ -54,24 +54,14 @@ async def list_command(engine: StreamingEngine, topic: str | None) -> Found:
     limit = min(LAG_S, engine.request_timeout)
 
     async def lag_of(listing: SubscriptionListing) -> Mapping[TopicPartition, int]:
-        return (
-            await engine.persistent_subscription(listing.topic, listing.name).describe(
-                timeout=limit
-            )
-        ).lag
+        handle = engine.persistent_subscription(listing.topic, listing.name)
+        return (await handle.describe(timeout=limit)).lag
 
     listed = await engine.list_subscriptions(topic)
-    lags = await total_lags(
-        {f"{listing.topic}/{listing.name}": lag_of(listing) for listing in listed}
-    )
-    values: list[dict[str, Any]] = [
-        asdict(listing) | {"lag": lag} for listing, lag in zip(listed, lags, strict=True)
-    ]
+    lags = await total_lags({f"{each.topic}/{each.name}": lag_of(each) for each in listed})
+    values = [asdict(listing) | {"lag": lag} for listing, lag in zip(listed, lags, strict=True)]
     counts = ("consumers", "lag", "unsettled", "parked")
-    rows = [
-        [value["topic"], value["name"], *(amount(value[name]) for name in counts)]
-        for value in values
-    ]
+    rows = [[row["topic"], row["name"], *(amount(row[name]) for name in counts)] for row in values]
     empty = f"There are no persistent subscriptions{f' of {topic}' if topic else ''}."
     return values, partial(show, ("topic", "name", *counts), rows, empty=empty)
 
@@ -120,11 +110,8 @@ async def print_parked(messages: AsyncIterator[ParkedMessage], *, as_json: bool)
         else:
             if not count:
                 say(_PARKED_ROW.format("partition", "offset", "deliveries", "reason"))
-            say(
-                _PARKED_ROW.format(
-                    parked.partition, parked.offset, parked.delivery_count, parked.reason
-                )
-            )
+            row = parked.partition, parked.offset, parked.delivery_count, parked.reason
+            say(_PARKED_ROW.format(*row))
             text = parked.message and message_as_json(parked.message, is_exact=False)
             say(f"  {text or 'no longer kept'}")
         count += 1
@@ -170,14 +157,14 @@ async def replay(
       aegis subscription replay orders billing --message 0/1234
     """
     handle = engine.persistent_subscription(topic, name)
-    outcomes = []
+    chosen = []
     for partition, offset in offsets:
         parked = await handle._parked_at(partition, offset, engine.deadline(None))
         if parked is None:
             label = f"{partition}/{offset}"
             raise click.ClickException(f"{label} is not parked; nothing was replayed.")
-        outcomes.append(parked)
-    count = await (handle.replay_parked(outcomes) if outcomes else handle.replay_parked())
+        chosen.append(parked)
+    count = await (handle.replay_parked(chosen) if chosen else handle.replay_parked())
     return {"replayed": count}, f"replayed {count}"
 
 
@@ -187,7 +174,7 @@ async def replay(
 @start_option
 @on_cluster()
 async def reset(engine: StreamingEngine, topic: str, name: str, start: Offset) -> Found:
-    """Restart the subscription NAME of TOPIC from another place; it must have no consumers.
+    """Restart the subscription NAME of TOPIC from another position; it must have no consumers.
 
     Delivery counts start again at 0, and the list of parked messages is emptied.
 
@@ -247,20 +234,9 @@ def _show(state: SubscriptionDescription) -> None:
     if state.lost:
         say(f"Lost to retention: {counted(state.lost, 'message')}, {state.skipped:,} skipped.")
     say(*(limit_in_words(name)[0] for name in state.limits), "")
-    consumers = [
-        (
-            consumer.name[:8],
-            consumer.client,
-            str(consumer.holds),
-            ", ".join(map(str, consumer.scouts)) or "-",
-        )
-        for consumer in state.consumers
-    ]
+    consumers = [(c.name[:8], c.client, c.holds, c.scouts) for c in state.consumers]
     show(("consumer", "client", "holds", "reads ahead in"), consumers)
-    rows = [
-        (str(partition.partition), str(position), amount(state.lag.get(partition)))
-        for partition, position in state.positions.items()
-    ]
+    rows = [(p.partition, at, amount(state.lag.get(p))) for p, at in state.positions.items()]
     show(("partition", "position", "lag"), rows)
 
 

@@ -25,9 +25,9 @@ class Red(str):
     __slots__ = ()
 
 
-def show(columns: Sequence[str], rows: Iterable[Sequence[str]], *, empty: str = "") -> None:
+def show(columns: Sequence[str], rows: Iterable[Sequence[object]], *, empty: str = "") -> None:
     """Print a table. empty: a sentence that stands for a table without rows."""
-    table = [list(columns), *([type(cell)(visible(cell)) for cell in row] for row in rows)]
+    table = [list(columns), *(list(map(_text, row)) for row in rows)]
     if len(table) == 1:
         if empty:
             note(empty)
@@ -38,6 +38,14 @@ def show(columns: Sequence[str], rows: Iterable[Sequence[str]], *, empty: str = 
         return
     for row in table:
         _show_row(row, widths)
+
+
+def _text(cell: object) -> str:
+    """A cell as it is shown. Something unknown, or a tuple without items, is a dash."""
+    if isinstance(cell, tuple):
+        cell = ", ".join(map(str, cell)) or None
+    text = visible("-" if cell is None else str(cell))
+    return Red(text) if isinstance(cell, Red) else text
 
 
 def _widths(table: list[list[str]], room: int | None) -> list[int] | None:
@@ -67,21 +75,15 @@ def _show_row(row: list[str], widths: list[int]) -> None:
         cells[0] = []
     for parts in zip_longest(*cells, fillvalue=""):
         gaps = [width + _GAP - width_of(part) for part, width in zip(parts, widths, strict=False)]
-        write_row(
-            [
-                (part + " " * gap, colour)
-                for part, gap, colour in zip(parts, gaps, colours, strict=True)
-            ]
-        )
+        padded = [part + " " * gap for part, gap in zip(parts, gaps, strict=True)]
+        write_row(list(zip(padded, colours, strict=True)))
 
 
 def _show_as_list(table: list[list[str]]) -> None:
     for row in table[1:]:
         for at, (name, cell) in enumerate(zip(table[0], row, strict=False)):
-            say(
-                f"{'  ' if at else ''}{name}: {cell}",
-                colour="red" if isinstance(cell, Red) else None,
-            )
+            colour = "red" if isinstance(cell, Red) else None
+            say(f"{'  ' if at else ''}{name}: {cell}", colour=colour)
 
 
 def number(value: int | None) -> str:
@@ -100,9 +102,8 @@ def size(value: int | None) -> str:
         return "-"
     power = next((power for power in range(4) if value < 1000 * 1024**power), 4)
     figure = value / 1024**power
-    return (
-        f"{figure:.{1 if power and figure < 99.95 else 0}f} {('B', 'KB', 'MB', 'GB', 'TB')[power]}"
-    )
+    unit = ("B", "KB", "MB", "GB", "TB")[power]
+    return f"{figure:.{1 if power and figure < 99.95 else 0}f} {unit}"
 
 
 def offsets(start: int | None, end: int | None) -> str:

@@ -66,8 +66,8 @@ def show_topics(topics: Sequence[Topic], *, empty: str = "") -> None:
     rows = [
         (
             topic["name"],
-            str(len(topic["partitions"])),
-            str(max((len(partition["replicas"]) for partition in topic["partitions"]), default=0)),
+            len(topic["partitions"]),
+            max((len(partition["replicas"]) for partition in topic["partitions"]), default=0),
             _messages(topic),
             size(_total(topic, "bytes")),
             Red(trouble_of(topic)) or "in sync",
@@ -97,11 +97,10 @@ def show_partitions(topics: Sequence[Topic], *, with_names: bool = True) -> None
     rows = []
     for topic in topics:
         for partition in topic["partitions"]:
+            number = partition["partition"]
             held = f"{len(partition['in_sync'])} of {len(partition['replicas'])}"
             row = (
-                f"{topic['name']}/{partition['partition']}"
-                if with_names
-                else str(partition["partition"]),
+                f"{topic['name']}/{number}" if with_names else number,
                 partition["leader"] or Red("none"),
                 " ".join(sorted(name or "?" for name in partition["replicas"])),
                 Red(held) if partition["leader"] is None or is_behind(partition) else held,

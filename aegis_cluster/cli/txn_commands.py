@@ -34,28 +34,16 @@ async def list_command(engine: StreamingEngine, only_open: bool) -> Found:
       aegis txn list
       aegis txn list --open --json
     """
-    transactions = await engine.list_transactions()
-    if only_open:
-        transactions = [transaction for transaction in transactions if transaction.state != "idle"]
+    listings = [t for t in await engine.list_transactions() if t.state != "idle" or not only_open]
     rows = []
-    for transaction in transactions:
-        since = (
-            seconds(round(transaction.open_seconds * 1000)) if transaction.state != "idle" else "-"
-        )
+    for listed in listings:
+        since = seconds(round(listed.open_seconds * 1000)) if listed.state != "idle" else None
         rows.append(
-            (
-                transaction.transactional_id,
-                transaction.state,
-                since,
-                str(transaction.partitions),
-                transaction.client,
-            )
+            (listed.transactional_id, listed.state, since, listed.partitions, listed.client)
         )
     columns = ("transactional id", "state", "open for", "partitions", "client")
     empty = "No transaction is open." if only_open else "There are no transactional ids."
-    return [asdict(transaction) for transaction in transactions], partial(
-        show, columns, rows, empty=empty
-    )
+    return list(map(asdict, listings)), partial(show, columns, rows, empty=empty)
 
 
 @txn.command()

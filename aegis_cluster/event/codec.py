@@ -139,16 +139,6 @@ def _made(
     event.offset = offset
     event._time_ms = time_ms
     try:
-        if len(headers) == 3:
-            (mark, _), (kind, event_type), (identity, event_id) = headers
-            if mark == PAYLOAD_HEADER and kind == TYPE_HEADER and identity == ID_HEADER:
-                # A fast path for nearly all events: a million have to be decoded in seconds.
-                event.event_type = event_type.decode()  # type: ignore[union-attr]
-                event._id = _sixteen(event_id)
-                event.metadata = {}
-                event.subject = None
-                event.data = decode_payload(value, headers)
-                return event
         _take_headers(event, dict(headers))
     except (KeyError, AttributeError, ValueError, TypeError) as error:
         raise CorruptRecord(

@@ -126,20 +126,9 @@ class EventStore(EventLog):
         Raises `WrongExpectedVersion` (`.expected`, `.actual`), `StreamDeleted`, `MessageTooLarge`,
         `UnsupportedPayload`, `Misuse`, `RequestTimeout`, `OutcomeUnknown`.
         """
-        if type(self).append_many is not EventStore.append_many:  # a subclass sees every append
-            versions = {stream: expected_version}
-            return (await self.append_many({stream: events}, versions, timeout=timeout))[stream]
-        deadline = self._engine.deadline(timeout)
-        info = await self._info(deadline)
-        expected, listed = _version(expected_version), _events(stream, events)
-        check_stream(stream)
-        partition = partition_for(stream.encode(), len(info.partitions))
-        rows = [(stream, expected, ids_of(stream, listed), None)]
-        records = to_rows(stream, listed, self._keys)
-        size = checked_size(records, info)
-        written = await self._events.append(partition, rows, records, size, deadline)
-        first, last, offset = written.streams[0]
-        return Appended(stream, first, last, partition, offset)
+        check_stream(stream)  # before it is used as a key
+        versions = {stream: expected_version}
+        return (await self.append_many({stream: events}, versions, timeout=timeout))[stream]
 
     async def append_many(
         self,
@@ -177,8 +166,7 @@ class EventStore(EventLog):
         results = {}
         for partition, done in written.items():
             streams = [name for name in by_partition[partition] if name in chosen]
-            for name, span in zip(streams, done.streams, strict=False):
-                first, last, offset = span
+            for name, (first, last, offset) in zip(streams, done.streams, strict=False):
                 results[name] = Appended(name, first, last, partition, offset)
         return {name: results[name] for name in chosen}
 

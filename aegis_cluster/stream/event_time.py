@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
@@ -38,42 +37,12 @@ def time_reader(timestamp: object) -> Callable[[Any], int] | None:
     if timestamp is None or timestamp is PROCESSING_TIME:
         return None
     if isinstance(timestamp, str):
-        return _field_reader(timestamp)
+        what = f"field {timestamp!r}"
+        return lambda value: milliseconds(_field(value, timestamp), what)
     if callable(timestamp):
         function: Callable[[Any], Any] = timestamp
         return lambda value: milliseconds(function(value), "what timestamp() returned")
     raise refusal("timestamp", timestamp, "the name of a field, or a function of the value")
-
-
-def _field_reader(name: str) -> Callable[[Any], int]:
-    what = f"field {name!r}"
-
-    def read(value: Any) -> int:
-        moment = _field(value, name)
-        if type(moment) is float or type(moment) is int:  # seconds, the most common form
-            time_ms = moment * 1000
-            if TIME_MS_MIN <= time_ms <= TIME_MS_MAX:
-                return round(time_ms)
-        return milliseconds(moment, what)
-
-    return read
-
-
-def times_in(values: list[Any], timestamp: object) -> list[int] | None:
-    """Return the times of many records in one pass, if a field has seconds since 1970 in each.
-    Otherwise return None; `time_reader` then reads each record."""
-    if not isinstance(timestamp, str):
-        return None
-    try:
-        moments = [value[timestamp] for value in values]
-        if not set(map(type, moments)) <= {int, float}:
-            return None
-        times_ms = [moment * 1000 for moment in moments]
-        if min(times_ms) >= TIME_MS_MIN and max(times_ms) <= TIME_MS_MAX:
-            return list(map(round, times_ms))
-    except (KeyError, TypeError, ValueError):
-        pass
-    return None
 
 
 def _field(value: Any, name: str) -> Any:
@@ -101,7 +70,7 @@ def milliseconds(moment: Any, what: str) -> int:
     `Misuse`."""
     if isinstance(moment, int | float) and not isinstance(moment, bool):
         time_ms = moment * 1000
-        if not (math.isfinite(time_ms) and TIME_MS_MIN <= time_ms <= TIME_MS_MAX):
+        if not TIME_MS_MIN <= time_ms <= TIME_MS_MAX:  # also true for NaN
             raise Misuse(f"{what} is {moment!r} seconds, which is not in the years 1 to 9999.")
         return round(time_ms)
     if isinstance(moment, str):

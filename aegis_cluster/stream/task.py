@@ -39,7 +39,6 @@ from aegis_cluster.stream.event_time import (
     message_time,
     moment_of,
     time_reader,
-    times_in,
 )
 from aegis_cluster.stream.join_steps import (
     RunningAggregateStep,
@@ -386,11 +385,7 @@ class Task:
         if by_clock:  # the clock may be behind that of the previous worker
             batch.times = [max(self._now_ms, before)] * len(batch)
         elif reader is not None:
-            times_ms = times_in(batch.values, root.spec.timestamp)
-            if times_ms is None:
-                batch = self._timed(root, reader, batch.values, batch)
-            else:
-                batch.times = times_ms
+            batch = self._timed(root, reader, batch.values, batch)
         elif batch.times and not TIME_MS_MIN <= min(batch.times) <= max(batch.times) <= TIME_MS_MAX:
             batch = self._timed(root, message_time, batch.times, batch)
         if is_special and reader is None and not by_clock:

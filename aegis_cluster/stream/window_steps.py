@@ -11,11 +11,10 @@ later than the grace allows.
 
 from __future__ import annotations
 
-from collections import Counter
 from inspect import isawaitable, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.stream.aggregates import Aggregator, Count
+from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.columns import Columns, own_copy
 from aegis_cluster.stream.errors import WindowTooLarge
 from aegis_cluster.stream.state import (
@@ -252,9 +251,6 @@ class AlignedStep(WindowingStep):
         self._incremental: Aggregator | None = self._aggregate if is_incremental else None
         self._is_simple = is_incremental and self._every == self._size and not self._calendar
         """Whether each record is in one window, whose end is a multiple of its size."""
-        self._counts = (
-            self._is_simple and type(self._aggregate) is Count and node.spec.early_ms is None
-        )
         self._open = Agenda(context.state, node.number, b"w")
         """For each end plus grace and key, the aggregate's state, or the number of values."""
         self._failed = Agenda(context.state, node.number, b"f")
@@ -266,33 +262,10 @@ class AlignedStep(WindowingStep):
 
     async def process(self, batch: Columns, index: int) -> None:
         """Process records of input `index`."""
-        if not self._is_simple:
-            await super().process(batch, index)
-        elif not self._counts or not self._count_all(batch):
-            await self._process_simply(batch)
-
-    def _count_all(self, batch: Columns) -> bool:
-        """Count the records in one pass, if all are in one window and no window is due meanwhile.
-        Returns False if they are not counted."""
-        opened, first = self._open, min(batch.times)
-        end = first - first % self._size + self._size
-        due, mark = end + self._grace, max(self._mark, max(batch.marks))
-        is_due = mark >= min(due, opened.next_due) or due >= self._failed.next_due
-        if max(batch.times) >= end or is_due:
-            return False
-        try:
-            counts = Counter(map(key_bytes, batch.keys))
-        except Exception:  # noqa: BLE001 - a key may be anything, and only its record fails
-            return False
-        self._mark = mark
-        slot = opened.at(due)
-        fresh, so_far = slot.fresh, slot.fresh.get
-        for name, count in counts.items():
-            fresh[name] = (so_far(name) or opened.get_from(slot, due, name, 0)) + count
-        return True
+        await (self._process_simply(batch) if self._is_simple else super().process(batch, index))
 
     async def _process_simply(self, batch: Columns) -> None:
-        """Process records that are in one window each, without the loops of `_add`."""
+        """A shortcut for records that are in one window each, without the loops of `_add`."""
         opened, size, grace, touched = self._open, self._size, self._grace, self._touched
         last, slot = NO_TIME, Due()
         rows = zip(batch.keys, batch.values, batch.times, batch.marks, batch.origins, strict=True)

@@ -22,19 +22,7 @@ come from the seed.
 
 from __future__ import annotations
 
-from typing import Any
+from aegis_cluster.basics.later import later
 
-__all__ = ["TopologyTestDriver", "simulated"]
-
-
-def __getattr__(name: str) -> Any:
-    """Import names on first use, so that the simulator does not load stream processing."""
-    if name == "TopologyTestDriver":
-        from aegis_cluster.testing.topology import TopologyTestDriver
-
-        return TopologyTestDriver
-    if name == "simulated":
-        from aegis_cluster.testing.world import simulated
-
-        return simulated
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+# On first use, so that the simulator does not load stream processing.
+__all__, __getattr__ = later(__name__, {"topology": "TopologyTestDriver", "world": "simulated"})

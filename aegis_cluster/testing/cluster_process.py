@@ -93,9 +93,8 @@ class Nodes:
         deadline = time.monotonic() + UP_SECONDS
         while (working := self._majority()) and time.monotonic() < deadline:
             with suppress(Unavailable):
-                leader = _leader_in(
-                    _status(bootstrap_of(working), _STATUS_TIMEOUT_S), topic, partition
-                )
+                status = _status(bootstrap_of(working), _STATUS_TIMEOUT_S)
+                leader = _leader_in(status, topic, partition)
                 for node in working:
                     if node.name == leader:
                         return node.config.node_id
@@ -156,10 +155,8 @@ def main(directory: Path) -> None:
             try:
                 answer = "", getattr(nodes, command)(*arguments)
             except AegisError as error:
-                answer = (
-                    type(error).__name__,
-                    "\n".join([str(error), *getattr(error, "__notes__", ())]),
-                )
+                lines = [str(error), *getattr(error, "__notes__", ())]
+                answer = type(error).__name__, "\n".join(lines)
             sys.stdout.write(json.dumps(answer) + "\n")
             sys.stdout.flush()
     finally:

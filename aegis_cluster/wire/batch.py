@@ -358,8 +358,9 @@ def decode_columns(batch: Bytes, *, codec: CompiledCodec | None = None) -> Recor
     header = batch_header(batch)
     _check_stored(header, batch)
     padded = uncompressed(header, batch)
+    size = len(padded) - PADDING_BYTES
     if codec is None and record_scan.IS_COMPILED:
-        columns = record_scan.scan(header, bytes(padded), len(padded) - PADDING_BYTES)
+        columns = record_scan.scan(header, bytes(padded), size)
         if columns is not None:
             return columns
     try:
@@ -368,9 +369,7 @@ def decode_columns(batch: Bytes, *, codec: CompiledCodec | None = None) -> Recor
     except CorruptRecord as error:
         # Release 0.2 has stored any name of a header. Java's consumer replaces such bytes, too.
         if isinstance(error.__cause__, UnicodeDecodeError):
-            columns = record_scan.scan(
-                header, bytes(padded), len(padded) - PADDING_BYTES, "replace"
-            )
+            columns = record_scan.scan(header, bytes(padded), size, "replace")
             if columns is not None:
                 return columns
         raise

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from aegis_cluster import Misuse
 from aegis_cluster.stream import PROCESSING_TIME, Count, Session, Sliding, Stream, StreamProcessor
+from aegis_cluster.stream.event_time import milliseconds
 from aegis_cluster.stream.notices import WARN_EVERY_S, Notices
 from aegis_cluster.testing import TopologyTestDriver
 
@@ -203,3 +205,9 @@ def test_late_records_count_as_dropped_only_without_a_late_stream(is_taken: bool
     assert task.take().dropped == ({} if is_taken else {"window-1": 2})
     assert task.take().dropped == {}
     assert task.late == {"window-1": 2}
+
+
+@pytest.mark.parametrize("moment", [1e12, 10**400, float("nan"), float("-inf")], ids=range(4))
+def test_a_number_that_is_no_time_is_refused_with_the_reason(moment: float) -> None:
+    with pytest.raises(Misuse, match="not in the years 1 to 9999"):
+        milliseconds(moment, "the time")

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.stream import Count, StreamProcessor, task
+from aegis_cluster.testing.load.processors import run_until_replaced
 from aegis_cluster.testing.load.workload import Workload
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ class Joins(Workload):
     def begin(self) -> None:
         self.keep("sender", self._send)
         for number in range(self.rng.choice((1, 2, 2))):
-            self._keep_worker(f"worker-{number}")
+            self.keep(f"worker-{number}", partial(self._work, f"worker-{number}"))
 
     def disturb(self, name: str) -> None:
         if name != "sender":
@@ -88,18 +89,8 @@ class Joins(Workload):
         except AegisError:
             self._in_doubt.add(number)
 
-    def _keep_worker(self, name: str) -> None:
-        async def work(engine: StreamingEngine) -> None:
-            running = await self._processor(engine).start()
-            try:
-                async with running:
-                    while self.is_newest(name):  # else it was replaced
-                        with suppress(TimeoutError):
-                            await asyncio.wait_for(running.wait(), 0.5)
-            except AegisError as error:
-                self.broken(f"{name} has stopped by itself: {error}")
-
-        self.keep(name, work)
+    async def _work(self, name: str, engine: StreamingEngine) -> None:
+        await run_until_replaced(self, name, await self._processor(engine).start())
 
     def _processor(self, engine: StreamingEngine) -> StreamProcessor:
         processor = StreamProcessor(
@@ -134,9 +125,8 @@ class Joins(Workload):
         time_ms = 0
         for stored in sorted([*rows, *orders], key=lambda stored: stored.value["number"]):
             time_ms = max(stored.time_ms, time_ms + APART_MS)
-            latest[stored.value["number"]] = (
-                inf if stored.value["number"] in self._in_doubt else time_ms
-            )
+            number = stored.value["number"]
+            latest[number] = inf if number in self._in_doubt else time_ms
         for order in orders:
             number = order.value["number"]
             own = [row for row in rows if row.value["customer"] == order.value["customer"]]

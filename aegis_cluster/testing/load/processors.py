@@ -104,13 +104,7 @@ class Processors(Workload):
             running = await self._processor(engine).start()
             if self.is_newest(name):
                 self._running[name] = running
-            try:
-                async with running:
-                    while self.is_newest(name):  # else it was replaced
-                        with suppress(TimeoutError):
-                            await asyncio.wait_for(running.wait(), 0.5)
-            except AegisError as error:
-                self.broken(f"{name} has stopped by itself: {error}")
+            await run_until_replaced(self, name, running)
 
         self.keep(name, work)
 
@@ -202,8 +196,19 @@ class Processors(Workload):
         ]
         if sorted(sent) != sorted(expected):
             missing = [window for window in expected if window not in sent]
-            wrong_ones = [window for window in sent if window not in expected]
-            self.broken(f"windows are {wrong_ones or 'sent twice'}, and should be {missing}")
+            unexpected = [window for window in sent if window not in expected]
+            self.broken(f"windows are {unexpected or 'sent twice'}, and should be {missing}")
+
+
+async def run_until_replaced(workload: Workload, name: str, running: Running) -> None:
+    """Let a processor run until another process has its name, and then stop it."""
+    try:
+        async with running:
+            while workload.is_newest(name):
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(running.wait(), 0.5)
+    except AegisError as error:
+        workload.broken(f"{name} has stopped by itself: {error}")
 
 
 class Stored(NamedTuple):
