@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from unittest.mock import patch
 
 from aegis_cluster import Offset, SubscribeConfig, TopicConfig
+from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.cdc import CDCEngine, Insert
 from aegis_cluster.cdc.envelope import change_from
 from chaos.cdc.fold import Fold
@@ -24,25 +25,34 @@ if TYPE_CHECKING:
     from chaos.cdc.generated.story import Database
 
 FEED: Final = "feed"
+_PACKAGE: Final = "aegis_cluster.cdc."
 POLL_S: Final = 0.03
 INTERVALS: Final = {
-    "AGAIN_S": 0.02, "ALTER_S": 0.05, "GATHER_S_MAX": 0.01, "IDLE_S": 0.03, "LATER_S": 0.05,
-    "LATER_S_MAX": 0.2, "LOOK_S": 0.15, "MARK_S": 0.2, "PAUSE_S": 0.01, "PAUSE_S_MAX": 0.1,
-    "QUIET_S": 0.05,
-}  # fmt: skip
-"""Intervals of connectors, shortened so that a run takes a second rather than a minute."""
-_TIMEOUTS: Final = ("aegis_cluster.cdc.postgres.slot",)
-"""Modules in which these names are timeouts."""
+    "engine": {"FIRST_READ_S": 0.1},
+    "pace": {"GATHER_S_MAX": 0.01},
+    "source_thread": {"IDLE_S": 0.03},
+    "mysql.reader": {"MARK_S": 0.2, "QUIET_S": 0.05, "WATCH_S": 0.2},
+    "mysql.snapshots": {"REST_S": 0.02},
+    "postgres.chunks": {"ALTER_S": 0.05},
+    "postgres.table_watch": {"LOOK_S": 0.2},
+    "sqlite.source": {"IDLE_S": 0.03, "QUIET_S": 0.05, "TRIM_S": 0.2},
+}
+"""Intervals of connectors by module, shortened so that a run takes seconds rather than minutes."""
+PAUSES: Final = Backoff(0.02, 0.2)
 
 
 @contextmanager
 def hurried() -> Iterator[None]:
-    """Shorten the intervals of all connectors that are imported."""
+    """Shorten the intervals and the pauses between attempts of all connectors that are imported."""
     with ExitStack() as patches:
         for name, module in list(sys.modules.items()):
-            if name.startswith("aegis_cluster.cdc.") and name not in _TIMEOUTS:
-                for interval in INTERVALS.keys() & vars(module).keys():
-                    patches.enter_context(patch.object(module, interval, INTERVALS[interval]))
+            if name.startswith(_PACKAGE):
+                shorter = INTERVALS.get(name.removeprefix(_PACKAGE), {})
+                for constant, value in list(vars(module).items()):
+                    if constant in shorter or isinstance(value, Backoff):
+                        patches.enter_context(
+                            patch.object(module, constant, shorter.get(constant, PAUSES))
+                        )
         yield
 
 

@@ -45,6 +45,7 @@ class MySQL:
 
         self._port, self._error = server.port, pymysql.MySQLError
         self._ignores_case = "lower-case" in features
+        self._captured = [OURS, OTHER] if "both-databases" in features else [OURS]
         self._reading, self._writing = (
             pymysql.connect(
                 host="127.0.0.1", port=server.port, user="root", autocommit=True, conv={},
@@ -54,10 +55,11 @@ class MySQL:
         )  # fmt: skip
         self._globals: dict[str, str] = {}
         """The values that server settings had before the run."""
+        self._ask("CREATE USER cdc")
         for name in (OTHER, OURS):
-            self._ask(f"CREATE DATABASE IF NOT EXISTS {name}")
-        self._ask("CREATE USER IF NOT EXISTS cdc")
-        self._ask(f"GRANT SELECT, LOCK TABLES ON {OURS}.* TO cdc")
+            self._ask(f"CREATE DATABASE {name}")
+        for name in self._captured:
+            self._ask(f"GRANT SELECT, LOCK TABLES ON {name}.* TO cdc")
         self._ask("GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
         self._writing.select_db(OURS)
 
@@ -69,7 +71,8 @@ class MySQL:
     def execute(self, statement: str) -> None:
         words = statement.split()
         try:
-            if words[:2] == ["SET", "GLOBAL"] and words[2] not in self._globals:
+            # Each run sets `gtid_mode`, which changes only step by step.
+            if words[:2] == ["SET", "GLOBAL"] and words[2] not in (*self._globals, "gtid_mode"):
                 ((self._globals[words[2]],),) = self._ask(f"SELECT @@GLOBAL.{words[2]}")
             if words[:2] == ["SET", "NAMES"]:  # the driver has to know
                 self._writing.set_character_set(words[2])
@@ -96,12 +99,26 @@ class MySQL:
         ):
             columns.get((schema, table), []).append(Column(name, kind, bool(expression)))
         return [
-            Table(qualified(schema, table), table if schema == OURS else "", its_columns)
+            Table(qualified(schema, table), self._name(schema, table), its_columns)
             for (schema, table), its_columns in sorted(columns.items())
         ]
 
+    def _name(self, database: str, table: str) -> str:
+        if database not in self._captured:
+            return ""
+        return table if self._captured == [OURS] else f"{database}.{table}"
+
     def contents(self) -> dict[str, Contents]:
-        return {table.name: self._contents(table) for table in self.tables() if table.name}
+        rows = self._ask(
+            "SELECT TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA IN"
+            f" ('{OURS}', '{OTHER}') AND (TABLE_TYPE = 'SYSTEM VERSIONED' OR ENGINE = 'BLACKHOLE')"
+        )
+        unfit = {self._name(*row) for row in rows}
+        return {
+            table.name: self._contents(table)._replace(may_be_skipped=table.name in unfit)
+            for table in self.tables()
+            if table.name
+        }
 
     def _contents(self, table: Table) -> Contents:
         names = [column.name for column in table.columns]
@@ -117,7 +134,9 @@ class MySQL:
     def source(self, on_lost_slot: str) -> MySQLSource:
         database = OURS.title() if self._ignores_case else OURS
         url = f"mysql://cdc@127.0.0.1:{self._port}/{database}"
-        return MySQLSource(url, name=FEED, on_lost_slot=on_lost_slot)
+        return MySQLSource(
+            url, databases=self._captured[1:] or None, name=FEED, on_lost_slot=on_lost_slot
+        )
 
     def disconnect_others(self) -> None:
         for number, user, *_ in self._ask("SHOW PROCESSLIST"):
@@ -138,6 +157,7 @@ class MySQL:
         self._ask("SET foreign_key_checks = 0")
         for name in (OTHER, OURS):
             self._ask(f"DROP DATABASE IF EXISTS {name}")
+        self._ask("DROP USER cdc")
         self._reading.close()
 
 

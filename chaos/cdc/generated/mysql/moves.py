@@ -13,7 +13,15 @@ from chaos.cdc.generated.mysql.schema import (
     some_rows,
     write,
 )
-from chaos.cdc.generated.mysql.spelling import OTHER, OURS, bare_name, named, quoted, spelled
+from chaos.cdc.generated.mysql.spelling import (
+    OTHER,
+    OURS,
+    any_database,
+    bare_name,
+    named,
+    quoted,
+    spelled,
+)
 from chaos.cdc.generated.story import MARKS, Moves
 
 if TYPE_CHECKING:
@@ -130,6 +138,8 @@ def distributed_transaction(story: Story) -> Statements:
         return
     story.causes.append("a transaction may be prepared before the feed begins")
     yield f"XA PREPARE {name}"
+    if not _is_mariadb(story):  # MySQL frees the session for later transactions
+        yield f"CREATE TABLE {named(story.new_name('t')).sql} (id INT PRIMARY KEY) SELECT 1 AS id"
     yield f"XA {story.one_of('COMMIT', 'COMMIT', 'ROLLBACK')} {name}"
 
 
@@ -163,11 +173,9 @@ def partial_update(story: Story) -> Statements:
 @MOVES.before("cascades")
 def family(story: Story) -> Statements:
     """Tables that refer to each other in a chain, or one that refers to itself."""
-    parent = named(story.new_name("t"), OTHER if story.uses("databases") else OURS)
+    parent = named(story.new_name("t"), any_database(story))
     yield f"CREATE TABLE {parent.sql} (id INT PRIMARY KEY, parent INT)"
     yield f"INSERT INTO {parent.sql} VALUES {', '.join(f'({n}, 1)' for n in range(1, 30, 2))}"
-    if parent.name == "":
-        story.causes.append("the connector's user cannot see the parent")
     for _ in range(story.rng.randint(1, 2)):
         child = named(story.new_name("t"))
         on_delete, on_update = (story.one_of("CASCADE", "CASCADE", "SET NULL") for _ in range(2))
@@ -231,6 +239,27 @@ def procedure(story: Story) -> Statements:
         yield f"CALL {name}()"
 
 
+@MOVES.of("triggers")
+def write_through_a_view(story: Story) -> Statements:
+    table, view = story.table(), named(story.new_name("v"), story.one_of(OURS, OTHER))
+    yield from spelled(story, "CREATE VIEW {} AS SELECT * FROM {}", view, table)
+    yield write(story, table._replace(sql=view.sql))
+    if story.chance(0.5):
+        yield from spelled(story, "DROP VIEW {}", view)
+
+
+@MOVES.of("engines")
+def write_through_a_merge_table(story: Story) -> Statements:
+    part, whole = named(story.new_name("t")), named(story.new_name("t"))
+    columns = "(id INT NOT NULL, KEY (id))"
+    yield f"CREATE TABLE {part.sql} {columns} ENGINE = MyISAM"
+    yield f"CREATE TABLE {whole.sql} {columns} ENGINE = MERGE UNION ({part.sql}) INSERT_METHOD LAST"
+    for table in story.rng.sample((part, whole), 2):
+        yield f"INSERT INTO {table.sql} VALUES ({story.rng.randrange(9)}), (9)"
+    yield story.one_of(f"DELETE FROM {whole.sql} WHERE id = 9", f"TRUNCATE {whole.sql}")
+    yield f"DROP TABLE {whole.sql}"
+
+
 @MOVES.of("versioning")
 def history(story: Story) -> Statements:
     table = story.table()
@@ -257,7 +286,7 @@ def sequence(story: Story) -> Statements:
 # ---- DDL
 
 
-@MOVES.of("tables", "spelling", "names", "lower-case", "databases")
+@MOVES.of("tables", "spelling", "names", "lower-case", "databases", "both-databases")
 def truncate(story: Story) -> Statements:
     table = story.table()
     yield from spelled(story, story.one_of("TRUNCATE {}", "TRUNCATE TABLE {}"), table)
@@ -267,6 +296,8 @@ def truncate(story: Story) -> Statements:
 @MOVES.of("tables", "names", "lower-case")
 def create_or_drop(story: Story) -> Statements:
     old, new = story.table(), named(story.new_name("t"))
+    if story.uses("names", 0.3):
+        new = named(bare_name(old).replace("ß", "s").swapcase())
     match story.rng.randrange(6):
         case 0:
             yield from spelled(story, "DROP TABLE IF EXISTS {}, {}", new, old)
@@ -284,10 +315,10 @@ def create_or_drop(story: Story) -> Statements:
             yield from create_table(story)
 
 
-@MOVES.of("renames", "spelling", "lower-case", "databases")
+@MOVES.of("renames", "spelling", "lower-case", "databases", "both-databases")
 def rename(story: Story) -> Statements:
     first, second = story.table(), story.table()
-    new = named(story.new_name("t"), OTHER if story.uses("databases") else OURS)
+    new = named(story.new_name("t"), any_database(story))
     match story.rng.randrange(5):
         case 0:
             swap = (first, new, second, first, new, second)
@@ -323,6 +354,9 @@ def alter_columns(story: Story) -> Statements:
         ("DROP COLUMN {}, ADD {} {}", old, old, kind),
         ("MODIFY {} {}", old, kind),
         ("MODIFY {} INT NOT NULL", old),
+        ("MODIFY {} {}", old, story.one_of("BIGINT", "INT UNSIGNED", "VARCHAR(30)", "CHAR(20)")),
+        ("MODIFY {} {}", old, story.one_of("DECIMAL(9,3)", "TEXT", "ENUM('a','b','ü','12')")),
+        ("ADD {} DATETIME(6) DEFAULT NOW(6)", new),
         ("CHANGE {} {} {}", old, new, kind),
         ("RENAME COLUMN {} TO {}", old, new),
         ("RENAME COLUMN {} TO {}", old, old.swapcase()),
@@ -339,7 +373,10 @@ def alter_and_back(story: Story) -> Statements:
     for change in story.one_of(
         ("MODIFY n BIT(2)", "MODIFY n INT"),
         ("MODIFY n INT NOT NULL", "MODIFY n INT"),
+        ("MODIFY n VARCHAR(1)", "MODIFY n INT"),
         ("DROP n, ADD n INT AFTER id",),
+        ("CHANGE n m INT, ADD n INT AFTER id", "DROP m"),
+        ("ENGINE = BLACKHOLE", "ENGINE = InnoDB"),
         ("MODIFY n INT AS (id + 1) STORED", "MODIFY n INT"),
     ):
         yield from spelled(story, "ALTER TABLE {} " + change, table)
@@ -357,6 +394,7 @@ def alter_keys(story: Story) -> Statements:
         f"ALTER {ignore}TABLE {{0}} ADD UNIQUE ({{1}})",
         "ALTER TABLE {0} ADD serial INT AUTO_INCREMENT UNIQUE",
         "ALTER TABLE {0} MODIFY id INT NULL",
+        "ALTER TABLE {0} MODIFY id INT AUTO_INCREMENT",
         "ALTER TABLE {0} MODIFY id INT NOT NULL",
         "ALTER TABLE {0} DROP INDEX id",
         "CREATE UNIQUE INDEX a ON {0} (id)",
@@ -405,7 +443,7 @@ def alter_partitions(story: Story) -> Statements:
 @MOVES.of("databases")
 def drop_database(story: Story) -> Statements:
     database = story.one_of(OTHER, OTHER, OURS)
-    if database == OURS:
+    if database == OURS or "both-databases" in story.features:
         story.causes.append("the database was dropped")
     yield f"DROP {story.one_of('DATABASE', 'SCHEMA IF EXISTS')} {database}"
     yield f"CREATE DATABASE {database}"

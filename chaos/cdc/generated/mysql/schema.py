@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from chaos.cdc.generated.mysql.spelling import OTHER, OURS, named, quoted, spelled
+from chaos.cdc.generated.mysql.spelling import any_database, named, quoted, spelled
 
 if TYPE_CHECKING:
     from chaos.cdc.generated.story import Statements, Story, Table
@@ -102,7 +102,7 @@ def create_table(
     story: Story, table: Table | None = None, verb: str = "CREATE TABLE"
 ) -> Statements:
     """Create a table, and fill it."""
-    table = table or named(story.new_name("t"), OTHER if story.uses("databases", 0.3) else OURS)
+    table = table or named(story.new_name("t"), any_database(story))
     columns = [_key(story), "n INT"]
     more = story.rng.randint(1, 6 if "types" in story.features else 2)
     columns += (f"{quoted(story.new_name('c'))} {any_type(story)}" for _ in range(more))
@@ -114,8 +114,10 @@ def create_table(
         columns.append("doc JSON")
     options = ""
     if story.uses("engines"):
-        options = f"ENGINE = {story.one_of('MyISAM', 'Aria', 'MyISAM ROW_FORMAT = FIXED')}"
-    if story.dialect == "mariadb" and story.uses("versioning", 0.7):
+        options = (
+            f"ENGINE = {story.one_of('MyISAM', 'Aria', 'MEMORY', 'MyISAM ROW_FORMAT = FIXED')}"
+        )
+    if story.dialect == "mariadb" and story.uses("versioning", 0.3):
         options += " WITH SYSTEM VERSIONING"
         if story.chance(0.4):
             kind = story.one_of("TIMESTAMP(6)", "TIMESTAMP(6)", "BIGINT UNSIGNED")
@@ -155,7 +157,7 @@ def write(story: Story, table: Table | None = None) -> str:
     table = table or story.table()
     column, rows = story.column(table), some_rows(story, table)
     assignment = f"{quoted(column.name)} = {story.value(VALUES, column)}"
-    match story.rng.randrange(8):
+    match story.rng.randrange(9):
         case 0 | 1:
             return f"UPDATE IGNORE {table.sql} SET {assignment} WHERE {rows}"
         case 2 if table.columns[0].type == "int":
@@ -167,4 +169,6 @@ def write(story: Story, table: Table | None = None) -> str:
             return insert(story, table, 2, "REPLACE")
         case 5:
             return f"{insert(story, table, 3)} ON DUPLICATE KEY UPDATE {assignment}"
+        case 6:  # it may fail half-way, which leaves rows in a table without transactions
+            return insert(story, table, 3, "INSERT")
     return insert(story, table, story.rng.randint(1, 5))

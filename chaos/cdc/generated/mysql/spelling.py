@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from chaos.cdc.generated.story import Statements, Story
 
 OURS, OTHER = "store", "elsewhere"
-"""The captured database, and one that is not captured."""
+"""The captured database, and one that is captured only with the feature `both-databases`."""
 _GAPS: Final = (
     "  ", "\n", "\t", "\r\n", "/**/", " /* TRUNCATE x; ' */ ", " -- it's\n", " --\n", " # `a\n",
     " /*!*/ ", " /*!999999 x */ ", "\f",
@@ -33,6 +33,10 @@ def named(name: str, database: str = OURS) -> Table:
     return Table(qualified(database, name), name if database == OURS else "", [])
 
 
+def any_database(story: Story) -> str:
+    return OTHER if story.uses("databases", 0.3) or story.uses("both-databases") else OURS
+
+
 def bare_name(table: Table) -> str:
     return table.sql.partition(".")[2][1:-1].replace("``", "`")
 
@@ -40,8 +44,10 @@ def bare_name(table: Table) -> str:
 def spelled(story: Story, template: str, *parts: Table | str) -> Statements:
     """Yield a statement, between those that set up the session for it and set it back. Each `{}`
     of the template stands for one of the parts."""
-    database = OTHER if story.uses("databases", 0.3) else OURS
+    database = any_database(story)
     has_ansi_quotes, has_latin1 = story.uses("spelling", 0.15), story.uses("names", 0.25)
+    modes = ["ANSI_QUOTES", "NO_BACKSLASH_ESCAPES"] if has_ansi_quotes else []
+    modes += ["STRICT_ALL_TABLES"] if story.chance(0.3) else []
     if story.uses("spelling", 0.3):
         template = template.lower()
     if story.uses("spelling", 0.7):
@@ -54,7 +60,7 @@ def spelled(story: Story, template: str, *parts: Table | str) -> Statements:
     )
     settings = [
         (database != OURS, f"USE {OTHER}", f"USE {OURS}"),
-        (has_ansi_quotes, "SET sql_mode = 'ANSI_QUOTES,NO_BACKSLASH_ESCAPES'", "SET sql_mode = ''"),
+        (bool(modes), f"SET sql_mode = '{','.join(modes)}'", "SET sql_mode = ''"),
         (has_latin1 and "表" not in statement, "SET NAMES latin1", "SET NAMES utf8mb4"),
     ]
     yield from (before for is_used, before, _ in settings if is_used)

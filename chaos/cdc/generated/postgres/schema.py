@@ -79,7 +79,7 @@ def _key(story: Story) -> tuple[str, str]:
         )
     if story.uses("no-keys", 0.7):
         key = story.one_of("id int", "id int NOT NULL UNIQUE", "id int PRIMARY KEY DEFERRABLE")
-        return key, story.one_of("FULL", "FULL", "FULL", "DEFAULT")
+        return key, story.one_of("FULL", "FULL", "FULL", "FULL", "FULL", "DEFAULT")
     return "id int PRIMARY KEY", "DEFAULT"
 
 

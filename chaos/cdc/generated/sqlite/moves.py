@@ -123,5 +123,3 @@ def unique_index(story: Story) -> Statements:
     yield f"DELETE FROM {table.sql} WHERE id NOT IN (SELECT min(id) FROM {table.sql} GROUP BY n)"
     yield f"CREATE UNIQUE INDEX {index} ON {table.sql} (n) {story.one_of('', 'WHERE id > 5')}"
     yield _insert(story, table, 6)
-    if story.chance(0.5):
-        yield f"DROP INDEX {index}"
