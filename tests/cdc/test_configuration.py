@@ -81,6 +81,10 @@ def test_options_that_error_messages_suggest_can_be_set_in_the_file(tmp_path: Pa
         ('source = "sqlite:x"\n[cdc.table.u]\noperations = ["drop"]', "insert, update"),
         ('source = "sqlite:x"\n[cdc.table.u]\nmasks = { a = 1 }', "a text for each column"),
         ('source = "sqlite:x"\n[cdc.table.u]\ncolumns = [1]', "a list of columns"),
+        ('source = "sqlite:x"\n[[cdc.mirror]]', "`cdc.mirror.target` is missing"),
+        ('source = "sqlite:x"\nmirror.target = "sqlite:x"', "is the source"),
+        ('source = "sqlite:x"\nmirror = { target = "sqlite:y", schema = "s" }', "for PostgreSQL"),
+        ('source = "sqlite:x"\n[[cdc.outbox]]\n[[cdc.outbox]]', "have one table"),
         ('source = "sqlite:x"\ndebezium = true', "`cdc.debezium` is True; allowed: a table"),
         ('source = "sqlite:x"\n[cdc.debezium]\ntopic = 1', "`cdc.debezium.topic` is unknown"),
         ('source = "sqlite:x"\n[cdc.debezium]\nschemas = 1', "allowed: true or false"),
@@ -94,3 +98,18 @@ def test_mistakes_in_a_connector_file_are_explained(tmp_path: Path, line: str, s
         load_connector(file)
     assert str(caught.value).startswith(f"{file}: ")
     assert said in str(caught.value)
+
+
+def test_a_connector_file_has_mirrors_and_outboxes(tmp_path: Path) -> None:
+    file = tmp_path / "shop.toml"
+    file.write_text(
+        '[cdc]\nsource = "sqlite:shop.db"\nexclude = ["tmp_*"]\nskip = ["t:1"]\n'
+        '[[cdc.mirror]]\ntarget = "sqlite:copy.db"\ntables = ["users"]\n'
+        '[[cdc.mirror]]\ntarget = "postgresql://ann:secret@x/copy?password=secret"\n'
+        '[cdc.outbox]\ntopic = "events.{type}"\n'
+    )
+    config = load_connector(file)
+    mirrors = [(mirror.name, mirror.tables) for mirror in config.mirrors]
+    assert mirrors == [("sqlite:copy.db", ["users"]), ("x/copy", ["*"])]
+    assert [outbox.topic for outbox in config.outboxes] == ["events.{type}"]
+    assert config.skip == ["t:1"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import random
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -11,8 +12,11 @@ from uuid import UUID
 
 import pytest
 
+from aegis_cluster.cdc.debezium.records import Form, TableRecords
 from aegis_cluster.cdc.debezium.types import Column, field_of, written
 from aegis_cluster.cdc.debezium.values import empty
+from aegis_cluster.cdc.envelope import RowChange, event_from
+from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.values import UNCHANGED, JsonText
 from aegis_cluster.errors import UnsupportedPayload
 
@@ -184,3 +188,30 @@ def test_debeziums_consumers_read_the_original_values() -> None:
         moment = EPOCH + timedelta(days=days, microseconds=microsecond)
         assert value(TIMESTAMP, moment) == value(TIMESTAMP, str(moment))
         assert EPOCH + timedelta(microseconds=value(TIMESTAMP, moment)) == moment
+
+
+def test_mysql_values_that_debeziums_types_do_not_have() -> None:
+    assert value("date", "1980-00-00", of="mysql") is None
+    assert value("datetime", "2020-02-31 00:00:00", of="mysql") is None
+    assert value("bigint(20) unsigned", 2**64 - 1, of="mysql") == -1
+    assert value("vector(2)", b"\xcd\xcc\xcc\x3d\0\0\x80\x3f", of="mysql") == [0.1, 1.0]
+    assert field_of("mysql", Column("float(7,2)"), "precise").schema == {"type": "double"}
+    members = field_of("mysql", Column("enum('a,b','c')"), "precise").schema["parameters"]
+    assert members == {"allowed": "a\\,b,c"}
+
+
+@pytest.mark.parametrize(
+    "today",
+    [{}, {"created": Column("datetime")}, {"at": Column("datetime(6)"), "price": Column("int")}],
+    ids=["dropped", "renamed", "altered"],
+)
+def test_the_form_of_a_change_is_that_of_its_time(today: dict[str, Column]) -> None:
+    source = ChangeSource("shop", "", "t", "mysql")
+    row = {"id": 1, "at": EPOCH + timedelta(seconds=1), "price": Decimal("1.50")}
+    declared = {"id": "int", "at": "datetime(0)", "price": "decimal(8,2)"}
+    change = RowChange(source, "c", (1, 0), 0, {"id": 1}, None, row, declared=declared)
+    envelope = json.loads(change.record_value("shop", 0))
+    records = TableRecords(Form("app", "precise", False, True), source, today)
+    (message,) = records.messages(event_from(envelope, change.record_key), envelope)
+    assert message.key == '{"id":1}'
+    assert message.payload["after"] == {"id": 1, "at": 1000, "price": "AJY="}

@@ -116,3 +116,8 @@ def test_a_table_that_the_user_created_keeps_its_key(tmp_path: Path) -> None:
         connection.execute("CREATE UNIQUE INDEX codes ON t (code)")
     apply(copy, keyed("code", 7), keyed("code", 7))
     assert rows(copy, "t") == [(1, 7, "Ann")]
+
+
+def test_an_unsigned_number_that_sqlite_cannot_hold_is_text(tmp_path: Path) -> None:
+    apply(tmp_path / "copy.db", insert("t", "mysql", fits=2**63 - 1, hash=2**63))
+    assert rows(tmp_path / "copy.db", "t") == [(1, 2**63 - 1, str(2**63))]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -30,6 +30,12 @@ def status(running: RunningCluster) -> dict[str, Any]:
     return dict(found)
 
 
+def copied(running: RunningCluster) -> list[Any]:
+    with closing(sqlite3.connect(running.path / "copy.db")) as copy, suppress(sqlite3.Error):
+        return copy.execute("SELECT * FROM users ORDER BY id").fetchall()
+    return []
+
+
 async def snapshot_rows(running: RunningCluster) -> int:
     async with running.engine() as engine:
         changes = [change_from(message) for message in await read_all(engine, "shop")]
@@ -52,7 +58,11 @@ def test_connectors_follow_the_commands_of_aegis_cdc(tmp_path: Path) -> None:
                 "CREATE TABLE users (id INTEGER PRIMARY KEY, x);"
                 "INSERT INTO users VALUES (1, 'a'), (2, 'b');"
             )
-        (running.path / "shop.toml").write_text('[cdc]\nsource = "sqlite:shop.db"\n')
+        (running.path / "shop.toml").write_text(
+            '[cdc]\nsource = "sqlite:shop.db"\n[[cdc.mirror]]\ntarget = "sqlite:copy.db"\n'
+            '[[cdc.outbox]]\ntable = "users"\ntopic = "to.{x}"\nkey = "id"\npayload = "x"\n'
+            "headers = []\n"
+        )
         run(fenced_by_a_clock_ahead(running))
         processes = [
             running.start("cdc", "run", "shop.toml", "--bootstrap", running.bootstrap)
@@ -63,6 +73,8 @@ def test_connectors_follow_the_commands_of_aegis_cdc(tmp_path: Path) -> None:
             wait_until(lambda: status(running).get("is_current") is True, "it has all", 20)
             found = status(running)
             assert (found["feed"], found["role"], found["records"]) == ("shop", "running", 2)
+            wait_until(lambda: "to.b" in running.run("topic", "list"), "the outbox is routed", 30)
+            wait_until(lambda: copied(running) == [(1, "a"), (2, "b")], "the copy has all", 30)
             assert "read" in running.run("cdc", "snapshot", "users")
             assert "no table 'nothing'" in running.run("cdc", "snapshot", "nothing", code=1)
             assert "no change feed 'shop2'" in running.run("cdc", "status", "shop2", code=1)

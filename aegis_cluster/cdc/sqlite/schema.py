@@ -26,13 +26,15 @@ import msgspec
 from aegis_cluster.cdc.names import quoted, without_case
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
 PREFIX: Final = "_aegis_cdc"
 LOG: Final = f"{PREFIX}_log"
 SCHEMAS: Final = f"{PREFIX}_schemas"
 SNAPSHOTS: Final = f"{PREFIX}_snapshots"
 STATE: Final = f"{PREFIX}_state"
+ROWIDS: Final = f"{PREFIX}_rowids"
+"""Has one row with the rowid 2. It gets 1 when `VACUUM`, or a dump, gives rows other numbers."""
 
 SETUP: Final = (
     f"CREATE TABLE IF NOT EXISTS {LOG} (id INTEGER PRIMARY KEY AUTOINCREMENT, schema INTEGER,"
@@ -42,9 +44,14 @@ SETUP: Final = (
     f"CREATE TABLE IF NOT EXISTS {SNAPSHOTS} (id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT,"
     " schema INTEGER, started INTEGER NOT NULL DEFAULT 0, done INTEGER NOT NULL DEFAULT 0)",
     f"CREATE TABLE IF NOT EXISTS {STATE} (key TEXT PRIMARY KEY, value)",
+    f"CREATE TABLE IF NOT EXISTS {ROWIDS} (x)",
 )
 _NOW_MS: Final = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 _WORDS: Final = re.compile(r"[\w$]+")
+_TOKENS: Final = re.compile(r"""--.*|/\*[\s\S]*?\*/|'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*]|[\s\S]""")
+_ORDER: Final = re.compile(r"\b(?:ASC|DESC)\s*$", re.IGNORECASE)
+_EXPRESSION: Final = "\0"
+"""Marks an expression among the columns of a unique index. No name contains this character."""
 ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 
 
@@ -78,7 +85,8 @@ class Table:
     """The columns and keys of one table.
 
     key: the primary key's columns; empty: there is none. rowid: a name for the row's number; None:
-    rows have none. unique: the columns of each unique constraint, with their collations.
+    rows have none. unique: the columns or expressions of each unique constraint, with their
+    collations.
     """
 
     name: str
@@ -107,6 +115,21 @@ def user_tables(connection: sqlite3.Connection) -> list[str]:
         "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'table'"
     )
     return sorted(name for (name,) in rows if not name.startswith(("sqlite_", PREFIX)))
+
+
+def blind_spots(connection: sqlite3.Connection) -> Iterator[tuple[str, str]]:
+    """Yield the tables whose changes no trigger sees, or not all of them, each with the end of a
+    sentence about it."""
+    for (name,) in connection.execute(
+        "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'virtual'"
+    ):
+        yield name, "is virtual, so it is not captured. To end this warning, exclude it."
+    for name, index in connection.execute(
+        "SELECT t.name, i.name FROM pragma_table_list t, pragma_index_list(t.name) i WHERE"
+        " t.schema = 'main' AND t.type = 'table' AND i.[unique] AND i.partial AND EXISTS"
+        " (SELECT 1 FROM pragma_index_xinfo(i.name) WHERE cid = -2)"
+    ):
+        yield name, f"keeps rows in the feed that OR REPLACE deletes because of the index {index}."
 
 
 def rows_sql(table: Table, condition: str = "") -> str:
@@ -141,14 +164,34 @@ def describe(connection: sqlite3.Connection, name: str) -> Table:
 def unique_constraints(
     connection: sqlite3.Connection, name: str
 ) -> Sequence[tuple[tuple[str, str], ...]]:
-    """Return the columns of each unique constraint, with their collations."""
-    found = []
-    for _, index, is_unique, *_ in connection.execute(f"PRAGMA index_list({quoted(name)})"):
+    """Return the columns or expressions of each unique constraint, with their collations."""
+    constraints = []
+    for _, index, is_unique, _, is_partial in connection.execute(
+        f"PRAGMA index_list({quoted(name)})"
+    ):
         rows = connection.execute(f"PRAGMA index_xinfo({quoted(index)})").fetchall()
-        columns = tuple((row[2], row[4]) for row in rows if row[5])
-        if is_unique and all(column is not None for column, _ in columns):
-            found.append(columns)
-    return sorted(found)
+        columns = [(row[2], row[4]) for row in rows if row[5]]
+        is_plain = all(column is not None for column, _ in columns)
+        if is_unique and is_plain:
+            constraints.append(tuple(columns))
+        elif is_unique and not is_partial:  # an expression may fail for rows outside of an index
+            terms = zip(columns, _terms(connection, index), strict=True)
+            constraints.append(tuple((own or _EXPRESSION + sql, by) for (own, by), sql in terms))
+    return sorted(constraints)
+
+
+def _terms(connection: sqlite3.Connection, index: str) -> list[str]:
+    """Return the terms of an index as SQL. SQLite has them only in the index's statement."""
+    select = "SELECT sql FROM sqlite_schema WHERE type = 'index' AND name = ?"
+    terms, depth = [""], 0
+    for token in _TOKENS.findall(connection.execute(select, (index,)).fetchone()[0]):
+        depth -= token == ")"
+        if depth == 1 and token == ",":
+            terms.append("")
+        elif depth:
+            terms[-1] += " " if token.startswith(("--", "/*")) else token
+        depth += token == "("
+    return [_ORDER.sub("", term).strip() for term in terms]
 
 
 def trigger_names(table: str) -> dict[str, str]:
@@ -206,8 +249,8 @@ def _candidates(table: Table, schema: int, *, update: bool) -> str:
     """Return the statement that logs the rows which collide with the new one."""
     target = quoted(table.name)
     unique = [
-        " AND ".join(f"t.{quoted(c)} = NEW.{quoted(c)} COLLATE {quoted(coll)}" for c, coll in one)
-        for one in table.unique
+        " AND ".join(f"{_collides(table, term)} COLLATE {quoted(by)}" for term, by in constraint)
+        for constraint in table.unique
     ]
     if table.rowid is not None:
         unique.append(f"t.{table.rowid} = NEW.{table.rowid}")
@@ -219,6 +262,14 @@ def _candidates(table: Table, schema: int, *, update: bool) -> str:
         f"INSERT INTO {LOG} (schema, op, ts_ms, {', '.join(places)}) SELECT {schema}, 'x',"
         f" {_NOW_MS}, {', '.join(values)} FROM {target} AS t WHERE {where}"
     )
+
+
+def _collides(table: Table, term: str) -> str:
+    """Return the condition that row `t` and the new one are equal in a term of a unique index."""
+    if not term.startswith(_EXPRESSION):
+        return f"t.{quoted(term)} = NEW.{quoted(term)}"
+    new = ", ".join(f"NEW.{quoted(column)} AS {quoted(column)}" for column in table.columns)
+    return f"({term[1:]}) = (SELECT {term[1:]} FROM (SELECT {new}))"
 
 
 def _settle(table: Table, schema: int) -> list[str]:

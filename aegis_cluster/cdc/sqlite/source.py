@@ -43,11 +43,13 @@ from aegis_cluster.cdc.source_thread import SourceThread
 from aegis_cluster.cdc.sqlite.probe import SQLiteProbe
 from aegis_cluster.cdc.sqlite.schema import (
     LOG,
+    ROWIDS,
     SCHEMAS,
     SETUP,
     SNAPSHOTS,
     STATE,
     Table,
+    blind_spots,
     columns_max,
     describe,
     first_name,
@@ -337,10 +339,13 @@ class _Database:
         there = [describe(self._connection, name) for name in user_tables(self._connection)]
         self._report_tables(there, known)
         chosen = {table.name: table for table in there if self._is_wanted(table.name)}
+        renumbered = self._renumbered(chosen.values())
         left_out = {
             name: reason
             for name, table in chosen.items()
-            if (reason := self._try_table(table, known.get(name), again=again))
+            if (
+                reason := self._try_table(table, known.get(name), again=again or name in renumbered)
+            )
         }
         self._report_left_out(left_out)
         present = chosen.keys() - left_out.keys()
@@ -358,6 +363,14 @@ class _Database:
         self._schema_version = self._pragma("schema_version")
         self._width = log_columns(self._connection)
         self._data_version = -1  # `data_version` ignores the writes of this connection
+
+    def _renumbered(self, tables: Iterable[Table]) -> list[str]:
+        """Return the tables without a key, if rows have got other rowids since the last call."""
+        rowid = self._one(f"SELECT rowid FROM {ROWIDS}")
+        if rowid != 2:
+            self._run(f"DELETE FROM {ROWIDS}")
+            self._run(f"INSERT INTO {ROWIDS} (rowid) VALUES (2)")
+        return [table.name for table in tables if rowid == 1 and not table.key]
 
     def _report_tables(self, there: Sequence[Table], known: Mapping[str, int]) -> None:
         """Report the tables to the connector, which compares the settings with them."""
@@ -425,6 +438,9 @@ class _Database:
             name: f"Table {name} of {self._name} cannot be captured: {reason}."
             for name, reason in left_out.items()
         }
+        for name, what in blind_spots(self._connection):
+            if self._is_wanted(name):
+                warnings.setdefault(name, f"Table {name} of {self._name} {what}")
         replace_warnings(self._warnings, warnings, log)
 
     def _reconcile_table(self, table: Table, known: int | None, *, again: bool) -> None:
@@ -433,24 +449,31 @@ class _Database:
         late = late_triggers(self._connection, name)
         has_unread = known is not None and bool(late) and self._has_unread(known)
         is_disordered = has_unread and leads_back(self._connection, name)
+        has_missed = is_disordered
         if known is not None and not again:
+            before = self._schema(known)
+            # The triggers have not seen which rows were replaced because of a new unique index.
+            has_missed |= not {*table.unique} <= {*before.unique} and self._has_unread(known)
             # SQLite renames a column in the triggers, too.
-            is_same = self._schema(known) == table and present == trigger_sql(table, known)
-            if is_same and not is_disordered:
+            is_intact = present == trigger_sql(before, known) and not has_missed
+            if is_intact and before == table:
                 self._create([present[trigger] for trigger in late], late)  # the newest ones again
+                return
+            if is_intact and replace(before, unique=table.unique) == table:
+                self._run(f"UPDATE {SCHEMAS} SET body = ? WHERE id = ?", table.body(), known)
+                self._schemas[known] = table
+                self._create(trigger_sql(table, known).values(), present)
                 return
             log.warning("Table %s of %s was altered; its rows are read again.", name, self._name)
         elif not table.key:
-            text = (
-                "Table %s of %s has no primary key. VACUUM may change the rowids that replace it."
-            )
+            text = "Table %s of %s has no primary key, so it is read again after each VACUUM."
             log.warning(text, name, self._name)
         schema = self._new_schema(table)
         made = trigger_sql(table, schema)
         # Deletes may have been missed if a trigger was missing, or if another one fired first. If
         # the key's columns were renamed, each row has another key. So the table is truncated in the
         # feed.
-        void = again or is_disordered
+        void = again or has_missed
         if known is not None:
             void = void or len(present) < len(made) or self._schema(known).key != table.key
         self._create((), present)
