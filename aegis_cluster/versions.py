@@ -249,8 +249,8 @@ SKIPPED_CHANGES: Final = Addition(
     "the topic `aegis.cdc`", "records of skipped changes; the tables that are no copies", 3, True
 )
 CDC_TYPES: Final = Addition(
-    "records of a feed, and the comment of its publication in PostgreSQL",
-    "`declared`, the types of columns; the stamps of tables",
+    "records of a feed; the comment of its publication in PostgreSQL; a captured SQLite file",
+    "`declared`, the types of columns; the stamps of tables; the table `_aegis_cdc_rowids`",
     3,
     True,
 )
