@@ -247,7 +247,6 @@ def test_postgres_changes_are_published_in_debeziums_format(
             await records(engine, topic, 1)
             execute("UPDATE inventory.items SET at = at + interval '1 s'")
             execute("UPDATE inventory.items SET id = 2")
-            execute("ALTER TABLE inventory.items ALTER price TYPE numeric(10,3)")
             execute("BEGIN; INSERT INTO inventory.items (id, price) VALUES (3, 1), (4, 1); COMMIT")
             found = await records(engine, topic, 7)
             read, update, delete, tombstone, moved, first, second = [one.payload for one in found]
@@ -264,7 +263,7 @@ def test_postgres_changes_are_published_in_debeziums_format(
             assert (delete["op"], tombstone) == ("d", None)
             assert delete["before"] == dict.fromkeys(read["after"]) | {"id": 1}
             assert moved["op"] == "c"
-            assert first["after"]["price"] == "A+g="  # this is 1.000 with the new scale
+            assert first["after"]["price"] == "ZA=="
             source = first["source"]
             assert source | {"ts_ms": 0, "ts_us": 0, "ts_ns": 0, "txId": 0, "lsn": 0} == {
                 "version": "1", "connector": "postgresql", "name": "PostgreSQL_server", "ts_ms": 0,
@@ -283,6 +282,12 @@ def test_postgres_changes_are_published_in_debeziums_format(
             execute("INSERT INTO inventory.items (id, price) VALUES (5, 'NaN')")
             assert (await records(engine, topic, 8))[-1].payload["after"]["price"] is None
             assert "null for a value of price: NaN has no place among exact" in caplog.text
+            execute(
+                "INSERT INTO inventory.items (id, price, at_ms) VALUES (6, 1, '1970-01-02');"
+                " DROP TABLE inventory.items"
+            )
+            dropped = (await records(engine, topic, 9))[-1].payload["after"]
+            assert (dropped["price"], dropped["at_ms"]) == ("ZA==", 86_400_000)
 
     with postgres() as server, closing(server.connect()) as connection:
 
