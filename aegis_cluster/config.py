@@ -498,7 +498,7 @@ class NodeConfig:
 
     @property
     def address(self) -> NodeAddress:
-        """This node's place in `peers`."""
+        """This node's entry in `peers`."""
         return NodeAddress(self.host, self.base_port)
 
     @property

@@ -257,7 +257,7 @@ class OutcomeUnknown(AegisError):
 class PartlyPublished(OutcomeUnknown):
     """Only some messages of one call are stored.
 
-    `receipts` has their places; `failed` and `unknown` are positions in the input.
+    `receipts` has their offsets; `failed` and `unknown` are positions in the input.
     """
 
     def __init__(self, message: str, **details: Any) -> None:

@@ -71,7 +71,7 @@ def test_a_name_server_that_does_not_answer_blocks_no_caller(names) -> None:
 def test_a_host_keeps_its_old_address_until_a_new_one_is_found(names) -> None:
     heard = threading.Event()
     names["node-1"] = ["10.0.0.1"]
-    name = HostName("tcp://node-1:7101", on_found=heard.set)
+    name = HostName("tcp://node-1:7101", on_resolved=heard.set)
     assert heard.wait(PATIENCE_S)
     names["node-1"] = []
     name.look_up()

@@ -12,7 +12,7 @@ _NOT_USERS: Final = frozenset({"aegis_cluster", *sys.stdlib_module_names})
 
 
 def line_of(error: BaseException) -> str:
-    """Return a place such as " (shop.py, line 7, in price)" for the end of a message, or "".
+    """Return a note such as " (shop.py, line 7, in price)" for the end of a message, or "".
 
     It is the innermost line of the user's own files, or else the call of an installed library.
     """

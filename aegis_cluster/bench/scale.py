@@ -75,7 +75,7 @@ async def _kill_one(stage: Stage) -> tuple[float, float]:
     led = sum(_led(replica) for replica in (await _status(victim))["replicas"])
     start = time.perf_counter()
     await asyncio.to_thread(stage.cluster.kill, victim.name)
-    await _until(others, _are_all_led, 0.1)
+    await _until_all(others, _led, 0.1)
     return time.perf_counter() - start, led
 
 
@@ -123,38 +123,26 @@ def _led(replica: dict[str, Any]) -> bool:
     return bool(replica["serving"])
 
 
-def _are_all_led(replicas: list[dict[str, Any]]) -> bool:
-    led = {replica["group"] for replica in replicas if _led(replica)}
-    return {replica["group"] for replica in replicas} == led
-
-
-def _are_all_ready(replicas: list[dict[str, Any]]) -> bool:
-    """Whether each partition has a leader, and all of its replicas hold what is committed."""
-    ready = {
-        replica["group"]
-        for replica in replicas
-        if _led(replica)
-        and set(replica["in_sync"]) == set(replica["voters"])
-        and len(replica["voters"]) == NODES
-    }
-    return {replica["group"] for replica in replicas} == ready
+def _is_ready(replica: dict[str, Any]) -> bool:
+    """Whether it leads, and all replicas of its partition hold what is committed."""
+    voters = replica["voters"]
+    return _led(replica) and set(replica["in_sync"]) == set(voters) and len(voters) == NODES
 
 
 async def until_ready(nodes: Collection[LocalNode]) -> None:
-    await _until(nodes, _are_all_ready)
+    await _until_all(nodes, _is_ready, _POLL_S)
 
 
-async def _until(
-    nodes: Collection[LocalNode],
-    holds: Callable[[list[dict[str, Any]]], bool],
-    poll_s: float = _POLL_S,
+async def _until_all(
+    nodes: Collection[LocalNode], holds: Callable[[dict[str, Any]], bool], poll_s: float
 ) -> None:
-    """Ask all nodes until `holds` is true of all replicas that they report."""
+    """Ask all nodes until each partition has a replica of which `holds` is true."""
     async with asyncio.timeout(WAIT_S):
         while True:
             with contextlib.suppress(AegisError):
                 statuses = await asyncio.gather(*map(_status, nodes))
-                if holds([replica for status in statuses for replica in status["replicas"]]):
+                replicas = [replica for status in statuses for replica in status["replicas"]]
+                if {r["group"] for r in replicas} == {r["group"] for r in replicas if holds(r)}:
                     return
             await asyncio.sleep(poll_s)
 

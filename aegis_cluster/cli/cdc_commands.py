@@ -17,7 +17,7 @@ from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.bars import Bars
 from aegis_cluster.cli.cdc_verify import EXIT_CODES, Steps, as_data, show_report
-from aegis_cluster.cli.connection import Found, json_option, on_cluster, until_stopped
+from aegis_cluster.cli.connection import Output, json_option, on_cluster, until_stopped
 from aegis_cluster.cli.explain.findings import counted, seconds
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.tables import size
@@ -157,7 +157,7 @@ def _show(bars: Bars, snapshot: dict[str, Any] | None) -> None:
 @cdc.command()
 @click.argument("feed", required=False)
 @on_cluster()
-async def status(engine: StreamingEngine, feed: str | None) -> Found:
+async def status(engine: StreamingEngine, feed: str | None) -> Output:
     """Show what every connector does, or only that of FEED.
 
     \b
@@ -245,7 +245,7 @@ feed_option = click.option("--feed", help="The feed, if there are several.")
     help="Wait until the snapshot is complete.",
 )
 @on_cluster()
-async def snapshot(engine: StreamingEngine, table: str, feed: str | None, wait: bool) -> Found:
+async def snapshot(engine: StreamingEngine, table: str, feed: str | None, wait: bool) -> Output:
     """Read all rows of TABLE again, while the capture of changes goes on.
 
     The rows appear in the feed between the changes, marked as rows of a snapshot. The running
@@ -363,7 +363,7 @@ async def verify(
 @cdc.command()
 @feed_option
 @on_cluster()
-async def stop(engine: StreamingEngine, feed: str | None) -> Found:
+async def stop(engine: StreamingEngine, feed: str | None) -> Output:
     """Stop all connectors of a feed, also those that only wait to take over, on all machines.
 
     \b

@@ -11,7 +11,7 @@ import click
 from aegis_cluster import limits
 from aegis_cluster.cli.connection import (
     Command,
-    Found,
+    Output,
     ask_now,
     cluster_status,
     on_cluster,
@@ -127,7 +127,7 @@ def up(
     http: bool,
     http_port: int | None,
     timeout_ms: int,
-) -> Found:
+) -> Output:
     """Start the nodes that ./nodes describes, and return when all of them serve.
 
     If there is no ./nodes, it is created first. Nodes that run already keep running. With --secure,
@@ -159,7 +159,7 @@ def up(
 
 @cluster.command()
 @prints
-def down() -> Found:
+def down() -> Output:
     """Stop all nodes. Their data stays; a node that hangs is killed.
 
     \b
@@ -174,7 +174,7 @@ def down() -> Found:
 @cluster.command()
 @click.argument("node")
 @prints
-def kill(node: str) -> Found:
+def kill(node: str) -> Output:
     """Send SIGKILL to all processes of NODE at once, as if it had crashed.
 
     \b
@@ -189,7 +189,7 @@ def kill(node: str) -> Found:
 @click.argument("node")
 @timeout_option("60s")
 @prints
-def restart(node: str, timeout_ms: int) -> Found:
+def restart(node: str, timeout_ms: int) -> Output:
     """Restart NODE, and return when it serves and has caught up.
 
     Then you can restart the next one. Clients go on working meanwhile.
@@ -207,7 +207,7 @@ def restart(node: str, timeout_ms: int) -> Found:
 @click.option("--all", "with_internal", is_flag=True, help="Also show internal topics.")
 @click.option("--partitions", is_flag=True, help="Show a row for each partition.")
 @on_cluster("5s", with_engine=False)
-async def status(with_internal: bool, partitions: bool) -> Found:
+async def status(with_internal: bool, partitions: bool) -> Output:
     """Say whether the cluster works; show its controller, nodes, leases and topics.
 
     The size of a topic is that of one copy. The topics that the cluster, processors and connectors
@@ -233,7 +233,7 @@ async def status(with_internal: bool, partitions: bool) -> Found:
 
 @cluster.command("finalize")
 @on_cluster(with_engine=False)
-async def finalize_command() -> Found:
+async def finalize_command() -> Output:
     """End an upgrade: nodes can no longer go back to the previous release.
 
     Until then the cluster writes only what both releases can read. This fails while a node runs the

@@ -1,7 +1,7 @@
 """Common parts of commands that use a cluster: options, the connection and the output.
 
 Such a command is a coroutine function under `@on_cluster()`: it gets the open engine and returns
-what it found, as a value for `--json` and as text for people.
+its `Output`, as a value for `--json` and as text for people.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ _SECURITY: Final = "aegis_cluster.security"
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 Result = TypeVar("Result")
-Found = tuple[Any, str | list[str] | Callable[[], None]]
+Output = tuple[Any, str | list[str] | Callable[[], None]]
 """The result of a command: a value for `--json`, and for people one line, several, or a function
 that prints them."""
 
 
-def prints(command: Callable[..., Found]) -> Callable[..., None]:
+def prints(command: Callable[..., Output]) -> Callable[..., None]:
     """Give a command `--json`, and print what it returns."""
 
     @functools.wraps(command)
@@ -70,7 +70,7 @@ def on_cluster(
 ) -> Callable[[Callable[..., Coroutine[Any, Any, Any]]], Callable[..., None]]:
     """Make a command of a coroutine function: `--bootstrap`, keys, `--timeout` and `--json`.
 
-    with_engine: the open engine is its first argument. with_json: it returns `Found`, which is
+    with_engine: the open engine is its first argument. with_json: it returns `Output`, which is
     printed after the engine is closed; a command without this prints by itself.
     """
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import click
 
 from aegis_cluster.cli.bars import Bars
-from aegis_cluster.cli.connection import Found, json_option, on_cluster, until_stopped
+from aegis_cluster.cli.connection import Output, json_option, on_cluster, until_stopped
 from aegis_cluster.cli.consume import readable
 from aegis_cluster.cli.event_rows import events_of, row_of, shown
 from aegis_cluster.cli.explain.findings import counted
@@ -110,7 +110,7 @@ async def append(
     events: list[Event] | None,
     expected: int,
     topic: str,
-) -> Found:
+) -> Output:
     """Append one event, or all events of a file, to STREAM. If one fails, none is appended.
 
     \b
@@ -206,7 +206,7 @@ async def project(
     rebuild: bool,
     follow: bool,
     topic: str,
-) -> Found:
+) -> Output:
     """Build tables of a SQLite file from events, by one projection or several in parallel.
 
     PROJECTION is a variable of MODULE: a Projection, or a list of them. The current directory is

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from aegis_cluster.cli.connection import Found, duration, on_cluster, status_now
+from aegis_cluster.cli.connection import Output, duration, on_cluster, status_now
 from aegis_cluster.cli.explain import gather
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ watch_option = click.option(
 @click.argument("name")
 @watch_option
 @on_cluster("10s")
-async def group(engine: StreamingEngine, name: str, watch_ms: int) -> Found:
+async def group(engine: StreamingEngine, name: str, watch_ms: int) -> Output:
     """Explain whether the consumer group NAME makes progress, and if not, why.
 
     \b
@@ -49,7 +49,7 @@ async def group(engine: StreamingEngine, name: str, watch_ms: int) -> Found:
 @explain.command()
 @click.argument("name")
 @on_cluster("5s", with_engine=False)
-async def partition(name: str) -> Found:
+async def partition(name: str) -> Output:
     """Explain whether the partition NAME, or each partition of a topic, takes writes.
 
     \b
@@ -64,7 +64,7 @@ async def partition(name: str) -> Found:
 @click.argument("name")
 @watch_option
 @on_cluster("10s")
-async def subscription(engine: StreamingEngine, name: str, watch_ms: int) -> Found:
+async def subscription(engine: StreamingEngine, name: str, watch_ms: int) -> Output:
     """Explain whether the persistent subscription NAME, or TOPIC/NAME, delivers messages.
 
     \b
@@ -77,7 +77,7 @@ async def subscription(engine: StreamingEngine, name: str, watch_ms: int) -> Fou
 @explain.command()
 @click.argument("name")
 @on_cluster("10s")
-async def topic(engine: StreamingEngine, name: str) -> Found:
+async def topic(engine: StreamingEngine, name: str) -> Output:
     """Explain whether the topic NAME works, which settings were changed, and who reads it.
 
     \b
@@ -90,7 +90,7 @@ async def topic(engine: StreamingEngine, name: str) -> Found:
 @explain.command()
 @click.argument("name")
 @on_cluster("10s")
-async def txn(engine: StreamingEngine, name: str) -> Found:
+async def txn(engine: StreamingEngine, name: str) -> Output:
     """Explain who has a transaction of the transactional id NAME open, and what delays its end.
 
     \b
@@ -100,7 +100,7 @@ async def txn(engine: StreamingEngine, name: str) -> Found:
     return _output(await gather.transaction(engine, status_now, name))
 
 
-def _output(explanation: Explanation) -> Found:
+def _output(explanation: Explanation) -> Output:
     lines = []
     for finding in explanation.findings:
         lines.append(finding.what)

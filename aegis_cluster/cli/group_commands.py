@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.cli.connection import Found, on_cluster
+from aegis_cluster.cli.connection import Output, on_cluster
 from aegis_cluster.cli.lags import LAG_S, total_lags
 from aegis_cluster.cli.start import both_readings, positions_output, start_option
 from aegis_cluster.cli.tables import Red, amount, show
@@ -28,7 +28,7 @@ def group() -> None:
 
 @group.command("list")
 @on_cluster()
-async def list_command(engine: StreamingEngine) -> Found:
+async def list_command(engine: StreamingEngine) -> Output:
     """List all consumer groups, each with the number of messages that it has not read.
 
     \b
@@ -48,7 +48,7 @@ async def list_command(engine: StreamingEngine) -> Found:
 @group.command()
 @click.argument("name")
 @on_cluster()
-async def describe(engine: StreamingEngine, name: str) -> Found:
+async def describe(engine: StreamingEngine, name: str) -> Output:
     """Show the members of the group NAME, what each reads, and how far the group is behind.
 
     \b
@@ -67,7 +67,7 @@ async def describe(engine: StreamingEngine, name: str) -> Found:
 @on_cluster()
 async def reset(
     engine: StreamingEngine, name: str, start: Offset, topics: tuple[str, ...]
-) -> Found:
+) -> Output:
     """Move the committed offsets of the group NAME, which must have no members.
 
     \b
@@ -82,7 +82,7 @@ async def reset(
 @group.command()
 @click.argument("name")
 @on_cluster()
-async def delete(engine: StreamingEngine, name: str) -> Found:
+async def delete(engine: StreamingEngine, name: str) -> Output:
     """Delete the group NAME and its committed offsets; it must have no members.
 
     \b

@@ -16,7 +16,7 @@ from aegis_cluster.cli.cluster_commands import (
     interruptible,
     local_cluster,
 )
-from aegis_cluster.cli.connection import Found, prints, timeout_option
+from aegis_cluster.cli.connection import Output, prints, timeout_option
 from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.kafka_probe import serves
@@ -69,7 +69,7 @@ def up(
     http: bool,
     http_port: int | None,
     timeout_ms: int,
-) -> Found:
+) -> Output:
     """Start the brokers of this directory, and return when clients of Kafka can use them.
 
     In an empty directory, ./nodes is created first. Messages are kept in ./data. The nodes of
@@ -98,7 +98,7 @@ def up(
 
 @kafka.command()
 @prints
-def down() -> Found:
+def down() -> Output:
     """Stop the brokers of this directory. Their messages stay.
 
     \b
@@ -113,7 +113,7 @@ def down() -> Found:
 
 @kafka.command()
 @prints
-def status() -> Found:
+def status() -> Output:
     """Say which brokers of this directory answer; if one does not, the exit code is 1.
 
     `aegis cluster status` shows their topics and replicas.

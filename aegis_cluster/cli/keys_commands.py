@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from aegis_cluster.cli.connection import Found, prints
+from aegis_cluster.cli.connection import Output, prints
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.terminal import write
 from aegis_cluster.security.keys import load_pair, new_pair, write_new_pair
@@ -28,7 +28,7 @@ def keys() -> None:
     help="The directory for both files; it is created if needed.  [default: this one]",
 )
 @prints
-def new(name: str, out: Path) -> Found:
+def new(name: str, out: Path) -> Output:
     """Create a key pair: NAME.key is secret, NAME.pub is for others.
 
     Only you can read the secret file; keep it on this machine. Existing files are never
@@ -51,7 +51,7 @@ def new(name: str, out: Path) -> Found:
 @keys.command()
 @click.argument("key_file", type=UserPath(dir_okay=False, path_type=Path))
 @prints
-def show(key_file: Path) -> Found:
+def show(key_file: Path) -> Output:
     """Print the public half of KEY_FILE, in the form of a .pub file.
 
     \b

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 import click
 
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Found, json_option, prints, timeout_option
+from aegis_cluster.cli.connection import Output, json_option, prints, timeout_option
 from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.log_report import print_report
 from aegis_cluster.cli.paths import UserPath
@@ -54,7 +54,7 @@ def log() -> None:
 @_data_option
 @click.option("--frames", is_flag=True, help="List every frame.")
 @prints
-def inspect(what: str, directories: tuple[Path, ...], frames: bool) -> Found:
+def inspect(what: str, directories: tuple[Path, ...], frames: bool) -> Output:
     """Show the contents and all faults of a node's directory, a partition or a segment.
 
     Everything is read and checked: segments, frames, terms, indexes, offsets, times, checksums, the

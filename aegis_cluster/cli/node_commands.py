@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import Found, prints, step_down, timeout_option
+from aegis_cluster.cli.connection import Output, prints, step_down, timeout_option
 from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.terminal import note, say
@@ -98,7 +98,7 @@ def health(config_file: Path, timeout_ms: int) -> None:
     help="Format the nodes as new members of this existing cluster.",
 )
 @prints
-def format_command(config_files: tuple[Path, ...], join: str | None) -> Found:
+def format_command(config_files: tuple[Path, ...], join: str | None) -> Output:
     """Prepare the empty data directories of nodes, so that the nodes can start.
 
     Name the files of all nodes of a new cluster together. A directory that is formatted already

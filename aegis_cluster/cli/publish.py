@@ -14,7 +14,7 @@ import click
 
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.bars import Bars
-from aegis_cluster.cli.connection import Found, bootstrap_option, connect, prints, timeout_option
+from aegis_cluster.cli.connection import Output, bootstrap_option, connect, prints, timeout_option
 from aegis_cluster.cli.feed import RowFeed
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.records import (
@@ -126,7 +126,7 @@ def publish(
     first: int,
     bootstrap: str | None,
     timeout_ms: int,
-) -> Found:
+) -> Output:
     """Publish the rows of FILE, or of standard input, to TOPIC.
 
     FILE is CSV with a header (each row becomes a JSON object of strings), JSON (one value per line,

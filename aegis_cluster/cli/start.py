@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from aegis_cluster import Offset, TopicPartition
-    from aegis_cluster.cli.connection import Found
+    from aegis_cluster.cli.connection import Output
 
 START_HELP: Final = "earliest, latest, an offset, or a time (UTC unless it has a zone)."
 
@@ -34,7 +34,7 @@ def parse_start(_context: click.Context, _option: click.Parameter, value: str) -
         time = datetime.fromisoformat(value)
     except ValueError:
         raise click.BadParameter(
-            f'"{value}" is not a place to start at; allowed: earliest, latest, an offset such as'
+            f'"{value}" is no position to start at; allowed: earliest, latest, an offset such as'
             " 42, or a time such as 2026-01-31T12:00:00Z"
         ) from None
     return Offset.at_time(time if time.tzinfo else time.replace(tzinfo=UTC))
@@ -45,7 +45,7 @@ start_option = click.option(
 )
 
 
-def positions_output(positions: Mapping[TopicPartition, int]) -> Found:
+def positions_output(positions: Mapping[TopicPartition, int]) -> Output:
     """The new positions of a group or a subscription, for `prints`."""
     rows = sorted(positions.items())
     value = [{**partition._asdict(), "offset": offset} for partition, offset in rows]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.basics.quantities import duration_text
-from aegis_cluster.cli.connection import Found, json_option, on_cluster
+from aegis_cluster.cli.connection import Output, json_option, on_cluster
 from aegis_cluster.cli.consume import as_json as message_as_json
 from aegis_cluster.cli.explain.findings import are, counted
 from aegis_cluster.cli.lags import LAG_S, total_lags
@@ -43,7 +43,7 @@ def subscription() -> None:
 @subscription.command("list")
 @click.option("--topic", help="Only subscriptions of this topic.")
 @on_cluster()
-async def list_command(engine: StreamingEngine, topic: str | None) -> Found:
+async def list_command(engine: StreamingEngine, topic: str | None) -> Output:
     """List persistent subscriptions, each with the number of messages that are not done (lag).
 
     \b
@@ -70,7 +70,7 @@ async def list_command(engine: StreamingEngine, topic: str | None) -> Found:
 @click.argument("topic")
 @click.argument("name")
 @on_cluster()
-async def describe(engine: StreamingEngine, topic: str, name: str) -> Found:
+async def describe(engine: StreamingEngine, topic: str, name: str) -> Output:
     """Show the settings, the consumers and the progress of the subscription NAME of TOPIC.
 
     \b
@@ -148,7 +148,7 @@ def _parse_offsets(
 @on_cluster()
 async def replay(
     engine: StreamingEngine, topic: str, name: str, offsets: list[tuple[int, int]]
-) -> Found:
+) -> Output:
     """Deliver parked messages of the subscription NAME of TOPIC again.
 
     \b
@@ -173,7 +173,7 @@ async def replay(
 @click.argument("name")
 @start_option
 @on_cluster()
-async def reset(engine: StreamingEngine, topic: str, name: str, start: Offset) -> Found:
+async def reset(engine: StreamingEngine, topic: str, name: str, start: Offset) -> Output:
     """Restart the subscription NAME of TOPIC from another position; it must have no consumers.
 
     Delivery counts start again at 0, and the list of parked messages is emptied.
@@ -191,7 +191,7 @@ async def reset(engine: StreamingEngine, topic: str, name: str, start: Offset) -
 @click.argument("topic")
 @click.argument("name")
 @on_cluster()
-async def delete(engine: StreamingEngine, topic: str, name: str) -> Found:
+async def delete(engine: StreamingEngine, topic: str, name: str) -> Output:
     """Delete the subscription NAME of TOPIC, its progress and its list of parked messages.
 
     \b

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster.basics.printable import visible
-from aegis_cluster.cli.connection import Found, on_cluster, status_now
+from aegis_cluster.cli.connection import Output, on_cluster, status_now
 from aegis_cluster.cli.explain.topics import settings_in_words
 from aegis_cluster.cli.terminal import say
 from aegis_cluster.cli.topic_report import is_internal, note_hidden, show_partitions, show_topics
@@ -79,7 +79,9 @@ def _settings(*, partitions: str, replication_factor: str, new: bool) -> Callabl
 @_settings(partitions="[default: 1]", replication_factor="[default: min(3, nodes)]", new=True)
 @click.option("--if-not-exists", is_flag=True, help="Succeed if the topic exists already.")
 @on_cluster()
-async def create(engine: StreamingEngine, name: str, if_not_exists: bool, **settings: Any) -> Found:
+async def create(
+    engine: StreamingEngine, name: str, if_not_exists: bool, **settings: Any
+) -> Output:
     """Create the topic NAME.
 
     \b
@@ -98,7 +100,7 @@ async def create(engine: StreamingEngine, name: str, if_not_exists: bool, **sett
 @topic.command("list")
 @click.option("--all", "with_internal", is_flag=True, help="Also show internal topics.")
 @on_cluster()
-async def list_command(engine: StreamingEngine, with_internal: bool) -> Found:
+async def list_command(engine: StreamingEngine, with_internal: bool) -> Output:
     """List the topics, with their partitions, messages and sizes.
 
     Messages are counted by offsets, so the ends of transactions count, too. A size is that of one
@@ -132,7 +134,7 @@ async def _reported(engine: StreamingEngine) -> list[dict[str, Any]]:
 @topic.command()
 @click.argument("name")
 @on_cluster()
-async def describe(engine: StreamingEngine, name: str) -> Found:
+async def describe(engine: StreamingEngine, name: str) -> Output:
     """Show the settings of the topic NAME, and its partitions: leaders, replicas, offsets.
 
     \b
@@ -163,7 +165,7 @@ async def describe(engine: StreamingEngine, name: str) -> Found:
     new=False,
 )
 @on_cluster()
-async def alter(engine: StreamingEngine, name: str, **settings: Any) -> Found:
+async def alter(engine: StreamingEngine, name: str, **settings: Any) -> Output:
     """Change settings of the topic NAME at once; the others stay as they are.
 
     If you add partitions, new messages of a key may go to another partition than its older ones,
@@ -200,7 +202,7 @@ def _confirm(context: click.Context, _option: click.Parameter, yes: bool) -> Non
     help="Do not ask for confirmation.",
 )
 @on_cluster()
-async def delete(engine: StreamingEngine, name: str) -> Found:
+async def delete(engine: StreamingEngine, name: str) -> Output:
     """Delete the topic NAME and all of its messages. On a terminal, it asks first.
 
     \b
@@ -211,5 +213,5 @@ async def delete(engine: StreamingEngine, name: str) -> Found:
     return _done(name, "deleted")
 
 
-def _done(name: str, done: str) -> Found:
+def _done(name: str, done: str) -> Output:
     return {"topic": name, "done": done}, f"{done} {name}"

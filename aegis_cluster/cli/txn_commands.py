@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from aegis_cluster.cli.connection import Found, on_cluster
+from aegis_cluster.cli.connection import Output, on_cluster
 from aegis_cluster.cli.explain.findings import seconds
 from aegis_cluster.cli.tables import show
 from aegis_cluster.cli.terminal import say
@@ -26,7 +26,7 @@ def txn() -> None:
 @txn.command("list")
 @click.option("--open", "only_open", is_flag=True, help="Only transactions that have not ended.")
 @on_cluster()
-async def list_command(engine: StreamingEngine, only_open: bool) -> Found:
+async def list_command(engine: StreamingEngine, only_open: bool) -> Output:
     """List all transactional ids, and which of them have an open transaction.
 
     \b
@@ -49,7 +49,7 @@ async def list_command(engine: StreamingEngine, only_open: bool) -> Found:
 @txn.command()
 @click.argument("transactional_id")
 @on_cluster()
-async def describe(engine: StreamingEngine, transactional_id: str) -> Found:
+async def describe(engine: StreamingEngine, transactional_id: str) -> Output:
     """Show the state of TRANSACTIONAL_ID, its partitions, and how its last transactions ended.
 
     \b
@@ -63,7 +63,7 @@ async def describe(engine: StreamingEngine, transactional_id: str) -> Found:
 @txn.command()
 @click.argument("transactional_id")
 @on_cluster()
-async def abort(engine: StreamingEngine, transactional_id: str) -> Found:
+async def abort(engine: StreamingEngine, transactional_id: str) -> Output:
     """Abort the open transaction of TRANSACTIONAL_ID, so that readers need not wait for its
     time-out.
 

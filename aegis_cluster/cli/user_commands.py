@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.cli.connection import Found, on_cluster
+from aegis_cluster.cli.connection import Output, on_cluster
 from aegis_cluster.cli.terminal import note
 from aegis_cluster.limits import PASSWORD_BYTES_MAX, USER_NAME_CHARS_MAX
 from aegis_cluster.security.passwords import new_user
@@ -68,7 +68,7 @@ def _with_password(command: Callable[..., None]) -> Callable[..., None]:
 @click.option("--replace", is_flag=True, help="If the user exists, change its password.")
 @_with_password
 @on_cluster()
-async def add(engine: StreamingEngine, name: str, replace: bool, password: bytes) -> Found:
+async def add(engine: StreamingEngine, name: str, replace: bool, password: bytes) -> Output:
     """Add the user NAME. The password is typed, or is the first line of standard input.
 
     \b
@@ -84,7 +84,7 @@ async def add(engine: StreamingEngine, name: str, replace: bool, password: bytes
 @user.command()
 @click.argument("name", callback=_checked)
 @on_cluster()
-async def remove(engine: StreamingEngine, name: str) -> Found:
+async def remove(engine: StreamingEngine, name: str) -> Output:
     """Remove the user NAME. Its clients are refused within a few seconds.
 
     \b
@@ -97,7 +97,7 @@ async def remove(engine: StreamingEngine, name: str) -> Found:
 
 @user.command("list")
 @on_cluster()
-async def list_command(engine: StreamingEngine) -> Found:
+async def list_command(engine: StreamingEngine) -> Output:
     """List all users.
 
     \b

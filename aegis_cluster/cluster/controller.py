@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster import versions
 from aegis_cluster.cluster.metadata import (
     AlterTopic,
+    AssignReplicas,
     CreateTopic,
     DeleteTopic,
     Finalize,
     GrantProducerIds,
     Placement,
-    PlaceReplicas,
     RegisterNode,
     ReplaceMember,
 )
@@ -273,9 +273,9 @@ def delete_topic(table: MetadataTable, name: str) -> DeleteTopic:
     return DeleteTopic(name)
 
 
-def place_replicas(
+def assign_replicas(
     table: MetadataTable, *, topic: str, partition: int, nodes: Sequence[NodeId]
-) -> PlaceReplicas | None:
+) -> AssignReplicas | None:
     """Place a partition on these nodes, preferred leader first. Returns None if it is there
     already.
 
@@ -294,7 +294,7 @@ def place_replicas(
         raise NotEnoughReplicas(f"Node {unknown[0]} is not registered.", node=unknown[0])
     _, log_id, present = partitions[partition]
     replicas = tuple(table.nodes[node].member for node in nodes)
-    return None if present == replicas else PlaceReplicas(log_id, replicas)
+    return None if present == replicas else AssignReplicas(log_id, replicas)
 
 
 class Running(NamedTuple):

@@ -64,7 +64,7 @@ class DeleteTopic(Command, frozen=True, tag="delete_topic"):
     name: str
 
 
-class PlaceReplicas(Command, frozen=True, tag="place_replicas"):
+class AssignReplicas(Command, frozen=True, tag="place_replicas"):
     """Places the partition on these members, preferred leader first."""
 
     log_id: LogId

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster import versions
 from aegis_cluster.cluster.metadata import (
     AlterTopic,
+    AssignReplicas,
     Command,
     CreateTopic,
     DeleteTopic,
     Finalize,
     GrantProducerIds,
-    PlaceReplicas,
     RegisterNode,
     RemoveUser,
     ReplaceMember,
@@ -81,7 +81,7 @@ class MetadataTable:
                 self._alter_topic(name, settings, partitions_from_fields(added, first=first))
             case DeleteTopic(name):
                 self._drop_topic(name)
-            case PlaceReplicas(log_id, replicas):
+            case AssignReplicas(log_id, replicas):
                 self._move(log_id, replicas)
             case GrantProducerIds(first, count):
                 invariant(first >= self.next_producer_id, "producer ids granted twice", first=first)

@@ -125,7 +125,7 @@ class Event:
         return self
 
     def take_place_of(self, stored: Event) -> None:
-        """Take over the id, time, stream, version and place of a stored event. Upcasters use this
+        """Take over the id, time, stream, version and offset of a stored event. Upcasters use this
         for the event that replaces a stored one."""
         for name in ("_id", "_time_ms", "aggregate_id", "offset", "partition", "version"):
             setattr(self, name, getattr(stored, name))
@@ -159,7 +159,7 @@ def _id_from(value: uuid.UUID | str) -> uuid.UUID:
 
 @dataclass(frozen=True, slots=True)
 class Appended:
-    """The place of appended events: versions `first_version` to `version` of `stream`.
+    """The position of appended events: versions `first_version` to `version` of `stream`.
 
     It can be the `expected_version` of the next append.
     """

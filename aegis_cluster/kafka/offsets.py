@@ -43,7 +43,7 @@ _STEP_BYTES: Final = 64 * 1024
 _GROWTH: Final = 16
 
 
-class Found(NamedTuple):
+class Timed(NamedTuple):
     """A record; -1 for what is not known."""
 
     time_ms: int = -1
@@ -73,7 +73,7 @@ class Search:
                     self._leaders.doubt(route, ends)
         return [by_index[index] for index in range(len(partitions))]
 
-    async def at(self, route: Route, time_ms: int, end: int) -> Found:
+    async def at(self, route: Route, time_ms: int, end: int) -> Timed:
         """Return the first record before `end` that has this time or a later one."""
         sub = SubRequest(route.endpoint, {0: route})
         offset = _raised((await self._ask(sub, time_ms))[0]).at_time
@@ -87,9 +87,9 @@ class Search:
                 for record in _records_of(batch, first):
                     if record.time_ms >= time_ms and first <= record.offset < end:
                         return record
-        return Found()
+        return Timed()
 
-    async def newest(self, route: Route, start: int, end: int) -> Found:
+    async def newest(self, route: Route, start: int, end: int) -> Timed:
         """Return the first record with the largest timestamp.
 
         That is usually the time of the last batch, so the search begins there, with growing steps.
@@ -126,14 +126,14 @@ class Search:
             return [error] * len(logs)
 
 
-def _records_of(batch: memoryview, first: int) -> Iterable[Found]:
+def _records_of(batch: memoryview, first: int) -> Iterable[Timed]:
     """A batch that release 0.2 has stored may be unreadable. It then counts as one record."""
     try:
         records = decode_columns(batch)
     except CorruptRecord:
         header = batch_header(batch)
-        return [Found(header.max_timestamp, max(first, header.base_offset))]
-    return map(Found, records.timestamps, records.offsets)
+        return [Timed(header.max_timestamp, max(first, header.base_offset))]
+    return map(Timed, records.timestamps, records.offsets)
 
 
 def _raised(outcome: Any) -> Any:
@@ -144,15 +144,15 @@ def _raised(outcome: Any) -> Any:
 
 async def _offset(
     search: Search, known: tuple[Route, FoundOffsets] | AegisError, time_ms: int, *, stable: bool
-) -> Found:
+) -> Timed:
     route, ends = _raised(known)
     end = ends.last_stable_offset if stable else ends.high_watermark
     if time_ms == LATEST:
-        return Found(offset=end)
+        return Timed(offset=end)
     if time_ms == NEWEST_TIME:
         return await search.newest(route, ends.log_start, end)
     if time_ms < 0:
-        return Found(offset=ends.log_start if time_ms == EARLIEST else -1)
+        return Timed(offset=ends.log_start if time_ms == EARLIEST else -1)
     return await search.at(route, time_ms, end)
 
 
@@ -166,13 +166,13 @@ async def list_offsets(
     for topic in request.topics:
         answers = []
         for asked in topic.partitions:
-            code, record = ErrorCode.NONE, Found()
+            code, record = ErrorCode.NONE, Timed()
             known = next(in_order)
             try:
                 if not is_offsets_partition(topic.name, asked.partition_index):
                     record = await _offset(search, known, asked.timestamp, stable=stable)
                 elif asked.timestamp in (EARLIEST, LATEST):
-                    record = Found(offset=0)
+                    record = Timed(offset=0)
             except AegisError as error:
                 code = fetch_code_of(error)
             answers.append(ListOffsetsPartitionResponse(asked.partition_index, code, *record))

@@ -131,15 +131,16 @@ class Dialer(Generic[S]):
         open_socket: Callable[[str, Handshakes], S],
         *,
         who: str,
-        on_found: Callable[[], object] | None = None,
+        on_resolved: Callable[[], object] | None = None,
     ) -> None:
-        """open_socket: opens a socket to an address. who, on_found: see `Handshakes`, `HostName`.
+        """open_socket: opens a socket to an address. who: see `Handshakes`. on_resolved: see
+        `HostName`.
 
         The owner calls `changes`, or reports events itself: `connected`, `refused`, and `dial`
         after a lost connection.
         """
         self.handshakes = Handshakes(endpoint, keys, who=who)
-        self.name = HostName(endpoint, on_found=on_found)
+        self.name = HostName(endpoint, on_resolved=on_resolved)
         self.socket: S | None = None
         self.is_connected = False
         self._open_socket = open_socket

@@ -26,6 +26,7 @@ from aegis_cluster.limits import (
     READ_AHEAD_LOOK_MS,
 )
 from aegis_cluster.network.tcp_info import Connection
+from aegis_cluster.network.zmtp import PART_OVERHEAD_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -39,8 +40,6 @@ _GREETING_BYTES: Final = 4_096
 _HEARTBEATS_BYTES_PER_S: Final = 512
 """The most bytes of pings and pongs. ZeroMQ handles these itself, so the listener never gets
 them."""
-_PART_OVERHEAD_BYTES: Final = 100
-"""The memory that a part takes besides its bytes. It matters for messages with many small parts."""
 _MANY_PARTS: Final = 256
 SILENT_S: Final = 1.0
 """A connection without any byte for this time is silent. Both ends ping several times a second."""
@@ -127,7 +126,7 @@ class ReadAhead:
         """The number of open connections."""
         return len(self._connections)
 
-    def turns_away(self, frames: Sequence[zmq.Frame]) -> bool:
+    def refuses(self, frames: Sequence[zmq.Frame]) -> bool:
         """Whether a message is from a surplus connection, which is then closed soon."""
         descriptor = self._descriptor_of(frames) if self.surplus else None
         if descriptor is None or descriptor not in self.surplus:
@@ -258,7 +257,7 @@ class ReadAhead:
             # The listener has taken messages and nothing is left, so start to count again.
             connection.taken, connection.heartbeats = received, 0
         if connection.parts >= _MANY_PARTS:
-            ahead += ahead * connection.parts * _PART_OVERHEAD_BYTES // connection.part_bytes
+            ahead += ahead * connection.parts * PART_OVERHEAD_BYTES // connection.part_bytes
         connection.ahead = ahead
         connection.parts = connection.part_bytes = 0
         return True

@@ -22,12 +22,12 @@ class HostName:
     """The present address of an endpoint. Only endpoints with a host name need a look-up, not those
     with an IP address or within this process."""
 
-    def __init__(self, endpoint: str, *, on_found: Callable[[], object] | None = None) -> None:
-        """on_found: called after each successful look-up, in the thread of the look-up."""
+    def __init__(self, endpoint: str, *, on_resolved: Callable[[], object] | None = None) -> None:
+        """on_resolved: called after each successful look-up, in the thread of the look-up."""
         self.trouble: str | None = None
         """The reason why the last look-up has failed; None: it has not."""
         self._endpoint = endpoint
-        self._on_found = on_found
+        self._on_resolved = on_resolved
         self._endpoints: list[str] = []
         """Endpoints with IP addresses, those of IPv4 first."""
         self._attempts = 0
@@ -70,8 +70,8 @@ class HostName:
         ]
         self.trouble = None
         self._looking = False
-        if self._on_found is not None:
-            self._on_found()
+        if self._on_resolved is not None:
+            self._on_resolved()
 
 
 def _is_number(host: str) -> bool:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 FRAME_MS: Final = 60_000 if tcp_info.IS_KNOWN else 1_200
 """libzmq's heartbeat timeout, which limits the time to receive one frame; see `tcp_info.Pulse`."""
-FRAME_OVERHEAD_BYTES: Final = 64
+FRAMING_BYTES: Final = 64
 """The bytes that CURVE adds to a frame. libzmq counts them as part of it."""
 HANDSHAKE_MS: Final = 5_000
 HEARTBEAT_MS: Final = 300
@@ -54,7 +54,7 @@ def new_socket(
     socket = context.socket(kind)
     for option, value in (
         (zmq.LINGER, 0),
-        (zmq.MAXMSGSIZE, part_bytes_max + FRAME_OVERHEAD_BYTES),
+        (zmq.MAXMSGSIZE, part_bytes_max + FRAMING_BYTES),
         (zmq.SNDHWM, _HIGH_WATER_MESSAGES),
         # Connections within a process can't break, so a message limit is safe; see `flood_guard`.
         (zmq.RCVHWM, _HIGH_WATER_MESSAGES if endpoint.startswith("inproc://") else 0),

@@ -53,7 +53,7 @@ COMMAND_BYTES_MAX: Final = 64 * KIB
 LARGE_BYTES: Final = 64 * KIB
 """A part from this size on is gathered in pieces, and not copied with each piece."""
 _PIECES_MAX: Final = 1_024
-_PART_OVERHEAD_BYTES: Final = 100
+PART_OVERHEAD_BYTES: Final = 100
 """The memory that a part takes besides its bytes. It matters for messages with many small parts."""
 _TTL_BYTES: Final = 2
 _CONTEXT_BYTES_MAX: Final = 16
@@ -147,25 +147,26 @@ class Zmtp:
         parts = self._parts
         while end - at >= _SHORT_HEADER_BYTES:
             flags = data[at]
-            if flags <= _MORE:
+            if flags <= _MORE:  # a short part: its size is one byte
                 begin = at + _SHORT_HEADER_BYTES
                 stop = begin + data[at + 1]
             else:
                 begin = at + _LONG_HEADER_BYTES
-                if flags > _LONG | _MORE:
+                if flags > _LONG | _MORE:  # a command, which may come between two parts
                     stop = self._take_command(data, at)
-                    if stop == at:
+                    if stop == at:  # it is not whole yet, or is refused
                         break
                     at = stop
                     continue
                 if begin > end:
                     break
                 size = int.from_bytes(data[at + 1 : begin], "big")
-                if size > self._part_bytes_max:
+                if size > self._part_bytes_max:  # before any of it is kept
                     self._fail(f"a part of {size} bytes")
                     break
                 stop = begin + size
             if stop > end:
+                # As the rest, a large part would be copied again with each read.
                 if stop - begin >= LARGE_BYTES:
                     self._pieces = [data[begin:]]
                     self._large_bytes, self._large_flags = stop - begin, flags
@@ -206,7 +207,7 @@ class Zmtp:
         """Update `held`, and refuse a message that would take too much."""
         parts = self._parts
         for index in range(self._parts_counted, len(parts)):
-            self._parts_held += len(parts[index]) + _PART_OVERHEAD_BYTES
+            self._parts_held += len(parts[index]) + PART_OVERHEAD_BYTES
         self._parts_counted = len(parts)
         self.held = self._parts_held + len(self._rest)
         if self.missing:
@@ -221,7 +222,7 @@ class Zmtp:
     # ---- the handshake
 
     def _shake_hands(self, data: bytes) -> int:
-        """Take the greeting of the other end and its READY. Returns the place after them if they
+        """Take the greeting of the other end and its READY. Returns the index after them if they
         are whole."""
         at = len(GREETING)
         if not self._is_greeted:
@@ -266,7 +267,7 @@ class Zmtp:
         self.has_news = True
 
     def _take_command(self, data: bytes, at: int) -> int:
-        """Handle the command that begins here. Returns the place after it; `at`: it is not whole,
+        """Handle the command that begins here. Returns the index after it; `at`: it is not whole,
         or it is invalid."""
         flags = data[at]
         if flags == _COMMAND:

@@ -37,7 +37,7 @@ class RaftConfig:
     append_bytes_max: int = limits.RAFT_APPEND_BYTES_MAX
     """The most bytes in one append. A single larger entry is sent alone."""
     probe_bytes_max: int = 64 * limits.KIB
-    """The most bytes in an append whose place in the follower's log is a guess."""
+    """The most bytes in an append whose index in the follower's log is a guess."""
     in_flight_appends_max: int = limits.RAFT_IN_FLIGHT_APPENDS_MAX
     in_flight_bytes_max: int = limits.RAFT_IN_FLIGHT_BYTES_MAX
     """Unacknowledged bytes per follower, which limit its throughput per round trip."""

@@ -294,7 +294,7 @@ class StreamJoinStep(_PairingStep):
         number = node.number
         self._sides = [Values(context, number, b"l"), Values(context, number, b"r")]
         self._ends = Agenda(context.state, number, b"e")
-        """For each time, the values that can find no more partners then: side, key, place."""
+        """For each time, the values that can find no more partners then: side, key, position."""
         self.kept = [self._ends]
         self._sends_unpaired = [spec.how in ("left", "outer"), spec.how == "outer"]
         self._late = Columns.empty()

@@ -109,7 +109,7 @@ async def laid_out(
     layout = Layout(topology, partitions, message_bytes, dead, ordered)
     if layout.shares_progress:
         await make_progress_topic(engine, topology)
-    if layout.stateful_tasks:  # needed even for one task, since workers without it send questions
+    if layout.stateful_tasks:  # needed even for one task, since workers without it send queries
         await engine.create_topic(topology.questions_topic, retention=_PROGRESS, exist_ok=True)
     return layout
 

@@ -23,10 +23,10 @@ def span(least_ms: int) -> Kind:
     """A duration of at least `least_ms`, which is stored as a `timedelta`."""
 
     def parse(value: object) -> timedelta:
-        found_ms = parse_duration(value)
-        if found_ms < least_ms:
+        span_ms = parse_duration(value)
+        if span_ms < least_ms:
             raise ValueError(value)
-        return timedelta(milliseconds=found_ms)
+        return timedelta(milliseconds=span_ms)
 
     return Kind(f"{DURATION_ALLOWED}, {least_ms} ms or more", parse, is_kept=True)
 

@@ -82,7 +82,7 @@ class Values:
     def between(
         self, key: bytes, first: int, last: int, limit: int | None = None
     ) -> list[tuple[bytes, Any]]:
-        """Return (place, value) for all times from `first` to `last`, both included, in order."""
+        """Return (position, value) for the times from `first` through `last`, in order."""
         size = len(self._prefix + key)
         values = self._scan(key, first, last, limit)
         return [(name[size:], unpack(data)) for name, data in values]

@@ -168,11 +168,11 @@ class LeasedMessage(Settled, persistent.LeasedMessage):  # type: ignore[misc]  #
         self._inner = inner
 
 
-Places = Callable[[list["TopicPartition"]], object]
+OnPartitions = Callable[[list["TopicPartition"]], object]
 """A callback that gets a list of partitions."""
 
 
-def _in_thread(callback: Places | None) -> Places | None:
+def _in_thread(callback: OnPartitions | None) -> OnPartitions | None:
     """Have a callback called in another thread, so that it may block and call its subscriber."""
     if callback is None:
         return None
@@ -185,8 +185,8 @@ class Subscriber(Entered[subscriber.Subscriber]):
     `on_assigned` and `on_revoked` are called on a thread of their own.
     """
 
-    _on_assigned: Places | None = None
-    _on_revoked: Places | None = None
+    _on_assigned: OnPartitions | None = None
+    _on_revoked: OnPartitions | None = None
     _unseen: Sequence[message.ReceivedMessage] = ()
     """Messages of a call that Ctrl-C has interrupted. The next call returns them first."""
 
@@ -212,22 +212,22 @@ class Subscriber(Entered[subscriber.Subscriber]):
     member_id = reads(subscriber.Subscriber.member_id)
 
     @property
-    def on_assigned(self) -> Places | None:
+    def on_assigned(self) -> OnPartitions | None:
         """See `aegis_cluster.Subscriber.on_assigned`."""
         return self._on_assigned
 
     @on_assigned.setter
-    def on_assigned(self, callback: Places | None) -> None:
+    def on_assigned(self, callback: OnPartitions | None) -> None:
         self._on_assigned = callback
         self._inner.on_assigned = _in_thread(callback)
 
     @property
-    def on_revoked(self) -> Places | None:
+    def on_revoked(self) -> OnPartitions | None:
         """See `aegis_cluster.Subscriber.on_revoked`."""
         return self._on_revoked
 
     @on_revoked.setter
-    def on_revoked(self, callback: Places | None) -> None:
+    def on_revoked(self, callback: OnPartitions | None) -> None:
         self._on_revoked = callback
         self._inner.on_revoked = _in_thread(callback)
 

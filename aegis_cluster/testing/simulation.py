@@ -436,7 +436,7 @@ class Simulation:
             if not self._store_one(partition, deadline_us):
                 self._stuck(f"no new write was stored in partition {partition}")
                 return
-        for asker in self.askers:  # little changes from now on, and questions keep logs awake
+        for asker in self.askers:  # little changes from now on, and reads keep logs awake
             asker.every_us = IDLE_ASK_US
         self._end_transactions()
         self._end_events()

@@ -366,7 +366,7 @@ def _fault_in(container: Any, nested: list[Any], derived: set[type[Any]]) -> tup
 
 
 def _path_to(item: Any, levels: list[list[Any]], name: str) -> str:
-    """Return the item's place as an expression, such as "payload['lines'][0]"."""
+    """Return the item's path as an expression, such as "payload['lines'][0]"."""
     keys: list[str] = []
     for level in reversed(levels[1:]):
         for container in level:

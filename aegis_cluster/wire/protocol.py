@@ -116,7 +116,7 @@ class Api(IntEnum):
     SUBSCRIPTION_PARKED = 88
     SUBSCRIPTION_REPLAY = 89
     SUBSCRIPTION_DELETE = 90
-    SUBSCRIPTION_BURY = 91
+    SUBSCRIPTION_DEAD_LETTERS = 91
     SUBSCRIPTION_RESET = 92
     # 84 is not used; an unreleased version had it.
 

@@ -208,7 +208,7 @@ def _ignore(_result: AegisError | object, _index: int) -> None:
 def _place_replicas(table: Any, **wanted: Any) -> Any:
     """Create the command for a move with the program that the controller runs."""
     release = versions.PROGRAM if isinstance(table, MetadataTable) else OLD
-    return module(release, "cluster.controller").place_replicas(table, **wanted)
+    return module(release, "cluster.controller").assign_replicas(table, **wanted)
 
 
 def _old_knobs(plan: Plan) -> AbstractContextManager[None]:

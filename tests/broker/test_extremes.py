@@ -98,7 +98,7 @@ class World:
             (Api.SUBSCRIPTION_POLL, [*mine, "here", new, 2, [0], ""], []),
             (Api.SUBSCRIPTION_REPORT, [*mine, log, 0, 3, [[0, 3]], None], []),
             (Api.SUBSCRIPTION_SETTLE, [*mine, new, [["park", log, 0, 1, 1, 0, "why"]]], []),
-            (Api.SUBSCRIPTION_BURY, [*mine, *who, [[log, 1, 1]]], []),
+            (Api.SUBSCRIPTION_DEAD_LETTERS, [*mine, *who, [[log, 1, 1]]], []),
             (Api.SUBSCRIPTION_PARKED, ["t", "s", 0, 0, 10], []),
             (Api.SUBSCRIPTION_REPLAY, ["t", "s", [[log, 0]]], []),
             (Api.TRANSACTION_INIT, [f"x{new}", 9_000, "here", "token", None], []),

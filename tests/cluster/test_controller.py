@@ -14,13 +14,13 @@ from aegis_cluster.cluster import controller
 from aegis_cluster.cluster.metadata import (
     CODEC,
     AlterTopic,
+    AssignReplicas,
     Command,
     CreateTopic,
     DeleteTopic,
     Finalize,
     GrantProducerIds,
     Placement,
-    PlaceReplicas,
     RegisterNode,
 )
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
@@ -299,7 +299,7 @@ def test_replicas_move_to_the_requested_nodes() -> None:
     log_id = table.topics["orders"].partitions[1].log_id
     first = table.topics["orders"].partitions[1].replicas
     nodes = [NodeId(4), NodeId(2)]
-    command = controller.place_replicas(table, topic="orders", partition=1, nodes=nodes)
+    command = controller.assign_replicas(table, topic="orders", partition=1, nodes=nodes)
     assert command is not None
     table.apply(LogIndex(table.index + 1), command)
     placed = table.partition_of(log_id)
@@ -307,7 +307,7 @@ def test_replicas_move_to_the_requested_nodes() -> None:
     assert [member.node for member in placed[1].replicas] == nodes
     assert table.topics["orders"].partitions[1] == placed[1]
     assert table.founders_of(log_id) == first
-    assert controller.place_replicas(table, topic="orders", partition=1, nodes=nodes) is None
+    assert controller.assign_replicas(table, topic="orders", partition=1, nodes=nodes) is None
 
 
 @pytest.mark.parametrize(
@@ -327,7 +327,7 @@ def test_invalid_moves_of_replicas_are_refused(
     table.apply(LogIndex(10), create(table))
     wanted = [NodeId(node) for node in nodes]
     with pytest.raises(error):
-        controller.place_replicas(table, topic=topic, partition=partition, nodes=wanted)
+        controller.assign_replicas(table, topic=topic, partition=partition, nodes=wanted)
 
 
 def test_the_number_of_replicas_can_be_raised_and_lowered() -> None:
@@ -441,7 +441,7 @@ def test_the_metadata_table_survives_a_snapshot() -> None:
         AlterTopic("orders", TopicSettings(), 2, (Placement(LogId(3), (node(1).member,)),)),
         AlterTopic("orders", TopicSettings(), moved=(Placement(LogId(3), (node(1).member,)),)),
         DeleteTopic("orders"),
-        PlaceReplicas(LogId(3), (node(1).member, node(2).member)),
+        AssignReplicas(LogId(3), (node(1).member, node(2).member)),
         GrantProducerIds(ProducerId(1), 1000),
     ],
 )

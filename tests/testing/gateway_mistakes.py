@@ -159,7 +159,12 @@ def an_abort_commits(patch):
 
 
 def offsets_are_taken_for_a_group_that_never_joined_the_transaction(patch):
-    edit(patch, steps.open_serial, "all(part.place != partition for part in state.parts)", "False")
+    edit(
+        patch,
+        steps.open_serial,
+        "all(part.topic_partition != partition for part in state.parts)",
+        "False",
+    )
 
 
 def a_group_never_joins_the_transaction(patch):

@@ -10,7 +10,7 @@ from aegis_cluster.errors import NotLeader, PeerViolation
 from aegis_cluster.ids import LogId, RecordOffset, TopicPartition
 from aegis_cluster.wire.codes import error_to_reply
 from aegis_cluster.wire.messages import events, groups, records, subscriptions, transactions
-from aegis_cluster.wire.messages.base import Message, Place, Request, read, read_result
+from aegis_cluster.wire.messages.base import Message, OfPartition, Request, read, read_result
 from aegis_cluster.wire.protocol import Acks, decode_fields, encode_fields
 
 LOG = LogId(7)
@@ -28,7 +28,7 @@ SENT: list[tuple[Message, list[Any]]] = [
         groups.CommitOffsets("g", "m", "s", 4, 5, (), 77, 1),
         ["g", "m", "s", 4, 5, [], 77, 1],
     ),
-    (groups.AskOffsets("g", (Place("t", 0),), True), ["g", [["t", 0]], True]),
+    (groups.AskOffsets("g", (OfPartition("t", 0),), True), ["g", [["t", 0]], True]),
     (
         transactions.BeginProducer("x", 60_000, "c", "token", transactions.Identity(77, 1)),
         ["x", 60_000, "c", "token", [77, 1]],
@@ -91,14 +91,14 @@ def test_every_request_has_its_own_api_and_a_reply_type() -> None:
 def test_fields_that_a_newer_release_adds_are_ignored() -> None:
     newer = [["t", 0, 9, 1_000, 3, "note", False, "more"]], "more"
     (found,) = read(groups.GroupPositions, newer).positions
-    assert (found.place, found.offset) == (TopicPartition("t", 0), 9)
+    assert (found.topic_partition, found.offset) == (TopicPartition("t", 0), 9)
 
 
 def test_fields_that_release_0_1_does_not_send_have_defaults() -> None:
     rules = [30_000, 5, "dead", "pinned", False]
     polled = read(subscriptions.Polled, [[0], [[7, 1, 3, 2]], [[7, 4, 6]], "era", rules])
     assert polled.runs == (subscriptions.Run(LOG, 1, 3, 2, deliveries=2),)
-    assert polled.burials == (subscriptions.Burial(LOG, 4, 6, deliveries=6),)
+    assert polled.dead_letters == (subscriptions.DeadLetter(LOG, 4, 6, deliveries=6),)
     assert read(subscriptions.Settled, [[]]).crowded == ()
     assert read(groups.Assignment, [1, 2, {"t": [0]}]).logs == {}
     assert read(records.Metadata, ["c", 1, 1, [], []]).release == 1

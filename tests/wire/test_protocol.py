@@ -204,7 +204,8 @@ def test_api_numbers_never_change() -> None:
     later |= {"MEMBERS_READ": 50, "MEMBERS_KEEP": 51, "HOSTED_COMMIT": 52}
     later |= {"FEED_FENCE": 60, "FEED_APPEND": 61, "FEED_READ": 62}
     later |= {"EVENT_APPEND": 70, "EVENT_READ": 71}
-    subscriptions = "OPEN POLL REPORT SETTLE - LEAVE DESCRIBE LIST PARKED REPLAY DELETE BURY RESET"
+    subscriptions = "OPEN POLL REPORT SETTLE - LEAVE DESCRIBE LIST PARKED REPLAY DELETE"
+    subscriptions += " DEAD_LETTERS RESET"
     later |= {
         f"SUBSCRIPTION_{name}": 80 + at
         for at, name in enumerate(subscriptions.split())

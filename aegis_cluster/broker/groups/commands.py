@@ -14,7 +14,7 @@ from msgspec.structs import astuple
 from aegis_cluster import versions
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.wire.commands import Command, CommandCodec
-from aegis_cluster.wire.messages.groups import places_from, places_to
+from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
 from aegis_cluster.wire.messages.hosted import Change
 
 PARTITIONS_SHARED: Final = 65_536
@@ -66,7 +66,7 @@ class Position(NamedTuple):
     offset: RecordOffset
 
     @property
-    def place(self) -> TopicPartition:
+    def topic_partition(self) -> TopicPartition:
         return shared_partition(self.topic, self.partition)
 
 
@@ -164,11 +164,11 @@ GroupCommand = GroupChange | CommitOffsets | PendOffsets | DropGroup
 def _typed(_: type[Partitions], by_topic: Any) -> Partitions:
     if not isinstance(by_topic, dict):
         raise TypeError("partitions are listed by topic")
-    return Partitions(places_from(by_topic))
+    return Partitions(partitions_from(by_topic))
 
 
 def _plain(value: Partitions | msgspec.Struct) -> Any:
-    return astuple(value) if isinstance(value, msgspec.Struct) else places_to(value)
+    return astuple(value) if isinstance(value, msgspec.Struct) else numbers_by_topic(value)
 
 
 CODEC: Final = CommandCodec(GroupCommand, versions.GROUP_COMMANDS, _typed, _plain)
@@ -178,7 +178,7 @@ member_from_fields: Final = partial(msgspec.convert, type=GroupMember, dec_hook=
 def member_to_fields(member: GroupMember) -> list[Any]:
     """Return a member as snapshots hold it."""
     *fields, assigned, revoking = astuple(member)
-    return [*fields, places_to(assigned), places_to(revoking)]
+    return [*fields, numbers_by_topic(assigned), numbers_by_topic(revoking)]
 
 
 @lru_cache(maxsize=PARTITIONS_SHARED)

@@ -26,7 +26,7 @@ from aegis_cluster.broker.groups.table import GroupFold
 from aegis_cluster.errors import GroupNotEmpty, GroupNotFound, NotReady, PeerViolation, Refused
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset
 from aegis_cluster.limits import REBALANCE_TIMEOUT_MS
-from aegis_cluster.wire.messages.groups import places_from, places_to
+from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
 from aegis_cluster.wire.messages.hosted import PACKING
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         """
         now_ms = self._now_ms
         beat.topics = tuple(sorted(set(beat.topics)))
-        seen = Seen(beat.version, places_from(beat.owned))
+        seen = Seen(beat.version, partitions_from(beat.owned))
         try:
             decision = decisions.beat(
                 self.fold.get(beat.group),
@@ -144,7 +144,9 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
     def commit_hosted(self, exchange: Exchange, request: CommitHosted) -> None:
         """Commit offsets for a gateway's client; see `commit`."""
         rows = request.positions
-        positions = tuple(Position(*row.place, row.log, RecordOffset(row.offset)) for row in rows)
+        positions = tuple(
+            Position(*row.topic_partition, row.log, RecordOffset(row.offset)) for row in rows
+        )
         notes = tuple(Note(row.leader_epoch, row.note) for row in rows)
         session = request.host if request.member else ""
         command = CommitOffsets(request.group, session, request.number, positions, notes)
@@ -303,7 +305,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         if member is None:
             self.refuse(group, exchange, decisions.fenced(group, name))
             return
-        assigned = places_to(member.assigned)
+        assigned = numbers_by_topic(member.assigned)
         logs = {topic: state.logs[topic] for topic in assigned if topic in state.logs}
         self.answer(group, exchange, [member.epoch, member.version, assigned, logs])
 

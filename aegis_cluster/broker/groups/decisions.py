@@ -169,7 +169,7 @@ def check_commit(group: Group, request: CommitOffsets) -> None:
             got=request.epoch,
             stale=True,
         )
-    lost = sorted({row.place for row in request.positions} - member.held)
+    lost = sorted({row.topic_partition for row in request.positions} - member.held)
     if lost:
         raise MemberFenced(
             f"Member {name} of group {group.name} is not assigned {lost[0]}, so it cannot commit an"

@@ -108,7 +108,8 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         self, coordinator: GroupCoordinator, request: messages.AskOffsets
     ) -> list[list[list[Any]]]:
         group, table = request.group, coordinator.fold.table
-        asked = None if request.places is None else [row.place for row in request.places]
+        named = request.partitions
+        asked = None if named is None else [row.topic_partition for row in named]
         is_unsettled = request.stable and table.pending
         unsettled = table.pending_partitions(group) if is_unsettled else frozenset()
         if asked is not None:
@@ -205,9 +206,9 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             member.static,
             member.epoch,
             member.topics,
-            messages.places_to(member.assigned),
-            messages.places_to(member.revoking),
-            messages.places_to(group.target.get(name, frozenset())),
+            messages.numbers_by_topic(member.assigned),
+            messages.numbers_by_topic(member.revoking),
+            messages.numbers_by_topic(group.target.get(name, frozenset())),
             left_ms,
             session is not None and session.connected,
             member.session_timeout_ms,

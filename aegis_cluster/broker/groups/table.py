@@ -37,7 +37,7 @@ from aegis_cluster.broker.groups.positions import Committed, Positions, committe
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import LogId, ProducerId, TopicPartition
 from aegis_cluster.limits import KIB
-from aegis_cluster.wire.messages.groups import places_from, places_to
+from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -206,12 +206,14 @@ class GroupTable:
         rows = self._positions_to_change(command.group)
         session, number = command.session, command.number
         for row, note in _noted(command):
-            before = rows.get(row.place)
+            before = rows.get(row.topic_partition)
             if before is not None and _is_late(before, command):
                 continue
-            rows[row.place] = committed((row.offset, row.log, time_ms, session, number, note))
+            rows[row.topic_partition] = committed(
+                (row.offset, row.log, time_ms, session, number, note)
+            )
         if not session or command.notes:
-            self._drop_pending(command.group, {moved.place for moved in command.positions})
+            self._drop_pending(command.group, {row.topic_partition for row in command.positions})
 
     def positions(self, group: str) -> Mapping[TopicPartition, Committed]:
         """Return the committed offsets of a group by partition."""
@@ -243,9 +245,9 @@ class GroupTable:
         if pending.epoch > command.epoch:
             return  # a client broke the protocol: this transaction has already ended here
         for row, note in _noted(command):
-            before = pending.positions.get((command.group, row.place))
+            before = pending.positions.get((command.group, row.topic_partition))
             if before is None or not _is_late(before, command):
-                pending.positions[command.group, row.place] = Committed(
+                pending.positions[command.group, row.topic_partition] = Committed(
                     row.offset, row.log, time_ms, command.session, command.number, note
                 )
 
@@ -376,7 +378,7 @@ def _group_to_fields(group: Group) -> list[Any]:
         group.name,
         group.epoch,
         [member_to_fields(member) for _, member in sorted(group.members.items())],
-        {name: places_to(held) for name, held in sorted(group.target.items())},
+        {name: numbers_by_topic(held) for name, held in sorted(group.target.items())},
         dict(sorted(group.partitions.items())),
         dict(sorted(group.first_seen.items())),
         dict(sorted(group.logs.items())),
@@ -391,7 +393,7 @@ def _group_from_fields(fields: list[Any]) -> Group:
         name,
         epoch,
         {member.name: member for member in stored},
-        {member: places_from(held) for member, held in target.items()},
+        {member: partitions_from(held) for member, held in target.items()},
         dict(partitions),
         dict(first_seen),
         dict(later[0]) if later else {},

@@ -266,7 +266,7 @@ class ZeroMQSockets(Sockets):
                 return None
             if watched is not None and not watched.heard(frames):
                 continue
-            if watched is None or not watched.read_ahead.turns_away(frames):
+            if watched is None or not watched.read_ahead.refuses(frames):
                 return frames[0].bytes, _parts(frames[1:])
             self.reply(listener, frames[0].bytes, self._crowd.refusal())
         return None

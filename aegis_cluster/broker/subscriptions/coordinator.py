@@ -371,7 +371,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         self.answer_at(live.index, exchange, [outcome.refused, outcome.crowded])
         self._serve(live)
 
-    def settle_on_commit(self, exchange: Exchange, request: messages.BuryMessages) -> None:
+    def settle_on_commit(self, exchange: Exchange, request: messages.SettleDeadLetters) -> None:
         """Settle messages with the transaction in which this consumer writes their dead letters.
 
         Replies [[log, offset], ...], the messages for which it may do so. The others were already
@@ -390,7 +390,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         self.answer_at(live.index, exchange, [[[letter.log, letter.offset] for letter in mine]])
 
     def _may_write(
-        self, live: Live, letter: messages.Letter, request: messages.BuryMessages
+        self, live: Live, letter: messages.Letter, request: messages.SettleDeadLetters
     ) -> bool:
         delivery = live.dispatcher.dead_letter_of(letter.log, letter.offset, request.consumer)
         by = live.state.transaction_of(letter.log, letter.offset)
@@ -721,7 +721,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
                 handed = live.dispatcher.hold(
                     consumer.name, runs, consumer.poll.asked, self._now_ms
                 )
-            has_news = live.reading.get(consumer.name, ()) != consumer.poll.scouting or (
+            has_news = live.reading.get(consumer.name, ()) != consumer.poll.reading or (
                 consumer.poll.era not in ("", live.era_of(consumer))
             )
             if handed or letters or has_news:

@@ -37,7 +37,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 messages.PollSubscription: self.passes(SubscriptionCoordinator.poll),
                 messages.ReportMessages: self._report,
                 messages.SettleMessages: self._settle,
-                messages.BuryMessages: self.passes(SubscriptionCoordinator.settle_on_commit),
+                messages.SettleDeadLetters: self.passes(SubscriptionCoordinator.settle_on_commit),
                 messages.LeaveSubscription: self.passes(SubscriptionCoordinator.leave),
                 messages.DescribeSubscription: self.answers(self._describe),
                 messages.ListSubscriptions: self.answers(_list),

@@ -66,7 +66,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
         coordinator = self.of(request)
         if self._env.table.index < request.least_index:
             raise NotReady("This node does not know the newest topics yet; ask again.")
-        participants = [self._participant(*partition) for partition in request.places]
+        participants = [self._participant(*partition) for partition in request.partitions]
         coordinator.join(exchange, request, participants)
 
     def _verify(self, exchange: Exchange, request: messages.VerifyTransaction) -> None:

@@ -16,7 +16,7 @@ from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, GroupNotFound, OutcomeUnknown
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX
-from aegis_cluster.wire.messages.base import Message, Place, ToCoordinator
+from aegis_cluster.wire.messages.base import Message, OfPartition, ToCoordinator
 from aegis_cluster.wire.messages.groups import (
     AskOffsets,
     CommitOffsets,
@@ -95,7 +95,7 @@ async def ask_coordinator(
         lambda leader, _, until: cluster.ask(leader.control, request, until, parts=parts),
         deadline,
         try_s=ask_s,
-        is_read=request.is_question,
+        is_read=request.is_read,
         knows_repeats=request.knows_repeats,
         on_failure=on_failure,
     )
@@ -153,11 +153,9 @@ async def positions_of(
     stable: wait for transactions that may still change one of them (KIP-447). Members that start
     reading there need this.
     """
-    asked = (
-        None if partitions is None else tuple(Place(*partition) for partition in sorted(partitions))
-    )
+    asked = None if partitions is None else tuple(OfPartition(*p) for p in sorted(partitions))
     reply = await ask_coordinator(cluster, AskOffsets(group, asked, stable), deadline)
-    return {position.place: position for position in reply.positions}
+    return {position.topic_partition: position for position in reply.positions}
 
 
 async def commit_positions(

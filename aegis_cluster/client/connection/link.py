@@ -112,7 +112,7 @@ class Link:
         """Set when `ready` has a result: a connection, a refusal, or a failed handshake."""
         self._closed = False
         self._dialer: Dialer[ClientSocket | PlainSocket] = Dialer(
-            endpoint, keys, self._open, who="this client", on_found=self._name_found
+            endpoint, keys, self._open, who="this client", on_resolved=self._name_resolved
         )
         self._timer: asyncio.TimerHandle | None = None
         if keys is None and not insecure and needs_keys(endpoint):
@@ -332,7 +332,7 @@ class Link:
         wait_s = None if self._closed else self._dialer.follow(self._loop.time())
         self._timer = None if wait_s is None else self._loop.call_later(wait_s, self._follow)
 
-    def _name_found(self) -> None:
+    def _name_resolved(self) -> None:
         """Connect to an address that was found. The thread of the look-up calls this."""
         with contextlib.suppress(RuntimeError):  # the loop has ended
             self._loop.call_soon_threadsafe(self._follow)

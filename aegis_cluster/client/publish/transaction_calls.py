@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.client.connection.coordinators import ask_all, ask_coordinator
 from aegis_cluster.errors import NoOpenTransaction
 from aegis_cluster.ids import ProducerId
-from aegis_cluster.wire.messages.base import Place
+from aegis_cluster.wire.messages.base import OfPartition
 from aegis_cluster.wire.messages.transactions import (
     AbortTransaction,
     BeginProducer,
@@ -67,7 +67,7 @@ async def join(
 ) -> None:
     """Add partitions to the transaction. Raises `ProducerFenced`, `TransactionAborted`,
     `TopicNotFound`, `Throttled`, `RequestTimeout`, `OutcomeUnknown`."""
-    rows = tuple(Place(*partition) for partition in sorted(partitions))
+    rows = tuple(OfPartition(*partition) for partition in sorted(partitions))
     request = JoinTransaction(name, *identity, rows, cluster.metadata.index)
     await ask_coordinator(cluster, request, deadline)
 

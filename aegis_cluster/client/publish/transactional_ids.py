@@ -94,8 +94,8 @@ async def describe_id(cluster: ClusterClient, name: str, deadline: float) -> Tra
         timeout_seconds=state.timeout_ms / 1000,
         open_seconds=state.age_ms / 1000,
         client=state.client,
-        partitions=tuple(part.place for part in state.parts),
-        waiting=tuple(part.place for part in state.parts if is_decided and not part.ended),
+        partitions=tuple(part.topic_partition for part in state.parts),
+        waiting=tuple(p.topic_partition for p in state.parts if is_decided and not p.ended),
         outcomes=tuple(
             PastOutcome(
                 past.committed, past.reason, from_ms(past.time_ms), past.producer, past.epoch

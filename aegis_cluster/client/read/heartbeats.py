@@ -27,8 +27,8 @@ from aegis_cluster.wire.messages.groups import (
     Assignment,
     Beat,
     LeaveGroup,
-    places_from,
-    places_to,
+    numbers_by_topic,
+    partitions_from,
 )
 
 if TYPE_CHECKING:
@@ -151,7 +151,7 @@ class GroupSession:
                 return
             if reply is not None and reply.version != heard:
                 heard = reply.version
-                partitions = places_from(reply.assigned)
+                partitions = partitions_from(reply.assigned)
                 self._report(session, Assigned(session, reply.epoch, heard, partitions, reply.logs))
             if heard != self._version:
                 # The coordinator would answer at once until the member has followed the new
@@ -185,7 +185,7 @@ class GroupSession:
             config.session_timeout_ms,
             self._client,
             self._version,
-            places_to(self._owned),
+            numbers_by_topic(self._owned),
             self._unacknowledged(),
             config.next_log,
         )

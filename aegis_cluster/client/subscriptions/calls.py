@@ -67,7 +67,7 @@ class SubscriptionCalls:
     ) -> R:
         """Send a request and return its reply; see `ask_coordinator`."""
         missing = None
-        if request.is_question:
+        if request.is_read:
             missing = SubscriptionNotFound(
                 f"Topic {self.topic!r} has no subscription {self.name!r}.",
                 topic=self.topic,

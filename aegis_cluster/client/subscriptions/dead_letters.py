@@ -19,7 +19,7 @@ from aegis_cluster.client.subscriptions.settling import RELEASE, Decision
 from aegis_cluster.errors import AegisError, TopicNotFound
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.wire.batch import encode_batch
-from aegis_cluster.wire.messages.subscriptions import BuryMessages, Letter
+from aegis_cluster.wire.messages.subscriptions import Letter, SettleDeadLetters
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
@@ -178,7 +178,7 @@ async def _settle_within(
     """Add the acknowledgement of the messages to the transaction. Returns the letters whose
     messages this consumer may still settle."""
     rows = tuple(Letter(*letter.original.lock[:3]) for letter in letters)
-    request = BuryMessages(*session.key, *identity, rows, len(_lost(session, letters)))
+    request = SettleDeadLetters(*session.key, *identity, rows, len(_lost(session, letters)))
     mine = (await session.calls.ask(request, deadline)).messages
     granted = {(message.log, message.offset) for message in mine}
     return [letter for letter in letters if letter.original.lock[:2] in granted]

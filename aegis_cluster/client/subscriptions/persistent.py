@@ -533,7 +533,7 @@ class PersistentSubscription:
             ready=state.counts.ready,
             held=state.counts.held,
             delayed=state.counts.delayed,
-            to_bury=state.counts.to_bury,
+            to_bury=state.counts.dead_letters,
             consumers=tuple(SubscriptionConsumer(*consumer) for consumer in state.consumers),
             lost=lost,
             skipped=state.skipped,

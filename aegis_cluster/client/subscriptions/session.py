@@ -375,15 +375,16 @@ class SubscriptionSession:
             # shorter.
             self._held.move_all()
             self.settle_soon(RELEASE, self._held.give_up())
-        self._ahead_reader.tell(reply.scouting, restart=is_new)
+        self._ahead_reader.tell(reply.reading, restart=is_new)
         self.notices.limited(reply.limits)
         # After a blocked event loop, the reply may be old. The locks count from the poll then.
         now = self._loop.time()
         since = now if now - self._polled_at < POLL_S else self._polled_at
         self._runs += [(run, since) for run in reply.runs]
         self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._want
-        if reply.burials and not self._closed:
-            self._tasks.start(self._read_dead_letters([MessageLock(*row) for row in reply.burials]))
+        if reply.dead_letters and not self._closed:
+            locks = [MessageLock(*row) for row in reply.dead_letters]
+            self._tasks.start(self._read_dead_letters(locks))
 
     async def _read(self, run: Run, since: float) -> None:
         """Read the messages of a run, so that they wait for the program."""

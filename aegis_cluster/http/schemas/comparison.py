@@ -27,7 +27,7 @@ REASON_CHARS_MAX: Final = 1_000
 class Comparison(Generic[T]):
     """One comparison.
 
-    compare: yields the problems of a reader with what a writer has written, at a place in the
+    compare: yields the problems of a reader with what a writer has written, at a path in the
     schemas. For parts of the two it calls `inner`. key: tells the parts of one schema apart; by
     default they are different objects, which have to stay alive.
     """
@@ -56,7 +56,7 @@ class Comparison(Generic[T]):
             self._known, self._reasons = len(self._failed), dict(self._failed)
 
     def inner(self, reader: T, writer: T, path: str) -> list[str]:
-        """The problems of two parts, which are at this place in the schemas."""
+        """The problems of two parts, which are at this path in the schemas."""
         pair = self._key(reader), self._key(writer)
         if pair not in self._reasons:
             self._pairs += 1
@@ -76,5 +76,5 @@ def few(reasons: Iterable[str]) -> list[str]:
 
 
 def at(path: str) -> str:
-    """The beginning of a sentence about a place in a schema."""
+    """The beginning of a sentence about a path in a schema."""
     return f"{path}: " if path else ""

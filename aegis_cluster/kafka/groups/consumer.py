@@ -37,7 +37,7 @@ from aegis_cluster.kafka.messages.groups import (
 )
 from aegis_cluster.kafka.names import fits
 from aegis_cluster.limits import KAFKA_GROUP_TOPICS_MAX, KAFKA_NAME_BYTES_MAX, TOPIC_NAME_CHARS_MAX
-from aegis_cluster.wire.messages.groups import Places, places_from, places_to
+from aegis_cluster.wire.messages.groups import NumbersByTopic, numbers_by_topic, partitions_from
 from aegis_cluster.wire.messages.hosted import HostedMember
 
 if TYPE_CHECKING:
@@ -77,14 +77,14 @@ class ConsumerMember(Member, frozen=True):
     assignor: str | None = None
     epoch: int = JOINS
     last_epoch: int = JOINS
-    assigned: Places = msgspec.field(default_factory=dict)
-    revoking: Places = msgspec.field(default_factory=dict)
-    target: Places = msgspec.field(default_factory=dict)
-    kept: dict[int, Places] = msgspec.field(default_factory=dict)
+    assigned: NumbersByTopic = msgspec.field(default_factory=dict)
+    revoking: NumbersByTopic = msgspec.field(default_factory=dict)
+    target: NumbersByTopic = msgspec.field(default_factory=dict)
+    kept: dict[int, NumbersByTopic] = msgspec.field(default_factory=dict)
 
     @property
     def held(self) -> frozenset[TopicPartition]:
-        return places_from(self.assigned) | places_from(self.revoking)
+        return partitions_from(self.assigned) | partitions_from(self.revoking)
 
 
 def topic_key(name: str, topic_id: bytes) -> str:
@@ -186,7 +186,9 @@ class ConsumerGroup(Group[ConsumerMember]):
         """An earlier epoch counts for partitions that the member has held ever since (KIP-1251): a
         transaction's producer does not hear of the heartbeats that raise it."""
         member = self._member(sender.name, sender.instance)
-        held = (places_from(kept) for since, kept in member.kept.items() if since <= sender.epoch)
+        held = (
+            partitions_from(kept) for since, kept in member.kept.items() if since <= sender.epoch
+        )
         is_earlier = JOINS < sender.epoch < member.epoch
         if JOINS < sender.epoch == member.epoch or (
             is_earlier and frozenset().union(*held).issuperset(partitions)
@@ -297,10 +299,10 @@ class ConsumerGroup(Group[ConsumerMember]):
         if self._has_arrived(member) or _may_own(member.revoking, owned):
             return member
         assigned, revoking, target = map(
-            places_from, (member.assigned, member.revoking, member.target)
+            partitions_from, (member.assigned, member.revoking, member.target)
         )
         # As in Kafka, a member's report counts for all that it has to give up, or for none of it.
-        is_released = not _may_own(places_to(assigned - target), owned)
+        is_released = not _may_own(numbers_by_topic(assigned - target), owned)
         others = (other.held for other in self.members.values() if other is not member)
         assigned, revoking = hand_over(
             assigned,
@@ -309,7 +311,9 @@ class ConsumerGroup(Group[ConsumerMember]):
             released=member.held if is_released else revoking,
             free_among=lambda wanted: wanted.difference(*others),
         )
-        step = replace(member, assigned=places_to(assigned), revoking=places_to(revoking))
+        step = replace(
+            member, assigned=numbers_by_topic(assigned), revoking=numbers_by_topic(revoking)
+        )
         if revoking:
             # A late heartbeat of an earlier epoch must not count as its report.
             step = replace(step, last_epoch=epoch)
@@ -349,12 +353,12 @@ class ConsumerGroup(Group[ConsumerMember]):
             targets = _ranges(wanted, counts)
         else:
             targets = assign(
-                wanted, counts, {member.name: places_from(member.target) for member in members}
+                wanted, counts, {member.name: partitions_from(member.target) for member in members}
             )
         moved = [
             replace(member, target=target)
             for member in members
-            if (target := places_to(targets[member.name])) != member.target
+            if (target := numbers_by_topic(targets[member.name])) != member.target
         ]
         # An epoch that no member has reached yet can still get other targets.
         if moved and any(member.epoch == self.epoch for member in members):
@@ -384,14 +388,14 @@ def _ranges(
     return {name: frozenset(partitions) for name, partitions in targets.items()}
 
 
-def _kept(before: ConsumerMember, after: ConsumerMember) -> dict[int, Places]:
+def _kept(before: ConsumerMember, after: ConsumerMember) -> dict[int, NumbersByTopic]:
     """Return the partitions that a member takes into its next epoch, by their first one."""
     if before.epoch == JOINS:  # it has given up everything, or is another process
         return {}
-    left, kept = places_from(before.assigned) & places_from(after.assigned), {}
+    left, kept = partitions_from(before.assigned) & partitions_from(after.assigned), {}
     for since, partitions in (*before.kept.items(), (before.epoch, before.assigned)):
-        if staying := left & places_from(partitions):
-            kept[since] = places_to(staying)
+        if staying := left & partitions_from(partitions):
+            kept[since] = numbers_by_topic(staying)
             left -= staying
     return kept
 
@@ -423,21 +427,21 @@ def _owned_in(request: ConsumerGroupHeartbeatRequest) -> Owned | None:
     return frozenset((row.topic_id, number) for row in rows for number in row.partitions)
 
 
-def _as_owned(partitions: Places) -> Owned:
+def _as_owned(partitions: NumbersByTopic) -> Owned:
     rows = _assignment(partitions).topic_partitions
     return frozenset((row.topic_id, number) for row in rows for number in row.partitions)
 
 
-def _may_own(partitions: Places, owned: Owned | None) -> bool:
+def _may_own(partitions: NumbersByTopic, owned: Owned | None) -> bool:
     """Whether a member may still read one of these partitions. owned: None: it has not said."""
     return bool(partitions) and (owned is None or not owned.isdisjoint(_as_owned(partitions)))
 
 
-def _assignment(partitions: Places) -> HeartbeatAssignment:
+def _assignment(partitions: NumbersByTopic) -> HeartbeatAssignment:
     return HeartbeatAssignment(
         [HeartbeatPartitions(id_in(key), at) for key, at in partitions.items()]
     )
 
 
-def _by_name(partitions: Places) -> Places:
+def _by_name(partitions: NumbersByTopic) -> NumbersByTopic:
     return {name_in(key): numbers for key, numbers in partitions.items()}

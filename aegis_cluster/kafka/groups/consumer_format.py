@@ -16,13 +16,13 @@ from aegis_cluster.kafka.messages.groups import (
     ProtocolPartitions,
 )
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX, TOPIC_PARTITIONS_MAX
-from aegis_cluster.wire.messages.groups import places_to
+from aegis_cluster.wire.messages.groups import numbers_by_topic
 from aegis_cluster.wire.protocol import ARRAY_ITEMS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from aegis_cluster.wire.messages.groups import Places
+    from aegis_cluster.wire.messages.groups import NumbersByTopic
 
 P = TypeVar("P", ConsumerProtocolAssignment, ConsumerProtocolSubscription)
 
@@ -34,10 +34,10 @@ def topics_in(subscription: bytes) -> tuple[str, ...]:
     return tuple(sorted(_names(_read(ConsumerProtocolSubscription, subscription).topics)))
 
 
-def partitions_in(assignment: bytes) -> Places:
+def partitions_in(assignment: bytes) -> NumbersByTopic:
     rows = _read(ConsumerProtocolAssignment, assignment).assigned_partitions
     names = _names(row.topic for row in rows)
-    return places_to(
+    return numbers_by_topic(
         {
             TopicPartition(row.topic, number)
             for row in rows
@@ -51,7 +51,7 @@ def subscription_of(topics: Sequence[str]) -> bytes:
     return _VERSION_0 + codec.encode(ConsumerProtocolSubscription(topics), 0)
 
 
-def assignment_of(partitions: Places) -> bytes:
+def assignment_of(partitions: NumbersByTopic) -> bytes:
     rows = [ProtocolPartitions(topic, numbers) for topic, numbers in partitions.items()]
     return _VERSION_0 + codec.encode(ConsumerProtocolAssignment(rows), 0)
 

@@ -45,7 +45,7 @@ from aegis_cluster.kafka.messages.transactions import (
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, is_offsets_partition
 from aegis_cluster.kafka.transactions import steps
 from aegis_cluster.limits import KAFKA_OFFSET_NOTE_BYTES_MAX, TOPIC_NAME_CHARS_MAX
-from aegis_cluster.wire.messages.base import Place
+from aegis_cluster.wire.messages.base import OfPartition
 from aegis_cluster.wire.messages.groups import NO_POSITION, AskOffsets, GroupPosition
 from aegis_cluster.wire.messages.hosted import AskMembers, CommitHosted, NotedPosition
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX
@@ -243,7 +243,7 @@ async def _commit(
     try:
         for part in _parts(rows):
             await ask_coordinator(cluster, replace(commit, positions=part), deadline)
-            stored.update(row.place for row in part)
+            stored.update(row.topic_partition for row in part)
     except AegisError as error:
         failed = _commit_code(error)
         return {key: code if key in stored else code or failed for key, code in codes.items()}
@@ -385,7 +385,7 @@ async def _asked_partitions(
     """Return the partitions of a request, each once; without topics, all that have an offset."""
     if request.topics is None:
         reply = await ask_coordinator(gateway.cluster, AskOffsets(request.group_id, None), deadline)
-        return [position.place for position in reply.positions]
+        return [position.topic_partition for position in reply.positions]
     named = (TopicPartition(row.name, at) for row in request.topics for at in row.partition_indexes)
     return list(dict.fromkeys(named))
 
@@ -394,13 +394,15 @@ async def _positions(
     gateway: Gateway, group: str, partitions: list[TopicPartition], deadline: float
 ) -> dict[TopicPartition, GroupPosition]:
     asked = [
-        Place(name, at) for name, at in partitions if at >= 0 and len(name) <= TOPIC_NAME_CHARS_MAX
+        OfPartition(name, at)
+        for name, at in partitions
+        if at >= 0 and len(name) <= TOPIC_NAME_CHARS_MAX
     ]
     positions: dict[TopicPartition, GroupPosition] = {}
     for start in range(0, len(asked), OFFSETS_AT_ONCE):
         request = AskOffsets(group, tuple(asked[start : start + OFFSETS_AT_ONCE]), noted=True)
         reply = await ask_coordinator(gateway.cluster, request, deadline)
-        positions |= {position.place: position for position in reply.positions}
+        positions |= {position.topic_partition: position for position in reply.positions}
     return positions
 
 

@@ -139,12 +139,12 @@ def _consumer_as_classic(row: HostedMember) -> DescribedGroupMember:
 
 
 def _native(member: native.MemberState) -> DescribedGroupMember:
-    data = _as_consumer(member.topics, member.assigned_places)
+    data = _as_consumer(member.topics, member.assigned_by_topic)
     instance = member.name if member.static else None
     return DescribedGroupMember(member.name, instance, member.client, "", *data)
 
 
-def _as_consumer(topics: tuple[str, ...], assigned: native.Places) -> tuple[bytes, bytes]:
+def _as_consumer(topics: tuple[str, ...], assigned: native.NumbersByTopic) -> tuple[bytes, bytes]:
     return consumer_format.subscription_of(topics), consumer_format.assignment_of(assigned)
 
 
@@ -195,7 +195,7 @@ def _consumer(member: ConsumerMember) -> ConsumerGroupMember:
     )
 
 
-def _assignment(partitions: native.Places) -> DescribedAssignment:
+def _assignment(partitions: native.NumbersByTopic) -> DescribedAssignment:
     rows = [DescribedPartitions(id_in(key), name_in(key), at) for key, at in partitions.items()]
     return DescribedAssignment(rows)
 

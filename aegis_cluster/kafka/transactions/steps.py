@@ -186,7 +186,8 @@ async def open_serial(gateway: Gateway, caller: Caller, request: TxnOffsetCommit
         if caller.version >= SECOND_PROTOCOL_SINCE:
             await _join(cluster, request, [partition], deadline)
         state = await _own_state(cluster, request.transactional_id, _identity_of(request), deadline)
-    if state.phase is not Phase.OPEN or all(part.place != partition for part in state.parts):
+    is_missing = all(part.topic_partition != partition for part in state.parts)
+    if state.phase is not Phase.OPEN or is_missing:
         is_new = caller.version >= ABORTABLE_SINCE
         raise Refusal(ErrorCode.TRANSACTION_ABORTABLE if is_new else ErrorCode.INVALID_TXN_STATE)
     return state.serial or 0

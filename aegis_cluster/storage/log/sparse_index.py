@@ -83,7 +83,7 @@ class SparseIndex:
         return len(self._packed) // ENTRY_BYTES
 
     def __getitem__(self, slot: int) -> IndexEntry:
-        invariant(0 <= slot < len(self), "an entry that exists", place=slot)
+        invariant(0 <= slot < len(self), "an entry that exists", slot=slot)
         return IndexEntry._make(_ENTRY.unpack_from(self._packed, slot * ENTRY_BYTES))
 
     @property

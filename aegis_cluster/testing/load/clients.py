@@ -238,7 +238,7 @@ class Reader(Client):
 
 class Asker(Client):
     """Asks for offsets regularly. Each answer must cover everything that was known before the
-    question."""
+    read."""
 
     def __init__(self, *, every_us: int, **rest: Any) -> None:
         super().__init__(**rest)

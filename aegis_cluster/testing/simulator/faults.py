@@ -187,9 +187,11 @@ class Adversary:
         disk.before_growth = before_growth
 
     def _pause(self) -> None:
-        node = self._some_node()
+        self._pause_for(self._some_node(), 100, 700, 2_000)
+
+    def _pause_for(self, node: SimulatedNode, *choices_ms: int) -> None:
         node.pause()
-        self._scheduler.after(self._rng.choice((100, 700, 2_000)) * MS, node.resume)
+        self._scheduler.after(self._rng.choice(choices_ms) * MS, node.resume)
 
     def _kill_coordinator(self) -> None:
         """Kill a node that coordinates groups or transactions."""
@@ -200,11 +202,8 @@ class Adversary:
     def _pause_coordinator(self) -> None:
         """Pause a node that coordinates groups or transactions. It continues in the belief that it
         still does."""
-        nodes = self._operations.coordinating_nodes()
-        if nodes:
-            node = self._rng.choice(nodes)
-            node.pause()
-            self._scheduler.after(self._rng.choice((700, 2_000)) * MS, node.resume)
+        if nodes := self._operations.coordinating_nodes():
+            self._pause_for(self._rng.choice(nodes), 700, 2_000)
 
     def _pause_kill(self) -> None:
         """Pause one node while the others continue. Then fail the power of one of those, and leave
@@ -238,9 +237,7 @@ class Adversary:
 
         self._scheduler.after(self._rng.choice((100, 300, 700)) * MS, reverse)
 
-    def _three_parts(
-        self,
-    ) -> tuple[SimulatedNode, SimulatedNode | None, list[SimulatedNode]]:
+    def _three_parts(self) -> tuple[SimulatedNode, SimulatedNode | None, list[SimulatedNode]]:
         """A node that falls behind, one that is killed, and those that are kept away afterwards."""
         nodes = list(self._nodes)
         self._rng.shuffle(nodes)
@@ -322,18 +319,15 @@ class Adversary:
 
     def _rot(self) -> None:
         """Flip a bit of stored data."""
-        victim = self._some_settled()
-        if victim is not None:
-            path, position = victim
-            self._victim.disk.flip_bit(path, position, self._rng.randrange(8))
+        if byte := self._some_settled():
+            self._victim.disk.flip_bit(*byte, self._rng.randrange(8))
             self._maybe_kill()
 
     def _roll_back(self) -> None:
         """Restore the content that a block of a segment had one checkpoint earlier."""
-        victim = self._some_settled()
-        if victim is None:
+        if (byte := self._some_settled()) is None:
             return
-        path, position = victim
+        path, position = byte
         start = position - position % 512
         older = _merged(self._victim.older).get(path, b"")[start : start + 512]
         if older:
@@ -342,10 +336,8 @@ class Adversary:
 
     def _cut_tail(self) -> None:
         """Cut the end of a segment."""
-        victim = self._some_settled()
-        if victim is not None:
-            path, position = victim
-            self._victim.disk.cut(path, position)
+        if byte := self._some_settled():
+            self._victim.disk.cut(*byte)
             self._victim.kill("its disk lost the end of a segment")
 
     def _some_settled(self) -> tuple[str, int] | None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.reconcile.members import wanted_members
-from aegis_cluster.cluster.controller import place_replicas
+from aegis_cluster.cluster.controller import assign_replicas
 from aegis_cluster.ids import METADATA_LOG, NodeId, is_internal_topic
 
 if TYPE_CHECKING:
@@ -145,7 +145,7 @@ class Operations:
         submit = controller.controller
         if submit is not None:
             submit.submit(
-                lambda table: place_replicas(table, topic=name, partition=partition, nodes=wanted),
+                lambda table: assign_replicas(table, topic=name, partition=partition, nodes=wanted),
                 lambda _result, _index: None,
             )
         return f"partition {partition}: {nodes} -> {wanted}"

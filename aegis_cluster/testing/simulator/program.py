@@ -149,7 +149,7 @@ class Program:
             for call, arguments in waiting:
                 self.scheduler.after(0, self.when_running, call, *arguments)
 
-    def bury(self) -> None:
+    def close_coroutines(self) -> None:
         """Close all unfinished coroutines at the end of the simulation."""
         self.kill()
         left, self._left = self._left, []

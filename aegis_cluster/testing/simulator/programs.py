@@ -133,4 +133,4 @@ class Programs:
             # Coroutines that are created while others are closed never run.
             warnings.simplefilter("ignore", RuntimeWarning)
             for program in self.all:
-                program.bury()
+                program.close_coroutines()

@@ -42,4 +42,4 @@ class SimulatedSupervisor(SupervisorLine):
         return other.up and not other.paused and not is_cut
 
     def expire(self, now_ms: int) -> None:
-        """Do nothing: no question waits."""
+        """Do nothing: no request waits."""

@@ -43,10 +43,10 @@ class _Log:
         self.retention_ms: int | None = None
         self.data = bytearray()
         self.starts: list[int] = [0, 0]
-        """The position of frame i at place i; the last item is the end."""
+        """The position of frame i at index i; the last item is the end."""
         self.terms: list[int] = [0]
         self.links: list[tuple[int, bytes]] = [(0, b"")]
-        """The (term, chain) of frame i at place i, which compaction does not change."""
+        """The (term, chain) of frame i at index i, which compaction does not change."""
         self.leaders: dict[int, int] = {}
         self.campaigns: set[int] = set()
         """The terms in which a replica voted for itself; only for lookups, since the order of a set

@@ -60,14 +60,14 @@ class Results(Message):
     results: list[Any]
 
 
-class Place(Message):
+class OfPartition(Message):
     """One partition."""
 
     topic: TopicName
     partition: Number
 
     @property
-    def place(self) -> TopicPartition:
+    def topic_partition(self) -> TopicPartition:
         return TopicPartition(self.topic, self.partition)
 
 
@@ -90,7 +90,7 @@ class ToCoordinator(Request[R]):
     """
 
     home: ClassVar[str]
-    is_question: ClassVar[bool] = False
+    is_read: ClassVar[bool] = False
     """Whether the request changes nothing, so that a lost reply leaves no doubt about its outcome.
     """
 
@@ -114,7 +114,7 @@ class ToCoordinator(Request[R]):
 class ListRequest(ToCoordinator[R]):
     """A request about everything in one partition of `home`."""
 
-    is_question = True
+    is_read = True
     partition: Number
 
     @property

@@ -22,7 +22,7 @@ from aegis_cluster.wire.messages.base import (
     Name,
     Nothing,
     Number,
-    Place,
+    OfPartition,
     ProducerEpoch,
     Text,
     ToCoordinator,
@@ -32,7 +32,7 @@ from aegis_cluster.wire.protocol import Api
 
 R = TypeVar("R", bound=Message)
 
-Places = dict[str, tuple[Number, ...]]
+NumbersByTopic = dict[str, tuple[Number, ...]]
 """Partition numbers by topic."""
 
 NO_POSITION: Final = -1
@@ -41,13 +41,13 @@ FROM_BEGINNING: Final = -2
 """As `NO_POSITION`, for a partition that was added after the group began to follow its topic."""
 
 
-def places_from(partitions: Mapping[str, Iterable[int]]) -> frozenset[TopicPartition]:
+def partitions_from(partitions: Mapping[str, Iterable[int]]) -> frozenset[TopicPartition]:
     return frozenset(
         TopicPartition(topic, number) for topic, numbers in partitions.items() for number in numbers
     )
 
 
-def places_to(partitions: Iterable[TopicPartition]) -> Places:
+def numbers_by_topic(partitions: Iterable[TopicPartition]) -> NumbersByTopic:
     """Return partition numbers by topic, sorted by topic and number."""
     by_topic: defaultdict[str, list[int]] = defaultdict(list)
     for topic, partition in sorted(partitions):
@@ -73,7 +73,7 @@ class Assignment(Message):
 
     epoch: Number
     version: Number
-    assigned: Places
+    assigned: NumbersByTopic
     logs: dict[str, Log] = field(default_factory=dict)
 
 
@@ -97,7 +97,7 @@ class Beat(GroupRequest[Assignment]):
     session_timeout_ms: Annotated[int, Meta(ge=SESSION_TIMEOUT_MS_MIN, le=SESSION_TIMEOUT_MS_MAX)]
     client: Name
     version: Number
-    owned: Places
+    owned: NumbersByTopic
     unacknowledged: Number = 0
     next_log: Number = 0
 
@@ -109,7 +109,7 @@ class LeaveGroup(GroupRequest[Nothing]):
     unacknowledged: Number = 0
 
 
-class Position(Place):
+class Position(OfPartition):
     """A committed offset.
 
     log: the log that was read. A topic that was deleted and created again has other logs.
@@ -137,7 +137,7 @@ class CommitOffsets(GroupRequest[Nothing]):
     producer_epoch: ProducerEpoch | UnsetType = UNSET
 
 
-class GroupPosition(Place):
+class GroupPosition(OfPartition):
     """A group's position in one partition.
 
     offset: the next one to read, `NO_POSITION` or `FROM_BEGINNING`. time_ms: time of the commit.
@@ -163,8 +163,8 @@ class AskOffsets(GroupRequest[GroupPositions]):
     """
 
     api = Api.GROUP_OFFSETS
-    is_question = True
-    places: tuple[Place, ...] | None
+    is_read = True
+    partitions: tuple[OfPartition, ...] | None
     stable: bool = False
     noted: bool | UnsetType = UNSET
 
@@ -181,9 +181,9 @@ class MemberState(Message):
     static: bool
     epoch: Number
     topics: tuple[Text, ...]
-    assigned_places: Places
-    revoking_places: Places
-    target_places: Places
+    assigned_by_topic: NumbersByTopic
+    revoking_by_topic: NumbersByTopic
+    target_by_topic: NumbersByTopic
     ms_left: Number
     connected: bool
     timeout_ms: Number = 0
@@ -191,15 +191,15 @@ class MemberState(Message):
 
     @property
     def assigned(self) -> frozenset[TopicPartition]:
-        return places_from(self.assigned_places)
+        return partitions_from(self.assigned_by_topic)
 
     @property
     def revoking(self) -> frozenset[TopicPartition]:
-        return places_from(self.revoking_places)
+        return partitions_from(self.revoking_by_topic)
 
     @property
     def target(self) -> frozenset[TopicPartition]:
-        return places_from(self.target_places)
+        return partitions_from(self.target_by_topic)
 
 
 class LeftMember(Message):
@@ -231,7 +231,7 @@ class GroupState(Message):
 
 class DescribeGroup(GroupRequest[GroupState]):
     api = Api.GROUP_DESCRIBE
-    is_question = True
+    is_read = True
 
 
 class DeleteGroup(GroupRequest[Nothing]):

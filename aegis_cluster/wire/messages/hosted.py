@@ -25,14 +25,14 @@ from aegis_cluster.wire.messages.base import (
     Message,
     Nothing,
     Number,
-    Place,
+    OfPartition,
     ProducerEpoch,
     Serial,
     Text,
     Token,
     read,
 )
-from aegis_cluster.wire.messages.groups import NO_POSITION, GroupRequest, Places
+from aegis_cluster.wire.messages.groups import NO_POSITION, GroupRequest, NumbersByTopic
 from aegis_cluster.wire.protocol import NUMBER_MAX, Api, Part, decode_fields, encode_fields
 
 PACKING: Final = "zstd"
@@ -53,9 +53,9 @@ class HostedMember(Message):
     client: Text
     static: bool
     topics: tuple[Text, ...] = ()
-    assigned: Places = field(default_factory=dict)
-    revoking: Places = field(default_factory=dict)
-    target: Places = field(default_factory=dict)
+    assigned: NumbersByTopic = field(default_factory=dict)
+    revoking: NumbersByTopic = field(default_factory=dict)
+    target: NumbersByTopic = field(default_factory=dict)
     state: bytes = b""
 
 
@@ -106,7 +106,7 @@ class MembersState(Message):
 
 class AskMembers(GroupRequest[MembersState]):
     api = Api.MEMBERS_READ
-    is_question = True
+    is_read = True
 
 
 class Kept(Message):
@@ -130,7 +130,7 @@ class KeepMembers(GroupRequest[Kept]):
     is_packed: bool | UnsetType = UNSET
 
 
-class NotedPosition(Place):
+class NotedPosition(OfPartition):
     """An offset to commit, or `NO_POSITION` to delete one.
 
     log: see `Position`. leader_epoch, note: the client's own, which it gets back with the offset.

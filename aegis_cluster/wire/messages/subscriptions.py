@@ -123,7 +123,7 @@ class Letter(Start):
     count: Number
 
 
-class Burial(Letter):
+class DeadLetter(Letter):
     """A message that this consumer moves to the dead letters. deliveries: see `Run`."""
 
     deliveries: Annotated[int, Meta(ge=-1)] = -1
@@ -136,13 +136,13 @@ class Burial(Letter):
 class Polled(Message):
     """The reply to `PollSubscription`.
 
-    scouting: partitions that this consumer reads ahead for all consumers. era: changes when the
+    reading: partitions that this consumer reads ahead for all consumers. era: changes when the
     coordinator or the rules change. limits: the names of those that hold messages back.
     """
 
-    scouting: tuple[Number, ...]
+    reading: tuple[Number, ...]
     runs: tuple[Run, ...]
-    burials: tuple[Burial, ...]
+    dead_letters: tuple[DeadLetter, ...]
     era: Text
     rules: Rules
     limits: tuple[Token, ...] = ()
@@ -161,7 +161,7 @@ class PollSubscription(SubscriptionRequest[Polled]):
     client: Name
     number: Number
     want: Wanted
-    scouting: tuple[Number, ...]
+    reading: tuple[Number, ...]
     era: Token
     asked: Annotated[int, Meta(ge=-1)] = -1
     at_once: bool = False
@@ -174,13 +174,13 @@ class PollSubscription(SubscriptionRequest[Polled]):
 class Reported(Message):
     """The reply to `ReportMessages`.
 
-    next_offset: where the next report begins. is_scout: whether this consumer should continue to
+    next_offset: where the next report begins. is_reader: whether this consumer should continue to
     read ahead. room: whether the coordinator accepts more. keyed: whether it needs the keys of
     messages.
     """
 
     next_offset: Number
-    is_scout: bool
+    is_reader: bool
     room: bool
     keyed: bool
 
@@ -246,19 +246,19 @@ class SettleMessages(SubscriptionRequest[Settled]):
     marks: tuple[Mark, ...]
 
 
-class Buried(Message):
+class AllowedLetters(Message):
     """The messages whose dead letters this consumer may write."""
 
     messages: tuple[Start, ...]
 
 
-class BuryMessages(SubscriptionRequest[Buried]):
+class SettleDeadLetters(SubscriptionRequest[AllowedLetters]):
     """Settle messages within the transaction that writes their dead letters.
 
     lost: how many of them retention has removed.
     """
 
-    api = Api.SUBSCRIPTION_BURY
+    api = Api.SUBSCRIPTION_DEAD_LETTERS
     token: Text
     consumer: Text
     producer: Number
@@ -298,7 +298,7 @@ class ConsumerState(Message):
     name: Text
     client: Text
     holds: Number
-    scouts: tuple[Number, ...]
+    reading: tuple[Number, ...]
     silent_ms: Number
 
 
@@ -308,7 +308,7 @@ class Counts(Message):
     ready: Number
     held: Number
     delayed: Number
-    to_bury: Number
+    dead_letters: Number
 
 
 class SubscriptionState(Message):
@@ -332,7 +332,7 @@ class DescribeSubscription(SubscriptionRequest[SubscriptionState]):
     """log_starts: partitions with their first offsets, below which messages count as lost."""
 
     api = Api.SUBSCRIPTION_DESCRIBE
-    is_question = True
+    is_read = True
     log_starts: tuple[tuple[Number, Number], ...] = ()
 
 
@@ -355,7 +355,7 @@ class ListParked(SubscriptionRequest[ParkedMessages]):
     """List the next parked messages after this log and offset."""
 
     api = Api.SUBSCRIPTION_PARKED
-    is_question = True
+    is_read = True
     log: Log
     offset: Annotated[int, Meta(ge=-1)]
     count: Annotated[int, Meta(ge=1, le=1_000)]

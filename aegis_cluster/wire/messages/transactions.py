@@ -19,7 +19,7 @@ from aegis_cluster.wire.messages.base import (
     Name,
     Nothing,
     Number,
-    Place,
+    OfPartition,
     ProducerEpoch,
     Request,
     Results,
@@ -107,7 +107,7 @@ class JoinTransaction(IdentifiedRequest[Nothing]):
     """
 
     api = Api.TRANSACTION_JOIN
-    places: Annotated[tuple[Place, ...], Meta(max_length=TRANSACTION_PARTICIPANTS_MAX)]
+    partitions: Annotated[tuple[OfPartition, ...], Meta(max_length=TRANSACTION_PARTICIPANTS_MAX)]
     least_index: Number
 
 
@@ -174,7 +174,7 @@ class VerifyTransaction(IdentifiedRequest[Verified]):
     joins: bool | UnsetType = UNSET
 
 
-class PartInTransaction(Place):
+class PartInTransaction(OfPartition):
     """A partition in a transaction. ended: the coordinator knows that its marker was written."""
 
     ended: bool
@@ -212,7 +212,7 @@ class TransactionState(Begun):
 
 class DescribeTransaction(TransactionRequest[TransactionState]):
     api = Api.TRANSACTION_DESCRIBE
-    is_question = True
+    is_read = True
 
 
 class ListedTransaction(Message):

@@ -24,7 +24,7 @@ from aegis_cluster.broker.groups.table import Group, GroupTable
 from aegis_cluster.errors import MemberFenced, MemberInUse
 from aegis_cluster.ids import LogId, ProducerId, RecordOffset, TopicPartition
 from aegis_cluster.wire.messages import groups as messages
-from aegis_cluster.wire.messages.groups import Beat, places_from, places_to
+from aegis_cluster.wire.messages.groups import Beat, numbers_by_topic, partitions_from
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.groups.commands import Partitions
@@ -36,7 +36,7 @@ NOTHING: Partitions = frozenset()
 
 def beat_of(name: str, seen: Seen, *, session: str = "s", topics: tuple[str, ...] = ()) -> Beat:
     about = False, topics or ("orders",), 10_000, "here"
-    return Beat("g", name, session, *about, seen.version, places_to(seen.owned))
+    return Beat("g", name, session, *about, seen.version, numbers_by_topic(seen.owned))
 
 
 def commit_of(name: str, session: str, epoch: int, places: Partitions) -> messages.CommitOffsets:
@@ -69,7 +69,7 @@ class Coordinator:
 
     def hear(self, beat: Beat) -> tuple[int, Partitions]:
         """Answers a heartbeat with the member's version and its assigned partitions."""
-        seen = {beat.member: Seen(beat.version, places_from(beat.owned))}
+        seen = {beat.member: Seen(beat.version, partitions_from(beat.owned))}
         decision = decisions.beat(
             self.group, beat, self.known, lambda member: member.name in self.alive, seen
         )

@@ -272,7 +272,7 @@ class Model:
         """letters: (offset, count)."""
         exchange = Exchange()
         wanted = tuple(messages.Letter(LOG, *one) for one in letters)
-        request = messages.BuryMessages(*KEY, TOKEN, consumer, PRODUCER, epoch, wanted)
+        request = messages.SettleDeadLetters(*KEY, TOKEN, consumer, PRODUCER, epoch, wanted)
         self.coordinator.settle_on_commit(exchange, request)
         return exchange
 

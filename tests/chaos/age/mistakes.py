@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 
+from aegis_cluster.basics import backoff
 from aegis_cluster.broker.groups.forgetting import Forgetting
 from aegis_cluster.broker.replica.settled import Settled
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
@@ -13,7 +14,6 @@ from aegis_cluster.broker.transactions import coordinator
 from aegis_cluster.broker.upkeep.compaction import Compaction
 from aegis_cluster.broker.upkeep.retention import Retention
 from aegis_cluster.client.publish.accumulator import Accumulator
-from aegis_cluster.client.read import fetcher
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.subscriptions import persistent
 from aegis_cluster.client.subscriptions.notices import Notices
@@ -56,7 +56,7 @@ def a_reader_gives_up_after_an_hour(patch):
 
 
 def the_pause_of_a_reader_overflows(patch):
-    patch.setattr(fetcher, "RAISES_MAX", 10**9)
+    patch.setattr(backoff, "_RAISES_MAX", 10**9)
 
 
 def a_queue_skips_lost_jobs_unasked(patch):

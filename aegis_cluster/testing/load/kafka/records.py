@@ -44,7 +44,7 @@ class Sent(NamedTuple):
 
 
 class Lookup(NamedTuple):
-    """A question for the first record of a time. found: its offset and time."""
+    """A look-up of the first record of a time. answer: its offset and time."""
 
     partition: int
     time_ms: int

@@ -78,7 +78,7 @@ class Schemas(GatewayWorkload):
             self.keep_running(f"writer-{number}", partial(self._write, number))
 
     async def _ask(self, method: str, path: str, body: Any = None) -> Any:
-        """The answer of any node, or its refusal. A question is repeated until it has one."""
+        """The answer of any node, or its refusal. A read is repeated until it has one."""
         while True:
             try:
                 return await door.ask(self.some_host(), method, path, body)
