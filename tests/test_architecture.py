@@ -7,6 +7,7 @@ imported.
 from __future__ import annotations
 
 import ast
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -151,6 +152,23 @@ SYSTEM_PATHS = ("/proc/", "/sys/", "/dev/")
 ALLOWED_SYSTEM_NAMES = {
     "aegis_cluster/basics/inbox.py": {"os.set_blocking"},  # for the pipes of nodes
     "aegis_cluster/testing/simulator/surroundings.py": {"time.CLOCK_REALTIME"},  # it replaces them
+}
+
+
+# Only the owner of tasks makes them, and the simulator, which is an event loop.
+TASK_MAKERS = {"create_task", "ensure_future", "Task", "TaskGroup"}
+MAY_MAKE_TASKS = {
+    "aegis_cluster/basics/tasks.py",
+    "aegis_cluster/testing/simulator/event_loop.py",
+    "aegis_cluster/testing/simulator/program.py",
+}
+
+# Only `Backoff` lets a pause grow. These times grow too, and are no pauses.
+TIME_NAME = re.compile(r"(_s|_ms|_us|pause|delay|wait|sleep)$", re.IGNORECASE)
+MAY_GROW = {
+    "aegis_cluster/basics/backoff.py": {"self.first_s"},
+    "aegis_cluster/cdc/postgres/source.py": {"SLOT_MS"},  # the timeout for making a slot
+    "aegis_cluster/stream/worker.py": {"self._transaction_s"},  # that of a transaction
 }
 
 
@@ -300,6 +318,54 @@ def system_names(tree: ast.AST) -> set[str]:
     return found | {name for name in used if name.startswith(SYSTEM_NAMES)}
 
 
+def task_makers(tree: ast.AST) -> set[str]:
+    """Return the ways in which a module makes tasks. `Task` alone may be a type."""
+    names = {name.removeprefix("asyncio.") for name in imported_names(tree)} - {"Task"}
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(func=ast.Attribute(value=ast.Name(id="asyncio"), attr=name)):
+                names.add(name)
+            case ast.Attribute(attr=name) if name != "Task":
+                names.add(name)
+    return names & TASK_MAKERS
+
+
+def growing_times(tree: ast.AST) -> set[str]:
+    """Return the times that are multiplied into themselves, or by a power that is no constant."""
+    grown: list[ast.expr] = []
+    for node in ast.walk(tree):
+        match node:
+            case ast.AugAssign(op=ast.Mult() | ast.LShift()):
+                grown.append(node.target)
+            case ast.BinOp(op=ast.LShift()) if not isinstance(node.right, ast.Constant):
+                grown.append(node.left)
+            case ast.BinOp(op=ast.Mult()):
+                for time, factor in ((node.left, node.right), (node.right, node.left)):
+                    is_power = isinstance(factor, ast.BinOp) and isinstance(factor.op, ast.Pow)
+                    if is_power and not isinstance(factor.right, ast.Constant):
+                        grown.append(time)
+            case ast.Assign(targets=[ast.Name() | ast.Attribute() as target]):
+                factors = [
+                    ast.unparse(factor)
+                    for part in ast.walk(node.value)
+                    if isinstance(part, ast.BinOp) and isinstance(part.op, ast.Mult)
+                    for factor in (part.left, part.right)
+                ]
+                if factors and ast.unparse(target) in factors:
+                    grown.append(target)
+    return set(filter(TIME_NAME.search, map(ast.unparse, grown)))
+
+
+def test_tasks_are_made_by_their_owner_alone(modules: list[Module]) -> None:
+    others = [module for module in modules if module.name not in MAY_MAKE_TASKS]
+    assert offenders(others, lambda module: task_makers(module.tree)) == {}, "use basics/tasks.py"
+
+
+def test_no_module_has_a_growing_pause_of_its_own(modules: list[Module]) -> None:
+    growing = offenders(modules, lambda module: growing_times(module.tree))
+    assert growing == MAY_GROW, "use basics/backoff.py"
+
+
 def test_only_one_module_depends_on_the_system(modules: list[Module]) -> None:
     def of_the_system(module: Module) -> set[str]:
         return system_names(module.tree) - ALLOWED_SYSTEM_NAMES.get(module.name, set())
@@ -399,6 +465,34 @@ def test_all_forms_of_imports_are_found(source: str, expected: set[str]) -> None
 )
 def test_all_forms_of_calls_to_the_system_are_found(source: str, expected: set[str]) -> None:
     assert system_names(ast.parse(source)) == expected
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("asyncio.get_running_loop().create_task(work)", {"create_task"}),
+        ("map(asyncio.ensure_future, works)", {"ensure_future"}),
+        ("from asyncio import TaskGroup, create_task as start", {"TaskGroup", "create_task"}),
+        ("asyncio.Task(work)", {"Task"}),
+        ("task: asyncio.Task[None] = tasks.start(work)", set()),
+    ],
+)
+def test_all_ways_to_make_a_task_are_found(source: str, expected: set[str]) -> None:
+    assert task_makers(ast.parse(source)) == expected
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("pause *= 2", {"pause"}),
+        ("self._rest_s = min(2 * self._rest_s, LONGEST_S)", {"self._rest_s"}),
+        ("sleep(min(RETRY_S * 1.3 ** failures, LONGEST_S))", {"RETRY_S"}),
+        ("FIRST_MS << failures", {"FIRST_MS"}),
+        ("wait_s = 2 * timeout_s; size *= 2; LONGEST_S * 10**3", set()),
+    ],
+)
+def test_all_forms_of_growing_pauses_are_found(source: str, expected: set[str]) -> None:
+    assert growing_times(ast.parse(source)) == expected
 
 
 def test_circular_imports_are_found():

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli.bars import Bars
 from aegis_cluster.cli.connection import Output, json_option, on_cluster, until_stopped
 from aegis_cluster.cli.consume import readable
@@ -228,11 +229,14 @@ async def _project(
 ) -> dict[str, int]:
     """The number of events that each projection has applied, by its name."""
     async with contextlib.AsyncExitStack() as stack:
-        async with asyncio.TaskGroup() as group:
-            for name, runner in runners.items():
-                await stack.enter_async_context(runner)
-                begin = runner.rebuild if rebuild else runner.catch_up
-                group.create_task(begin(partial(bars.show, name)))
+        for runner in runners.values():
+            await stack.enter_async_context(runner)
+        works = [
+            (runner.rebuild if rebuild else runner.catch_up)(partial(bars.show, name))
+            for name, runner in runners.items()
+        ]
+        async with meanwhile(*works) as tasks:
+            await asyncio.gather(*tasks)
         if follow:
             await until_stopped(*(runner.run() for runner in runners.values()))
         return {name: runner.applied for name, runner in runners.items()}

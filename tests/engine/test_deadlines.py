@@ -212,6 +212,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "subscription replay": ["t", "s"],
     "subscription reset": ["t", "s", "--to", "earliest"],
     "cdc run": ["feed.toml"],
+    "cdc verify": ["feed.toml"],
     "cdc snapshot": ["users"],
     "stream run": ["processor:processor"],
     "txn abort": ["x"],
