@@ -74,14 +74,7 @@ class Client:
         handshakes = Handshakes(endpoint, None, who="this client")
         new = PlainSocket if kind == "plain" else partial(ClientSocket, context)
         more = {} if kind == "plain" else {"handshakes": handshakes}
-        self.socket = new(
-            endpoint,
-            on_message=self.told.append,
-            on_connected=lambda: self.told.append(CONNECTED),
-            on_lost=lambda: self.told.append(LOST),
-            on_failed=self.told.append,
-            **more,
-        )
+        self.socket = new(endpoint, on_message=self.told.append, on_event=self.told.append, **more)
 
     @property
     def messages(self) -> list[list[bytes]]:

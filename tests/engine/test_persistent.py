@@ -683,8 +683,7 @@ def test_an_embedded_engine_delivers_unsettled_messages_at_once_after_a_restart(
             if not close:  # it ends as if it were killed
                 engine.session.users.discard(one)
                 assert one._consumer is not None
-                for task in one._consumer._tasks:
-                    task.cancel()
+                one._consumer._tasks.cancel()
             return found
 
     for close in (True, False, True):

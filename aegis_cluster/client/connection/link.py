@@ -28,7 +28,7 @@ from aegis_cluster.errors import (
     UnsupportedVersion,
     WrongCluster,
 )
-from aegis_cluster.network.dialer import Dialer
+from aegis_cluster.network.dialer import CONNECTED, LOST, Dialer
 from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.security.handshakes import needs_keys
 from aegis_cluster.wire.codes import error_from_reply
@@ -312,13 +312,18 @@ class Link:
             if is_plain(address, self._keys)
             else partial(ClientSocket, self._context, handshakes=handshakes)
         )
-        return open_socket(
-            address,
-            on_message=self._received,
-            on_connected=self._connected,
-            on_lost=self._lost,
-            on_failed=self._failed,
-        )
+        return open_socket(address, on_message=self._received, on_event=self._changed)
+
+    def _changed(self, event: int) -> None:
+        if event == CONNECTED:
+            self._connected()
+        elif event == LOST:
+            self._lost()
+        else:  # a handshake has failed; the next key is tried after a pause
+            self._dialer.refused(event, self._loop.time())
+            if self._dialer.handshakes.trouble is not None:
+                self._news.set()
+            self._follow()
 
     def _dial(self) -> None:
         if not self._closed:
@@ -356,13 +361,6 @@ class Link:
         self._news.clear()
         self._fail_pending()
         self._dial()
-
-    def _failed(self, event: int) -> None:
-        """Try the next key after a pause, because a handshake has failed."""
-        self._dialer.refused(event, self._loop.time())
-        if self._dialer.handshakes.trouble is not None:
-            self._news.set()
-        self._follow()
 
     def _fail_pending(self) -> None:
         pending, self._pending = self._pending, {}

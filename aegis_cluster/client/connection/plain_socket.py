@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.basics import system
 from aegis_cluster.client.connection.socket import MESSAGES_PER_TURN, SILENT_MS
-from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.network.plain_link import PlainLink
 
 if TYPE_CHECKING:
@@ -31,17 +30,13 @@ class PlainSocket(PlainLink):
         endpoint: str,
         *,
         on_message: Callable[[list[Part]], None],
-        on_connected: Callable[[], None],
-        on_lost: Callable[[], None],
-        on_failed: Callable[[int], None],
+        on_event: Callable[[int], None],
     ) -> None:
         """The arguments are those of `ClientSocket`."""
         self._loop = asyncio.get_running_loop()
         super().__init__(endpoint, self._loop.time())
         self._on_message = on_message
-        self._on_connected = on_connected
-        self._on_lost = on_lost
-        self._on_failed = on_failed
+        self._on_event = on_event
         self._timer: asyncio.TimerHandle | None = None
         self._waiting: list[list[Part]] = []
         """Messages that were read, and are delivered in the next turns."""
@@ -102,12 +97,7 @@ class PlainSocket(PlainLink):
     def _follow(self) -> None:
         """Report new and lost connections, and call again when `events` is due."""
         for event in self.events(self._loop.time()):
-            if event == CONNECTED:
-                self._on_connected()
-            elif event == LOST:
-                self._on_lost()
-            else:
-                self._on_failed(event)
+            self._on_event(event)
         if self.closed:
             return
         self._await_room()

@@ -38,21 +38,17 @@ class ClientSocket(LinkSocket):
         *,
         handshakes: Handshakes,
         on_message: Callable[[list[Part]], None],
-        on_connected: Callable[[], None],
-        on_lost: Callable[[], None],
-        on_failed: Callable[[int], None],
+        on_event: Callable[[int], None],
     ) -> None:
         """endpoint: with an IP address. handshakes: sets the socket up with keys, if there are any.
 
-        on_failed: called with ZeroMQ's event after a failed handshake. The socket cannot be used
-        after that.
+        on_event: gets `CONNECTED`, `LOST`, or ZeroMQ's event after a failed handshake, after which
+        the socket cannot be used.
         """
         super().__init__(context, endpoint, handshakes)
         self._loop = asyncio.get_running_loop()
         self._on_message = on_message
-        self._on_connected = on_connected
-        self._on_lost = on_lost
-        self._on_failed = on_failed
+        self._on_event = on_event
         self._timer: asyncio.TimerHandle | None = None
         self._fds = [int(socket.get(zmq.FD)) for socket in (self.socket, self.monitor)]
         for fd, read in zip(self._fds, (self._readable, self._follow), strict=True):
@@ -104,18 +100,14 @@ class ClientSocket(LinkSocket):
 
     def _greet(self) -> None:
         if not self.socket.closed:
-            self._on_connected()
+            self._on_event(CONNECTED)
 
     def _follow(self) -> None:
         """Report new and lost connections, and call again when the pulse is due."""
         for event in self.events(self._loop.time()):
-            if event == CONNECTED:
-                self._on_connected()
-            elif event == LOST:
+            if event == LOST:
                 self._readable()  # the messages of a lost connection are delivered first
-                self._on_lost()
-            else:
-                self._on_failed(event)
+            self._on_event(event)
         if self._timer is not None:
             self._timer.cancel()
         if self.pulse is not None:

@@ -71,7 +71,7 @@ class Accumulator:
 
     # ---- records one by one
 
-    async def send(self, topic: str, row: Row, deadline: float, is_bare: bool = False) -> Pending:
+    async def send(self, topic: Any, row: Row, deadline: float, is_bare: bool = False) -> Pending:
         """Add one record. Waits only while the buffer is full, and once to find the topic.
 
         is_bare: whether the caller gave only a value, so that `continue_run` may follow.

@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 from collections import defaultdict
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.basics.backoff import Backoff, asked_s
 from aegis_cluster.basics.tasks import Alarm, Tasks
@@ -143,9 +143,9 @@ class Sender:
                 raise Unavailable(f"{late}{why}") from None
             raise
 
-    async def find_topic(self, name: str, deadline: float) -> TopicInfo:
+    async def find_topic(self, name: Any, deadline: float) -> TopicInfo:
         """Get ready to send, and request the description of a topic. Raises `TopicNotFound`,
-        `Unavailable`."""
+        `Unavailable`, and `Misuse` for a name that is no `str`, also if this module is compiled."""
         await self.start(deadline)
         return await self.cluster.topic(name, deadline)
 

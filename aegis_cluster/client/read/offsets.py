@@ -25,6 +25,7 @@ from aegis_cluster.errors import (
     TopicNotFound,
     Unavailable,
 )
+from aegis_cluster.ids import TopicPartition
 from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import FoundOffsets, ListOffsets
 
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.connection.metadata import ShardAddress
-    from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.descriptions import PartitionInfo
 
 TRY_S: Final = 1.0
@@ -85,13 +85,10 @@ async def offsets_of(
     """The offsets of these partitions, without those that were deleted. Raises `RequestTimeout`."""
     by_partition = {}
     for topic in sorted({partition.topic for partition in partitions}):
-        offsets: dict[int, FoundOffsets] = {}
         with suppress(TopicNotFound):
-            offsets = await list_offsets(cluster, topic, deadline)
-        for partition in partitions:
-            if partition.topic == topic and partition.partition in offsets:
-                by_partition[partition] = offsets[partition.partition]
-    return by_partition
+            for number, offsets in (await list_offsets(cluster, topic, deadline)).items():
+                by_partition[TopicPartition(topic, number)] = offsets
+    return {known: by_partition[known] for known in partitions if known in by_partition}
 
 
 async def lag_of(

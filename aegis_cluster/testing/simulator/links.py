@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.client.connection.socket import MESSAGES_PER_TURN, SILENT_MS
 from aegis_cluster.config import control_endpoint, data_endpoint
+from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.testing.simulator.event_loop import SimulatedLoop
 from aegis_cluster.testing.simulator.machine import Machine
 from aegis_cluster.testing.simulator.network import Port
@@ -54,9 +55,7 @@ class SimulatedSocket:
         endpoint: str,
         *,
         on_message: Callable[[list[Part]], None],
-        on_connected: Callable[[], None],
-        on_lost: Callable[[], None],
-        on_failed: Callable[[int], None],
+        on_event: Callable[[int], None],
     ) -> None:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, SimulatedLoop), "only a simulation puts this class into its place"
@@ -69,8 +68,7 @@ class SimulatedSocket:
         self._scheduler = loop.program.scheduler
         self._network = loop.program.network
         self._on_message = on_message
-        self._on_connected = on_connected
-        self._on_lost = on_lost
+        self._on_event = on_event
         self._inbox: deque[list[Part]] = deque()
         self._heard_us = 0
         """The time of the last sign of life from the other end."""
@@ -103,7 +101,7 @@ class SimulatedSocket:
     def connected(self) -> None:
         self._heard_us = self._scheduler.now_us
         self._scheduler.after(LOOK_US, self._check_answers)
-        self._loop.call_soon(self._tell, self._on_connected)
+        self._loop.call_soon(self._tell, CONNECTED)
 
     def lost(self) -> None:
         if not self.closed:
@@ -129,9 +127,9 @@ class SimulatedSocket:
 
     # ---- in the loop
 
-    def _tell(self, news: Callable[[], None]) -> None:
+    def _tell(self, event: int) -> None:
         if not self.closed:
-            news()
+            self._on_event(event)
 
     def _read(self) -> None:
         for _ in range(MESSAGES_PER_TURN):
@@ -144,7 +142,7 @@ class SimulatedSocket:
     def _lose(self) -> None:
         """Report the lost connection, after the messages that arrived before."""
         self._read()
-        self._tell(self._on_lost)
+        self._tell(LOST)
 
 
 class _News:
