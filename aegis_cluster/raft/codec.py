@@ -82,7 +82,6 @@ _LAYOUTS: Final[dict[int, tuple[type[Message], int, _Check | None]]] = {
     10: (TimeoutNow, 1, None),
     11: (InstallSnapshot, 3, membership_from_fields),
 }
-_new_tuple: Final = tuple.__new__
 _NUMBERS: Final = {kind: number for number, (kind, _, _) in _LAYOUTS.items()}
 
 
@@ -108,15 +107,14 @@ def message_from_fields(fields: Sequence[object]) -> Message:
     want = numbers + (last is not None)
     if len(values) != want:
         raise PeerViolation("wrong number of fields", have=len(values), want=want)
-    for number in range(numbers):  # checked here because this runs often
-        value = values[number]
+    for value in values[:numbers]:
         if type(value) is not int or not 0 <= value <= NUMBER_MAX:
             raise PeerViolation("not a number of the log", have=value)
     if last is not None:
         values[-1] = last(values[-1])
     if kind is AppendRequest:
         values.append(())
-    message = _new_tuple(kind, values)
+    message = kind._make(values)
     if isinstance(message, AppendRequest) and message.last_index < message.prev_index:
         raise PeerViolation("an append that ends before it begins", have=message.last_index)
     return message

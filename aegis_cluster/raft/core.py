@@ -248,15 +248,12 @@ class Core:
 
     def effects_done(self, effects: Effects) -> None:
         """Report that the disk writes of these effects, and of all earlier ones, are done."""
-        if not self._unfinished:
-            invariant(False, "nothing is under way", number=effects.number)
+        invariant(bool(self._unfinished), "nothing is under way", number=effects.number)
         head = self._unfinished.popleft()
-        if head.number != effects.number:
-            invariant(False, "effects are finished in order", have=effects.number)
-        stored = self._unfinished_last.popleft()
-        self.durable_index = stored
+        invariant(head.number == effects.number, "effects finish in order", have=effects.number)
+        self.durable_index = self._unfinished_last.popleft()
         durable = effects.durable
-        if durable is not None and durable == (self.term, self.vote):
+        if durable is not None and durable == (self.term, self.vote):  # no later one is under way
             self._hard_state_durable = True
 
     # -- log --------------------------------------------------------------------------------------
@@ -293,15 +290,13 @@ class Core:
 
     def commit(self, index: LogIndex) -> None:
         """Mark all entries up to `index` as committed."""
-        if index > self.log.last_index:
-            invariant(False, "commit beyond the log's end", commit=index)
+        invariant(index <= self.log.last_index, "commit beyond the log's end", commit=index)
         if index > self.commit_index:
             self.commit_index = index
 
     def applied(self, index: LogIndex) -> None:
         """Report that the shell has applied all entries up to `index`."""
-        if not self.applied_index <= index <= self.commit_index:
-            invariant(False, "applied out of order", at=index)
+        invariant(self.applied_index <= index <= self.commit_index, "applied in order", at=index)
         self.applied_index = index
 
     @property

@@ -148,7 +148,7 @@ class Leadership:
                 ):
                     self._replicate(progress)
         self.thrift.asks_all = False
-        if self.reads.waiting and self._is_established():
+        if self.reads.waiting and self._is_established():  # before, the commit index may be too low
             self.reads.begin_round(self._core.commit_index)
             for progress in self._voters:
                 self._say_heartbeat(progress, is_quiet=False)
@@ -193,7 +193,7 @@ class Leadership:
     def _has_room(self, progress: Progress, upto: LogIndex) -> bool:
         """Whether flow control allows one more append, up to `upto`."""
         if not progress.in_flight:
-            return True
+            return True  # otherwise an entry above the limit would never be sent
         if len(progress.in_flight) >= self._config.in_flight_appends_max:
             return False
         in_flight = self._log.bytes_between(progress.matched, upto)
@@ -289,8 +289,8 @@ class Leadership:
         progress = self._hear(sender)
         if progress is None:
             return
-        if reply.matched > self._log.last_index:
-            invariant(False, "acknowledged beyond the log's end", have=reply, member=sender)
+        is_ours = reply.matched <= self._log.last_index
+        invariant(is_ours, "acknowledged beyond the log's end", have=reply, member=sender)
         progress.sent_at = self._core.now
         if reply.commit_index > progress.commit_known:
             progress.commit_known = reply.commit_index
@@ -308,7 +308,7 @@ class Leadership:
     def _leave_probe(self, progress: Progress, matched: LogIndex) -> None:
         """Continue after the logs agree up to `matched`, as fast as the sizes in memory allow."""
         if matched < progress.matched:
-            return
+            return  # a late reply to an earlier append, not the one to the probe
         if not self._log.can_follow(matched):
             # The next entries were compacted in the meantime, so the member needs a snapshot.
             if progress.state is not Following.SNAPSHOT:
@@ -526,6 +526,7 @@ class Leadership:
             self._core.quiet = True
 
     def _say_heartbeat(self, progress: Progress, *, is_quiet: bool) -> None:
+        # A heartbeat proves nothing about the log, and above `matched` it may have other entries.
         commit_index = min(self._core.commit_index, progress.matched)
         if not is_quiet:
             progress.is_quiet = False

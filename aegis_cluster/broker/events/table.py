@@ -303,7 +303,7 @@ class EventFold:
         keys = _keys(append)
         is_new = len(set(keys)) == len(keys) and self._ahead_known.keys().isdisjoint(keys)
         if is_new and self._table.known.keys().isdisjoint(keys):
-            return None
+            return None  # otherwise the loop finds the id, for the error
         seen = set()
         for position in range(0, len(append.ids), EVENT_ID_BYTES):
             event_id = append.ids[position : position + EVENT_ID_BYTES]

@@ -338,7 +338,7 @@ class Partition:
         elif isinstance(message, InstallSnapshot) and self._rounds.offered(self, sender, message):
             return
         if isinstance(message, TimeoutNow) and self.lacks_room:
-            return
+            return  # as the leader, it would have to refuse every write
         if isinstance(message, PreVoteRequest) and self.leads:
             members = self.replica.membership_at(self.applied)
             if sender not in members.members:
@@ -552,6 +552,7 @@ class Partition:
         """Delete whole segments below `index`, as far as the durable snapshot covers them."""
         if self.snapshot.index < index - 1:
             self._rounds.want_snapshot(self)
+        # Frames that the snapshot lacks are applied again after a restart, so they must stay.
         upto = min(index, self.snapshot.index + 1, self.replica.commit_hint)
         first = self._store.drop_before(self.log_id, LogIndex(upto))
         if first > self.replica.log.first_index:
@@ -585,7 +586,7 @@ class Partition:
         """Stage the core's writes, and send the messages that need not wait for them."""
         self._note_role()
         while self.replica.has_effects:
-            self._stage(self.replica.take_effects())
+            self._stage(self.replica.take_effects())  # finishing them may cause new ones
 
     def _stage(self, effects: Effects) -> None:
         if effects.durable is not None:
@@ -721,6 +722,7 @@ class Partition:
             return
 
         def done(result: ReadResult | None) -> None:
+            # After a change of term, the log may have been cut while the thread was reading it.
             if result is not None and self.leads and self.replica.term == message.term:
                 self._send(self.log_id, to, message._replace(last_index=result.last), result.data)
 
@@ -751,7 +753,7 @@ class Partition:
             self._apply_to(effects.commit_index)
         elif effects.install is not None:
             self._on_advance(self)
-        for context, index in effects.read_ready:
+        for context, index in effects.read_ready:  # a read must see what was committed before it
             waiter = self._waiters.take_read(context)
             if waiter is not None:
                 self.on_commit(index, waiter.then, waiter.otherwise, own=False)

@@ -263,7 +263,7 @@ class ProducerTable:
         while len(self._table) > self._producers_max and self._forgot_one():
             pass
         ahead = self._overlay.get(producer)
-        if ahead is not None and ahead.index <= index:
+        if ahead is not None and ahead.index <= index:  # no later batch of it is uncommitted
             del self._overlay[producer]
 
     def _forgot_one(self) -> bool:
@@ -282,7 +282,7 @@ class ProducerTable:
 
     def last_stable_offset(self, high_watermark: RecordOffset) -> RecordOffset:
         """Return the start of the oldest open transaction, or else the high watermark."""
-        for first in self._open.values():
+        for first in self._open.values():  # they are in the order of their first offsets
             return min(first, high_watermark)
         return high_watermark
 

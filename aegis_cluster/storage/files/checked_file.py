@@ -25,6 +25,7 @@ import msgspec
 
 from aegis_cluster import versions
 from aegis_cluster.errors import CorruptLog, invariant
+from aegis_cluster.storage.files.disk import read_file
 from aegis_cluster.wire.crc import crc32c
 
 if TYPE_CHECKING:
@@ -142,7 +143,4 @@ def read_typed(disk: Disk, path: str, *, kind: str, version: int, shape: type[T]
 
 def read_checked(disk: Disk, path: str, *, kind: str) -> tuple[int, Any]:
     """Return (version, body). Raises `FileNotFoundError`, and `CorruptLog` for a damaged file."""
-    file = disk.open(path)
-    data = file.pread(file.size(), 0)
-    file.close()
-    return decode_checked(data, kind=kind, path=path)
+    return decode_checked(read_file(disk, path), kind=kind, path=path)

@@ -320,6 +320,14 @@ def _descriptor(path: str, flags: int) -> int:
     return os.open(path, flags, _FILE_MODE)
 
 
+def read_file(disk: Disk, path: str) -> bytes:
+    """Return a whole file. Raises `FileNotFoundError`."""
+    file = disk.open(path)
+    data = file.pread(file.size(), 0)
+    file.close()
+    return data
+
+
 def make_dir_durable(disk: Disk, path: str) -> None:
     """Create a directory whose name survives a power loss. Its parent must exist."""
     if not disk.exists(path):

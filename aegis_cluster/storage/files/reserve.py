@@ -64,22 +64,16 @@ class Reserve:
         return 8 * self.left < self._size
 
     def with_room(self, operation: Callable[[], T]) -> T:
-        """Run an operation that may need space, and may be repeated."""
-        try:
-            return operation()
-        except OSError as error:
-            return self.again(error, operation)
-
-    def again(self, error: OSError, operation: Callable[[], T]) -> T:
-        """Repeat an operation that has failed for lack of space, with more of the reserve each
-        time. Raises any other error, and this one when nothing is left."""
+        """Run an operation, and repeat it while it lacks space, with more of the reserve each time.
+        Raises any other error, and this one when nothing is left."""
         step = max(self._size // STEPS, 1)
-        while error.errno in NO_ROOM and self.release(step):
+        while True:
             try:
                 return operation()
-            except OSError as next_error:
-                error, step = next_error, 2 * step
-        raise error
+            except OSError as error:
+                if error.errno not in NO_ROOM or not self.release(step):
+                    raise
+            step *= 2
 
     def release(self, size: int) -> bool:
         """Free up to `size` bytes. Returns False if there are none."""

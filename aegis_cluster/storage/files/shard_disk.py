@@ -88,11 +88,8 @@ class ShardFile:
 
     def pwritev(self, buffers: Sequence[Buffer], position: int) -> None:
         self.is_dirty = True
-        file = self.opened or self._file()
-        try:  # like `pwrite`, but faster, because this runs in every round
-            file.pwritev(buffers, position)
-        except OSError as error:
-            self._disk.reserve.again(error, lambda: file.pwritev(buffers, position))
+        file = self._file()
+        self._disk.reserve.with_room(lambda: file.pwritev(buffers, position))
         self.is_dirty = True
 
     def pread(self, size: int, position: int) -> bytes:
@@ -100,7 +97,7 @@ class ShardFile:
 
     def fdatasync(self) -> None:
         try:
-            file = self.opened or self._file()
+            file = self._file()
         except FileNotFoundError:
             return  # it was synced when it was closed, and is removed now
         self.is_dirty = False

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import versions
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.storage.files.checked_file import decode_block, encode_checked, shape_of
+from aegis_cluster.storage.files.disk import read_file
 from aegis_cluster.storage.types import LogPoint, Snapshot
 
 if TYPE_CHECKING:
@@ -81,9 +82,7 @@ def read_snapshot(disk: Disk, directory: str, log_id: LogId) -> Snapshot | None:
     path = snapshot_path(directory)
     if not disk.exists(path):
         return None
-    file = disk.open(path)
-    data = file.pread(file.size(), 0)
-    file.close()
+    data = read_file(disk, path)
     version, body, position = decode_block(data, 0, kind=SNAPSHOT_KIND, path=path)
     if version != SNAPSHOT_VERSION:
         raise CorruptLog(f"{path}: unknown version {version} of a snapshot", path=path)

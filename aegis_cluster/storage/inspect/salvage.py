@@ -14,6 +14,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.errors import Corruption
+from aegis_cluster.storage.files.disk import read_file
 from aegis_cluster.storage.inspect.frame_walk import Good, walk
 from aegis_cluster.storage.inspect.replica import segment_paths
 from aegis_cluster.storage.inspect.segment import DISK, SeenFrame, frames_of, read_segment
@@ -127,8 +128,7 @@ def _all_sources(replica: LogFiles) -> dict[int, _Source]:
         if header is not None:
             sources[header.index] = _Source(header.term, "", 0, header.size, data)
     for path in _put_aside(replica):
-        file = DISK.open(path)
-        for part in walk(log_id, file.pread(file.size(), 0), 0, None):
+        for part in walk(log_id, read_file(DISK, path), 0, None):
             if isinstance(part, Good):
                 _note(sources, part.header, path, part.position)
     return sources

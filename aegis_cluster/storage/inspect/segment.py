@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.errors import CorruptLog
+from aegis_cluster.storage.files.disk import read_file
 from aegis_cluster.storage.inspect.frame_walk import Gap, Good, walk
 from aegis_cluster.storage.inspect.read_only import ReadOnlyDisk
 from aegis_cluster.storage.log.segment import (
@@ -154,8 +155,7 @@ def read_segment(path: str, log_id: LogId | None) -> Segment:
     log_id: the id of its log; None takes the one in its header. Raises `CorruptLog` if neither is
     known, and `OSError`.
     """
-    file = DISK.open(path)
-    data = file.pread(file.size(), 0)
+    data = read_file(DISK, path)
     header: SegmentHeader | None
     try:
         header = decode_segment_header(data)
@@ -236,8 +236,7 @@ def _inspect_index(path: str, segment: Segment, report: SegmentReport) -> dict[s
     index_path = path.removesuffix(LOG_SUFFIX) + INDEX_SUFFIX
     if base is None or not os.path.exists(index_path):
         return {"state": "missing", "entries": 0}
-    file = DISK.open(index_path)
-    data = file.pread(file.size(), 0)
+    data = read_file(DISK, index_path)
     compactions = segment.header.compactions if segment.header is not None else 0
     index = load_index(segment.log_id, base, data, compactions)
     state = "ok" if len(data) - len(index) * ENTRY_BYTES < 2 * ENTRY_BYTES else "damaged"

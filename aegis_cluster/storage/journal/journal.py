@@ -353,13 +353,8 @@ class Journal:
         """Write one round without a sync. Returns its number."""
         size = round_bytes(builder.size, len(builder.claims))
         number = self.last_round + 1
-        if size > self.room or synced_up_to >= number:
-            invariant(
-                False,
-                "a round fits the journal, and only earlier ones are synced",
-                have=(size, synced_up_to),
-                want=(self.room, number),
-            )
+        invariant(size <= self.room, "a round fits the journal", have=size)
+        invariant(synced_up_to < number, "only earlier rounds are synced", have=synced_up_to)
         parts = builder.encode(generation=self.generation, number=number, synced_up_to=synced_up_to)
         self.file.pwritev(parts, self.used)
         self.used += size

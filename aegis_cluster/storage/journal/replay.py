@@ -63,6 +63,7 @@ def choose_rounds(
     """
     newest = sorted(on_disk, key=lambda scanned: (scanned.header.number, scanned.header.generation))
     by_number = {scanned.header.number: scanned for scanned in newest}
+    # A later header may say that a round was synced. If that one is unreadable, it is not torn.
     claims = [scanned.header.synced_up_to for scanned in by_number.values()]
     synced = max([checkpoint.round, *claims, trusted or 0])
     chosen: list[ScannedRound] = []
@@ -147,7 +148,7 @@ def _apply_frames(replayed: LogReplay, item: Item, *, synced: bool) -> None:
     for position, header in iter_frames(item.data):
         replayed.frames[index] = item.data[position : position + header.size]
         index = header.index + 1
-    if synced:
+    if synced:  # the frames of a later round were never acknowledged, so they may be missing
         replayed.durable = max(replayed.durable, LogIndex(index - 1))
 
 

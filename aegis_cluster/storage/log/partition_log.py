@@ -394,7 +394,7 @@ class PartitionLog:
             last = min(last, self._on_file)
             if first < self.first_index or first > last:
                 raise self.out_of_range(first, last)
-        cuts, segments = self.cuts, self.segments
+        cuts, segments = self.cuts, self.segments  # read once: the loop may replace them meanwhile
         number = _number_among(segments, first)
         if number < 0:  # dropped by the owner's thread since the check above
             raise self.out_of_range(first, last)
@@ -424,7 +424,7 @@ class PartitionLog:
     def _nearest(self, segment: Segment, index: LogIndex) -> tuple[LogIndex, int, bytes]:
         """Return a frame at or before `index`: its index, its position, and the chain before it."""
         hint = self._read_hint
-        if hint is not None and hint[:3] == (self.cuts, segment, index):
+        if hint is not None and hint[:3] == (self.cuts, segment, index):  # a cut moves frames
             return hint[2:]
         entry = segment.index.by_index(index)
         if entry is None:
@@ -536,7 +536,7 @@ class PartitionLog:
         """
         invariant(self.damage is None, "a damaged log takes no frames", log_id=self.log_id)
         metas: list[FrameMeta] = []
-        point, size, is_plain = self.end, 0, True
+        point, size = self.end, 0
         staged = list(frames)
         for number, frame in enumerate(frames):
             header = headers[number] if headers else decode_header(frame)
@@ -544,22 +544,14 @@ class PartitionLog:
                 staged[number] = self._gap_after(point, frame, header)
             meta = read_meta(staged[number], point.offset, 0, header)
             after = meta.after
-            if meta.size != len(frame) or meta.first != point.index + 1 or after.term < point.term:
-                invariant(
-                    False,
-                    "whole frames follow the log's end",
-                    log_id=self.log_id,
-                    have=(after.index, after.term, len(frame)),
-                    want=(point.index + 1, point.term, meta.size),
-                )
+            follows = meta.first == point.index + 1 and after.term >= point.term
+            is_whole = meta.size == len(frame)
+            invariant(follows and is_whole, "whole frames follow the end", have=meta, end=point)
             metas.append(meta)
             size += meta.size
-            is_plain = is_plain and meta.kind is FrameKind.DATA
             point = after
-        if not is_plain:
-            for frame, meta in zip(frames, metas, strict=True):
-                self._marks.note(meta, frame)
-        for meta in metas:
+        for number, meta in enumerate(metas):  # only now, when no frame can be refused any more
+            self._marks.note(meta, frames[number])
             self._marks.note_term(meta.first, meta.after.term)
         self.end = point
         self._cache.extend(self._tail, staged, metas)
@@ -602,7 +594,7 @@ class PartitionLog:
         return ResetOp(begin, old)
 
     def _set_on_file(self, index: LogIndex) -> None:
-        for cut in self._pending_cuts:
+        for cut in self._pending_cuts:  # from there on, the files still have the old frames
             index = min(index, LogIndex(cut - 1))
         self._on_file = index
         self._tail.pinned_above = self._on_file
@@ -853,7 +845,6 @@ class PartitionLog:
             if segment.sealed:
                 segment.settled = True
                 self._handles.unpin(segment)
-                self._handles.touch(segment)
 
     def forget(self) -> None:
         """Free the memory and close the files of a removed log.

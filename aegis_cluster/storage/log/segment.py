@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import versions
 from aegis_cluster.errors import CorruptLog, invariant
 from aegis_cluster.ids import LogId, LogIndex, RecordOffset, Term
+from aegis_cluster.storage.files.disk import read_file
 from aegis_cluster.storage.log.sparse_index import FOOTER, IndexEntry, SparseIndex, load_index
 from aegis_cluster.storage.types import NO_TIME, LogPoint, SegmentHeader
 from aegis_cluster.wire.crc import crc32c
@@ -201,10 +202,9 @@ class Segment:
     def load_index(self) -> SparseIndex:
         """Read the valid part of the index's file. Missing entries only make reads slower."""
         try:
-            file = self.disk.open(self.index_path)
+            data = read_file(self.disk, self.index_path)
         except FileNotFoundError:
             return self._new_index()
-        data = file.pread(file.size(), 0)
         return load_index(self.header.log_id, self.base_index, data, self.header.compactions)
 
     def _new_index(self) -> SparseIndex:
@@ -330,6 +330,7 @@ class HandleCache:
         """Let the handle of a sealed and synced segment be closed."""
         with self._lock:
             self._growing.discard(id(segment))
+        self.touch(segment)
 
     def forget(self, segment: Segment) -> None:
         """Forget a removed segment."""

@@ -225,7 +225,6 @@ class LogRecovery:
         self._note_runs(index)
         self.point = end
         self._files.handles.unpin(segment)
-        self._files.handles.touch(segment)
         return True
 
     def _note_runs(self, index: SparseIndex) -> None:
@@ -434,7 +433,6 @@ class LogRecovery:
         self._append(log)
         for segment in self.rebuilt:
             self._files.handles.unpin(segment)
-            self._files.handles.touch(segment)
         return saved
 
     def _remove_extra(self, log: PartitionLog) -> None:
