@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.events.stream_index import (
     IndexDamaged,
@@ -52,8 +52,6 @@ REBUILDS_MAX: Final = 2
 """The most rebuilds for one read. If a new index does not match either, another won't help."""
 
 log_ = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class Wanted(NamedTuple):
@@ -129,23 +127,20 @@ class Indexer:
             if error is not None:
                 answer(error)
             else:
-                self._read_later(look, partial(done, self._lost))
+                find = partial(_find, self._index, partition.log, partition.log_id, wanted)
+                self._later(find, partial(done, self._lost))
 
-        def look() -> StreamFrames | _Trouble:
-            return _guarded(lambda: _find(self._index, partition.log, partition.log_id, wanted))
-
-        def done(lost: int, result: StreamFrames | _Trouble) -> None:
+        def done(lost: int, result: StreamFrames | Exception) -> None:
             if isinstance(result, StreamFrames):
                 answer(result)
-            elif isinstance(result.error, IndexDamaged) and tries:
-                self._start_over(result.error, lost)
+            elif isinstance(result, IndexDamaged) and tries:
+                self._start_over(result, lost)
                 try:
                     self.read(partition, wanted, index=index, answer=answer, tries=tries - 1)
                 except Throttled as error:
                     answer(error)
             else:
-                self._failed(partition, result.error)
-                answer(_cannot(partition, result.error))
+                answer(_failed(partition, result))
 
         if self._done.get(partition.log_id, 0) >= index:
             ready(None)
@@ -167,19 +162,15 @@ class Indexer:
         some = rows[-REMOVED_STREAMS:]
         del rows[-REMOVED_STREAMS:]
         if some:
-            self._read_later(
-                lambda: _guarded(lambda: self._index.remove(log_id, some)),
-                lambda _: self._remove(log_id, rows),
-            )
+            remove = partial(self._index.remove, log_id, some)
+            self._later(remove, lambda _: self._remove(log_id, rows))
 
     def _follow_start(self, log_id: LogId, log: PartitionLog) -> None:
         """Delete the entries of frames that retention has deleted, once they are a fifth of all."""
         first = log.first_index
         if 4 * (first - self._starts.get(log_id, 1)) > log.last_index - first + 1:
             self._starts[log_id] = first
-            self._read_later(
-                lambda: _guarded(lambda: self._index.remove_before(log_id, first)), _nothing
-            )
+            self._later(partial(self._index.remove_before, log_id, first))
 
     def tick(self) -> None:
         """Index the logs that have grown, and remove partitions that no longer exist."""
@@ -190,7 +181,7 @@ class Indexer:
             self._done.pop(log_id, None)
             self._starts.pop(log_id, None)
             self._answer(log_id, _gone())
-            self._read_later(_forgetting(self._index, log_id), _nothing)
+            self._later(partial(self._index.forget, log_id))
         self._ticks += 1
         for log_id, partition in list(self._behind.items()):
             if not self._lacks(partition):
@@ -230,10 +221,7 @@ class Indexer:
         self._follow_start(log_id, log)
         lost, applied = self._lost, partition.applied
 
-        def work() -> int | _Trouble:
-            return _guarded(lambda: _index_piece(self._index, log, log_id, applied))
-
-        def done(result: int | _Trouble) -> None:
+        def done(result: int | Exception) -> None:
             self._running.discard(log_id)
             self._catching_up.discard(log_id)
             if self._partitions.get(log_id) is not partition:
@@ -246,14 +234,13 @@ class Indexer:
                 if result < applied:
                     self._catching_up.add(log_id)
                 self._reached(partition, result)
-            elif isinstance(result.error, IndexDamaged):
-                self._start_over(result.error, lost)
+            elif isinstance(result, IndexDamaged):
+                self._start_over(result, lost)
                 self._follow(partition)
             else:
-                self._failed(partition, result.error)
-                self._answer(log_id, _cannot(partition, result.error))
+                self._answer(log_id, _failed(partition, result))
 
-        self._read_later(work, done)
+        self._later(partial(_index_piece, self._index, log, log_id, applied), done)
 
     def _reached(self, partition: Partition, index: int) -> None:
         log_id = partition.log_id
@@ -273,9 +260,12 @@ class Indexer:
         for _, ready in self._waiting.pop(log_id, []):
             ready(error)
 
-    def _failed(self, partition: Partition, error: Exception) -> None:
-        if isinstance(error, Corruption):
-            partition.damage_met(error)
+    def _later(
+        self, work: Callable[[], object], done: Callable[[Any], None] = lambda _: None
+    ) -> None:
+        """Run `work` in the helper thread. `done` gets its result or its error; without one, the
+        next use of the index shows the error."""
+        self._read_later(partial(_guarded, work), done)
 
     def _start_over(self, why: IndexDamaged, lost: int) -> None:
         """Delete the index, unless that has happened since it had the count `lost`."""
@@ -285,38 +275,24 @@ class Indexer:
         log_.warning("The index of streams is damaged and is rebuilt from the logs: %s", why)
         self._done.clear()
         self._behind.update(self._partitions)
-        self._read_later(lambda: _guarded(self._index.start_over), _nothing)
+        self._later(self._index.start_over)
 
 
-class _Trouble(NamedTuple):
-    """An error in the helper thread, to be handled by the loop."""
-
-    error: IndexDamaged | IndexUnavailable | AegisError
-
-
-def _guarded(work: Callable[[], T]) -> T | _Trouble:
+def _guarded(work: Callable[[], object]) -> object:
     try:
         return work()
     except (IndexDamaged, IndexUnavailable, AegisError) as error:
-        return _Trouble(error)
-
-
-def _forgetting(index: StreamIndex, log_id: LogId) -> Callable[[], object]:
-    return lambda: _guarded(lambda: index.forget(log_id))
+        return error
 
 
 def _gone() -> NotReady:
     return NotReady("This shard no longer has the partition; ask again.")
 
 
-def _nothing(_: object) -> None:
-    """Ignore the result, because the next use of the index shows any error."""
-
-
-def _cannot(partition: Partition, error: Exception) -> AegisError:
-    """Return the error for a reader. If a damaged log has other replicas, one will lead soon."""
-    if isinstance(error, Corruption) and not partition.is_alone:
-        return partition.not_leader()
+def _failed(partition: Partition, error: Exception) -> AegisError:
+    """Record damage of the log, and return the error for a reader."""
+    if isinstance(error, Corruption):
+        return partition.unreadable(error)
     if isinstance(error, AegisError):
         return error
     return NotReady(f"The index of streams cannot be used now: {error}. Try again.")

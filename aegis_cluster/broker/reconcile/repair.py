@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.replicas import ReplicaManager
     from aegis_cluster.broker.replica.snapshots import Copied
     from aegis_cluster.ids import Member
+    from aegis_cluster.storage.journal.tickets import SnapshotTicket
     from aegis_cluster.storage.types import ReadResult
 
 EVERY_MS: Final = 200
@@ -257,22 +258,15 @@ class Repairs:
 
     def _write(self, log_id: LogId, repair: Repair, copied: Copied) -> None:
         """Write the start of the log, marked as *rebuilding*."""
-        store, package = self._env.store, copied.package
-        body = package.body(rebuilding=True).to_values()
-        ticket = store.snapshots.begin_install(log_id, package.point, body)
 
-        def written(has_room: bool) -> None:
+        def written(ticket: SnapshotTicket | None) -> None:
             repair.busy = False
-            if not has_room:
-                self._copies.note_no_room(log_id, copied)
-            elif self._is_current(log_id, repair):
-                store.snapshots.install(ticket, rebuild=True)
+            if ticket is not None and self._is_current(log_id, repair):
+                self._env.store.snapshots.install(ticket, rebuild=True)
                 self._started(log_id, repair, copied)
 
         repair.busy = True
-        self._env.transport.read_later(
-            lambda: store.snapshots.write(ticket, copied.blocks), written
-        )
+        self._copies.write(log_id, copied, written, rebuilding=True)
 
     def _started(self, log_id: LogId, repair: Repair, copied: Copied) -> None:
         partition = self._env.partitions[log_id]

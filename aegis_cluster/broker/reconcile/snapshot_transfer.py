@@ -17,6 +17,7 @@ from __future__ import annotations
 import logging
 import zlib
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import Member
     from aegis_cluster.raft.messages import InstallSnapshot
     from aegis_cluster.raft.voters import Membership
+    from aegis_cluster.storage.journal.tickets import SnapshotTicket
 
 CAPTURE_MS: Final = 10_000
 """A capture is dropped if nobody has requested a piece for this time."""
@@ -267,6 +269,26 @@ class SnapshotCopies:
         self._copies.append(copy)
         copy.tick()
 
+    def write(
+        self,
+        log_id: LogId,
+        copied: Copied,
+        done: Callable[[SnapshotTicket | None], None],
+        *,
+        rebuilding: bool,
+    ) -> None:
+        """Write a fetched snapshot. `done` gets what installs it, or None if it did not fit."""
+        snapshots, package = self._env.store.snapshots, copied.package
+        body = package.body(rebuilding=rebuilding).to_values()
+        ticket = snapshots.begin_install(log_id, package.point, body)
+
+        def written(has_room: bool) -> None:
+            if not has_room:
+                self.note_no_room(log_id, copied)
+            done(ticket if has_room else None)
+
+        self._env.transport.read_later(lambda: snapshots.write(ticket, copied.blocks), written)
+
     # ---- snapshots that do not fit on the disk
 
     def note_no_room(self, log_id: LogId, copied: Copied) -> None:
@@ -368,26 +390,13 @@ class SnapshotCopies:
                 if partition.is_news(offer) and not has_them:
                     partition.start_over()
             else:
-                self._write(partition, leader, offer, copied)
+                self.write(log_id, copied, partial(written, copied), rebuilding=False)
 
-        key = self._env.shard_of(leader.node, log_id)
-        self.start(key, log_id, partition.state.loader(), done)
-
-    def _write(
-        self, partition: Partition, leader: Member, offer: InstallSnapshot, copied: Copied
-    ) -> None:
-        store, package = self._env.store, copied.package
-        body = package.body(rebuilding=False).to_values()
-        ticket = store.snapshots.begin_install(partition.log_id, package.point, body)
-
-        def written(has_room: bool) -> None:
-            self._installing.discard(partition.log_id)
-            if not has_room:
-                self.note_no_room(partition.log_id, copied)
-            elif self._env.has(partition):
+        def written(copied: Copied, ticket: SnapshotTicket | None) -> None:
+            self._installing.discard(log_id)
+            if ticket is not None and self._env.has(partition):
                 partition.install_copied(leader, offer.term, copied, ticket)
                 partition.due()
 
-        self._env.transport.read_later(
-            lambda: store.snapshots.write(ticket, copied.blocks), written
-        )
+        key = self._env.shard_of(leader.node, log_id)
+        self.start(key, log_id, partition.state.loader(), done)

@@ -46,7 +46,6 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import (
     METADATA_LOG,
-    LogId,
     LogIndex,
     Member,
     RecordOffset,
@@ -131,7 +130,6 @@ class Partition:
     def __init__(
         self,
         *,
-        log_id: LogId,
         name: TopicPartition,
         replica: Replica,
         log: PartitionLog,
@@ -143,7 +141,7 @@ class Partition:
         read_later: ReadLater,
         on_advance: Callable[[Partition], None],
     ) -> None:
-        self.log_id = log_id
+        self.log_id = log.log_id
         self.name = name
         self.is_internal = is_internal_topic(name.topic)
         """Whether this is one of the cluster's own logs. They accept writes on a full disk."""

@@ -15,7 +15,7 @@ from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.broker.replica.slow_commits import SlowCommits
 from aegis_cluster.broker.replica.snapshot_maker import SnapshotMaker
-from aegis_cluster.broker.replica.snapshots import Body, body_from_values, recovered_membership
+from aegis_cluster.broker.replica.snapshots import body_from_values, recovered_membership
 from aegis_cluster.errors import Corruption, invariant
 from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, TopicPartition, is_internal_topic
 from aegis_cluster.limits import RAFT_THRIFT_ENTRIES
@@ -24,7 +24,8 @@ from aegis_cluster.raft.log import RaftLog
 from aegis_cluster.raft.replica import Replica
 from aegis_cluster.raft.voters import Membership
 from aegis_cluster.storage.files.manifest import ManifestEntry
-from aegis_cluster.storage.types import NO_HARD_STATE, HardState
+from aegis_cluster.storage.recovery.shard import RecoveredLog
+from aegis_cluster.storage.types import NO_HARD_STATE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -36,10 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.state import PartitionState
     from aegis_cluster.raft.messages import InstallSnapshot
     from aegis_cluster.storage.journal.tickets import Round
-    from aegis_cluster.storage.log.partition_log import PartitionLog
-    from aegis_cluster.storage.recovery.shard import RecoveredLog
     from aegis_cluster.storage.store import ShardStore
-    from aegis_cluster.storage.types import Snapshot
 
 UNKNOWN: Final = Member(NodeId(0), "unknown")
 """A placeholder for the voters of a log with an unreadable manifest. It makes the log count as
@@ -99,48 +97,14 @@ class ReplicaManager:
     def recover(self) -> None:
         """Open all replicas on disk. Damaged ones do not take part until they are rebuilt."""
         for recovered in self.store.recover():
-            self._open_found(recovered)
+            self._open(recovered)
 
     def reopen(self, log_id: LogId) -> Partition:
         """Reopen a replica from its current files."""
         self.partitions[log_id].close()
-        opened = self._open_found(self.store.recovered(log_id))
+        opened = self._open(self.store.recovered(log_id))
         self.on_opened(opened)
         return opened
-
-    def _open_found(self, recovered: RecoveredLog) -> Partition:
-        entry, snapshot, damage = recovered.entry, recovered.snapshot, recovered.log.damage
-        body = None if snapshot is None else body_from_values(snapshot.body)
-        start, changes = recovered_membership(
-            recovered, Membership.of(entry.voters or (UNKNOWN,)), body
-        )
-        partition = self._open(
-            log_id=entry.log_id,
-            name=TopicPartition(entry.topic, entry.partition),
-            membership=start,
-            changes=changes,
-            log_=recovered.log,
-            hard_state=recovered.hard_state,
-            commit_index=max(recovered.log.commit_index, snapshot.at if snapshot else 0),
-            damaged=damage is not None or (body is not None and body.rebuilding),
-        )
-        if damage is not None:
-            partition.damage = str(damage)
-        elif body is not None and body.rebuilding:
-            left = self.me not in start.members
-            partition.damage = LEFT if left else INTERRUPTED
-        elif snapshot is not None and body is not None:
-            self._load(partition, snapshot, body)
-        if partition.damage not in (None, LEFT):
-            log.error("The replica of %s is damaged: %s", partition.name, partition.damage)
-        return partition
-
-    def _load(self, partition: Partition, snapshot: Snapshot, body: Body) -> None:
-        try:
-            partition.load_snapshot(snapshot.at, body, snapshot.slices)
-        except Corruption as error:
-            partition.damage_met(error)
-            partition.replica.mark_damaged()
 
     def create(self, log_id: LogId, name: TopicPartition, voters: Sequence[Member]) -> Partition:
         """Create an empty replica. Its directory and manifest entry are durable on return."""
@@ -150,15 +114,8 @@ class ReplicaManager:
 
     def start(self, entry: ManifestEntry) -> Partition:
         """Open a new, empty replica whose files are already prepared."""
-        log_id = entry.log_id
-        invariant(log_id not in self.partitions, "a log is opened once", log_id=log_id)
-        opened = self._open(
-            log_id=log_id,
-            name=TopicPartition(entry.topic, entry.partition),
-            membership=Membership.of(entry.voters),
-            changes=(),
-            log_=self.store.start_log(entry),
-        )
+        invariant(entry.log_id not in self.partitions, "a log is opened once", log_id=entry.log_id)
+        opened = self._open(RecoveredLog(entry, self.store.start_log(entry), NO_HARD_STATE, None))
         self.on_opened(opened)
         return opened
 
@@ -172,44 +129,17 @@ class ReplicaManager:
         self.store.remove_log(log_id)
         self.on_advance(partition)  # answers the fetches that wait for its data
 
-    def _open(
-        self,
-        *,
-        log_id: LogId,
-        name: TopicPartition,
-        membership: Membership,
-        changes: Sequence[tuple[LogIndex, Membership]],
-        log_: PartitionLog,
-        hard_state: HardState = NO_HARD_STATE,
-        commit_index: int = 0,
-        damaged: bool = False,
-    ) -> Partition:
-        raft_log = RaftLog(
-            first_index=log_.first_index,
-            last_index=log_.last_index,
-            term_runs=log_.term_runs(),
-            previous_term=log_.begin.term,
-        )
-        replica = Replica(
-            new_config(
-                may_lose_tail=self.in_memory and not is_internal_topic(name.topic),
-                thrift_entries=RAFT_THRIFT_ENTRIES,
-            ),
-            self.me,
-            term=hard_state.term,
-            vote=hard_state.vote,
-            log=raft_log,
-            membership=membership,
-            membership_entries=changes,
-            commit_index=LogIndex(commit_index),
-            rng=random.Random(self.rng.getrandbits(64)),
-            damaged=damaged,
-        )
+    def _open(self, recovered: RecoveredLog) -> Partition:
+        entry, snapshot, damage = recovered.entry, recovered.snapshot, recovered.log.damage
+        body = None if snapshot is None else body_from_values(snapshot.body)
+        first = Membership.of(entry.voters or (UNKNOWN,))
+        start, changes = recovered_membership(recovered, first, body)
+        is_rebuilding = body is not None and body.rebuilding
+        name = TopicPartition(entry.topic, entry.partition)
         partition = Partition(
-            log_id=log_id,
             name=name,
-            replica=replica,
-            log=log_,
+            replica=self._core(recovered, start, changes, damage is not None or is_rebuilding),
+            log=recovered.log,
             store=self.store,
             state=self.state_of(name),
             rounds=self,
@@ -218,9 +148,48 @@ class ReplicaManager:
             read_later=self.read_later,
             on_advance=self.on_advance,
         )
-        self.partitions[log_id] = partition
-        self._due[log_id] = self._awake[log_id] = partition
+        self.partitions[entry.log_id] = partition
+        self._due[entry.log_id] = self._awake[entry.log_id] = partition
+        if damage is not None:
+            partition.damage = str(damage)
+        elif is_rebuilding:
+            partition.damage = INTERRUPTED if self.me in start.members else LEFT
+        elif snapshot is not None and body is not None:
+            try:
+                partition.load_snapshot(snapshot.at, body, snapshot.slices)
+            except Corruption as error:
+                partition.damage_met(error)
+                partition.replica.mark_damaged()
+        if partition.damage not in (None, LEFT):
+            log.error("The replica of %s is damaged: %s", partition.name, partition.damage)
         return partition
+
+    def _core(
+        self,
+        recovered: RecoveredLog,
+        membership: Membership,
+        changes: Sequence[tuple[LogIndex, Membership]],
+        damaged: bool,
+    ) -> Replica:
+        stored, snapshot = recovered.log, recovered.snapshot
+        may_lose_tail = self.in_memory and not is_internal_topic(recovered.entry.topic)
+        return Replica(
+            new_config(may_lose_tail=may_lose_tail, thrift_entries=RAFT_THRIFT_ENTRIES),
+            self.me,
+            term=recovered.hard_state.term,
+            vote=recovered.hard_state.vote,
+            log=RaftLog(
+                first_index=stored.first_index,
+                last_index=stored.last_index,
+                term_runs=stored.term_runs(),
+                previous_term=stored.begin.term,
+            ),
+            membership=membership,
+            membership_entries=changes,
+            commit_index=LogIndex(max(stored.commit_index, snapshot.at if snapshot else 0)),
+            rng=random.Random(self.rng.getrandbits(64)),
+            damaged=damaged,
+        )
 
     # ---- ticks and turns
 
