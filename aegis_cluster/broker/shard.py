@@ -214,7 +214,7 @@ class Shard:
         self.scrub = Scrub(env)
         self.compaction = Compaction(env, self.events.removed)
         self.settling = Settling(env, self.compaction)
-        self.disks = Disks(env)
+        self.disks = Disks(env)  # the last to report, so that a full disk is the first problem
         self.leadership = Leadership(env, self.disks)
         Status(env, finalizing, self.violations, self.scrub, self.compaction)
         supervisor_requests.register(env, supervisor)

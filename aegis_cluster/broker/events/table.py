@@ -300,10 +300,6 @@ class EventFold:
         return None if error is None else Decision(error=error, wait_for=self._depends_on(name))
 
     def _repeated_id(self, append: StreamAppend) -> Refused | None:
-        keys = _keys(append)
-        is_new = len(set(keys)) == len(keys) and self._ahead_known.keys().isdisjoint(keys)
-        if is_new and self._table.known.keys().isdisjoint(keys):
-            return None  # otherwise the loop finds the id, for the error
         seen = set()
         for position in range(0, len(append.ids), EVENT_ID_BYTES):
             event_id = append.ids[position : position + EVENT_ID_BYTES]
@@ -542,7 +538,7 @@ def _key(stream: str, event_id: bytes) -> bytes:
     return event_id + stream.encode()
 
 
-def _keys(events: Known | StreamAppend) -> list[bytes]:
+def _keys(events: Known) -> list[bytes]:
     name, ids = events.stream.encode(), events.ids
     return [ids[at : at + EVENT_ID_BYTES] + name for at in range(0, len(ids), EVENT_ID_BYTES)]
 

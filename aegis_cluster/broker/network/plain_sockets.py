@@ -200,17 +200,6 @@ class PlainSockets(Sockets):
     def _has_news(self, link: PlainLink) -> bool:
         return link.has_news
 
-    def link_events(self) -> list[tuple[PeerKey, bool]]:
-        """Ask the links only if one has news or is due, because this runs in every turn."""
-        lines = self.links.lines
-        if self._peers_due and len(lines) == len(self._peers):
-            now = time.monotonic()
-            links = [line.link for line in lines.values()]
-            self._peers_due = any(not link.is_up or now >= link.due for link in links)
-        if self._peers_due or any(line.link.has_news for line in lines.values()):
-            return super().link_events()
-        return []
-
     def _accept(self, listener: Listener) -> None:
         handle, now = self._listeners[listener], time.monotonic()
         for _ in range(ACCEPTED_PER_TURN):

@@ -150,7 +150,7 @@ class Produce:
             except AegisError as error:
                 call.refuse(slot, error)
                 continue
-            stamps = bool(settings.kafka_configs) and stamps_append_time(settings)
+            stamps = stamps_append_time(settings)
             if self._elections.must_wait(partition):
                 append = partial(self._append, call, slot, partition, batch, header, name, stamps)
                 self._elections.keep(partition, append)

@@ -1,0 +1,48 @@
+"""What a part registers is handled, run and reported."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from aegis_cluster.broker.parts import Parts
+from aegis_cluster.errors import InvariantBroken, PeerViolation
+from aegis_cluster.wire.messages.peers import DiskState
+from aegis_cluster.wire.protocol import Api
+
+
+def test_jobs_run_at_their_intervals_in_the_order_of_their_parts():
+    parts, ran = Parts(1_000), []
+    parts.register(tick=lambda: ran.append("a"), jobs=[(100, lambda: ran.append("slow"))])
+    parts.register(tick=lambda: ran.append("b"))
+    for now_ms in (1_050, 1_100, 1_150):
+        parts.tick(now_ms)
+    assert ran == ["a", "b", "a", "slow", "b", "a", "b"]
+
+
+def test_a_handler_gets_its_request_decoded_unless_it_names_only_the_api():
+    parts, got = Parts(0), []
+    parts.register(handlers={Api.STATUS: got.append})
+    parts.register(peer_handlers={DiskState: lambda _, request: got.append(request)})
+    exchange = SimpleNamespace(fields=[True, 7])
+    parts.handlers[Api.STATUS](exchange)
+    parts.peer_handlers[DiskState.api](exchange)
+    assert got == [exchange, DiskState(True, 7)]
+    assert DiskState.api not in parts.handlers, "clients cannot send what is for peers"
+    with pytest.raises(PeerViolation):
+        parts.peer_handlers[DiskState.api](SimpleNamespace(fields=["full"]))
+
+
+def test_two_parts_cannot_handle_one_request():
+    parts = Parts(0)
+    parts.register(handlers={Api.STATUS: lambda _: None})
+    with pytest.raises(InvariantBroken):
+        parts.register(handlers={Api.STATUS: lambda _: None})
+
+
+def test_the_problems_of_all_parts_are_reported():
+    parts = Parts(0)
+    parts.register(report=lambda: [{"why": "replica"}])
+    parts.register(report=lambda: [{"why": "disk"}])
+    assert parts.report() == [{"why": "disk"}, {"why": "replica"}]
