@@ -117,11 +117,6 @@ class Replica(Core):
                     self.leadership.on_heartbeat_reply(sender, message)
             case Heartbeat():
                 self._on_heartbeat(sender, message)
-            case _:
-                self._receive_rare(sender, message)
-
-    def _receive_rare(self, sender: Member, message: Message) -> None:
-        match message:
             case AppendRefusal():
                 if self.leadership is not None:
                     self.leadership.on_append_refusal(sender, message)
@@ -363,7 +358,7 @@ class Replica(Core):
         """Whether to vote for the sender: once per term, for a log that is new enough."""
         return (
             self.vote in (None, sender)
-            and self.leader is None
+            and self.leader is None  # a term that has a leader needs no more votes
             and not self.log.is_newer_than(request.last_index, request.last_term)
         )
 
@@ -387,7 +382,7 @@ class Replica(Core):
                 self._require_impostor(sender, self.leader)
             self.become_follower(self.term, sender)
         self._elapsed = 0
-        if self.links_lost and sender in self.links_lost:
+        if sender in self.links_lost:
             # The link works again, so restore the usual timeout.
             self.links_lost.discard(sender)
             self._draw_timeout()
@@ -448,7 +443,7 @@ class Replica(Core):
     def _accept(self, sender: Member, request: AppendRequest) -> None:
         self._store(request.entries)
         matched = _end_of(request)
-        self.commit(min(request.commit_index, matched))
+        self.commit(min(request.commit_index, matched))  # later entries here may be another's
         self._acknowledge(sender, matched)
 
     def _store(self, entries: tuple[Entry, ...]) -> None:

@@ -184,18 +184,13 @@ def a_replaced_producer_takes_its_id_back(patch):
 
 
 def a_late_end_counts_for_the_next_transaction(patch):
-    owner = "check_owner(name, transaction, identity)"
-    edit(
-        patch,
-        transaction_decisions.end_epoch,
-        f"transaction = {owner}",
-        "identity = transaction.identity",
-    )
+    owner = "check_owner(name, txn, identity)"
+    edit(patch, transaction_decisions.end_epoch, f"txn = {owner}", "identity = txn.identity")
 
 
 def an_abort_of_nothing_lets_a_late_write_in(patch):
     follower = "*_after(identity, fresh_id)"
-    kept = "*(identity if transaction.phase is Phase.IDLE else _after(identity, fresh_id))"
+    kept = "*(identity if txn.phase is Phase.IDLE else _after(identity, fresh_id))"
     edit(patch, transaction_decisions.end_epoch, follower, kept)
 
 

@@ -66,10 +66,7 @@ from aegis_cluster.raft.messages import (
 from aegis_cluster.storage.files.checked_file import pack_body
 from aegis_cluster.storage.files.snapshot import decode_slice
 from aegis_cluster.storage.types import HardState, ReadResult
-from aegis_cluster.wire.frame import (
-    FRAME_HEADER_BYTES,
-    FrameKind,
-)
+from aegis_cluster.wire.frame import FRAME_HEADER_BYTES, FrameKind
 from aegis_cluster.wire.protocol import encode_fields
 
 if TYPE_CHECKING:
@@ -99,7 +96,7 @@ log_ = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class Rounds(Protocol):
+class Manager(Protocol):
     """The part of the shard that a replica depends on for group commit and snapshots."""
 
     def wait_for_round(self, partition: Partition) -> int:
@@ -135,7 +132,7 @@ class Partition:
         log: PartitionLog,
         store: ShardStore,
         state: PartitionState,
-        rounds: Rounds,
+        manager: Manager,
         clock: MachineClock,
         send: Sender,
         read_later: ReadLater,
@@ -161,7 +158,7 @@ class Partition:
         self._waiters = Waiters()
         self._offers = Offers(replica, log, send)
         self._store = store
-        self._rounds = rounds
+        self._manager = manager
         self._send = send
         self._read_later = read_later
         self._on_advance = on_advance
@@ -301,7 +298,7 @@ class Partition:
         log_.info("%s was compacted without this replica, which copies it anew.", self.name)
         self.damage = self.damage or JOINING
         self.replica.mark_damaged()
-        self._rounds.due(self)
+        self._manager.due(self)
 
     def unreadable(self, error: Corruption) -> AegisError:
         """Record damage, and return the error for the reader.
@@ -313,7 +310,7 @@ class Partition:
 
     def due(self) -> None:
         """Process this replica in the current turn."""
-        self._rounds.due(self)
+        self._manager.due(self)
 
     def receive(self, sender: Member, message: RaftMessage, frames: memoryview | None) -> None:
         """Handle one Raft message. frames: the bytes that came with an `AppendRequest`.
@@ -333,7 +330,7 @@ class Partition:
             if self._lacks_room_for(message) or self._lacks_state_for(sender, message):
                 self._frames.received.clear()
                 return
-        elif isinstance(message, InstallSnapshot) and self._rounds.offered(self, sender, message):
+        elif isinstance(message, InstallSnapshot) and self._manager.offered(self, sender, message):
             return
         if isinstance(message, TimeoutNow) and self.lacks_room:
             return  # as the leader, it would have to refuse every write
@@ -365,11 +362,10 @@ class Partition:
     def lacks_room(self) -> bool:
         """Whether the disk is too full for this log's data. Offsets and acknowledgements may use
         half of the reserve, and the cluster's metadata all of it."""
-        if not self._store.space.is_full:
+        space = self._store.space
+        if not space.is_full:
             return False
-        return not self.is_internal or (
-            self._store.space.is_exhausted and self.log_id != METADATA_LOG
-        )
+        return not self.is_internal or (space.is_exhausted and self.log_id != METADATA_LOG)
 
     def _lacks_room_for(self, request: AppendRequest) -> bool:
         """Whether a request has writes that the full disk can't take."""
@@ -394,7 +390,7 @@ class Partition:
             if has_it or self.replica.log.matches(entry.index, entry.term):
                 continue
             if entry.index > self.applier.loaded:
-                self._rounds.want_state(self, leader)
+                self._manager.want_state(self, leader)
             else:
                 self.want_snapshot()
             return True
@@ -423,7 +419,7 @@ class Partition:
 
     def want_snapshot(self) -> None:
         """Request a snapshot of the current state; `snapshot` shows when it is durable."""
-        self._rounds.want_snapshot(self)
+        self._manager.want_snapshot(self)
 
     def tick(self) -> None:
         """Run one tick of the shard's clock."""
@@ -447,7 +443,7 @@ class Partition:
         self.state.producers.appended(
             header, index=stamp.index, offset=stamp.base_offset, time_ms=stamp.time_ms
         )
-        self._rounds.due(self)
+        self._manager.due(self)
         return stamp
 
     def append_position(self, payload: bytes) -> LogIndex:
@@ -455,7 +451,7 @@ class Partition:
         self._check_room()
         entry = self._propose(FrameKind.POSITION, FRAME_HEADER_BYTES + len(payload))
         self._frames.proposed[entry.index, entry.term] = payload
-        self._rounds.due(self)
+        self._manager.due(self)
         return entry.index
 
     def _check_room(self) -> None:
@@ -522,13 +518,13 @@ class Partition:
         if not self.serving:
             raise self.unable()
         self.replica.read_index(self._waiters.for_read(Waiter(then, otherwise, False)))
-        self._rounds.due(self)
+        self._manager.due(self)
 
     def change_membership(self, membership: Membership) -> None:
         """Propose the next membership, one step away. Raises `NotLeader`, `NotReady`."""
         payload = encode_fields(membership_to_fields(membership))
         self.replica.change_membership(membership, FRAME_HEADER_BYTES + len(payload))
-        self._rounds.due(self)
+        self._manager.due(self)
 
     def set_log_start(self, offset: RecordOffset) -> LogIndex:
         """Propose that the log starts at `offset`. Raises `NotLeader`, `Throttled`."""
@@ -536,7 +532,7 @@ class Partition:
         entry = self.replica.propose(FrameKind.LOG_START, FRAME_HEADER_BYTES + len(payload))
         self._frames.proposed[entry.index, entry.term] = payload
         log_.info("%s starts at offset %s from now on.", self.name, offset)
-        self._rounds.due(self)
+        self._manager.due(self)
         return entry.index
 
     def keep_time(self) -> None:
@@ -549,7 +545,7 @@ class Partition:
     def drop_before(self, index: LogIndex) -> None:
         """Delete whole segments below `index`, as far as the durable snapshot covers them."""
         if self.snapshot.index < index - 1:
-            self._rounds.want_snapshot(self)
+            self._manager.want_snapshot(self)
         # Frames that the snapshot lacks are applied again after a restart, so they must stay.
         upto = min(index, self.snapshot.index + 1, self.replica.commit_hint)
         first = self._store.drop_before(self.log_id, LogIndex(upto))
@@ -571,7 +567,7 @@ class Partition:
         if self.leads and not self.replica.transferring:
             with suppress(Refused):
                 self.replica.transfer_leadership(to)
-            self._rounds.due(self)
+            self._manager.due(self)
 
     def close(self) -> None:
         """Close the replica, and fail everything that waits for it."""
@@ -599,7 +595,7 @@ class Partition:
         if effects.durable is None:  # otherwise they would show a term that a crash can undo
             self._send_all(effects.send)
         if effects.needs_disk:
-            self._unfinished.append((effects, self._rounds.wait_for_round(self)))
+            self._unfinished.append((effects, self._manager.wait_for_round(self)))
         elif self._unfinished:  # its replies may promise what earlier effects are still writing
             self._unfinished.append((effects, None))
         else:
@@ -785,7 +781,7 @@ class Partition:
         self._store.note_commit(self.log_id, self.replica.commit_hint)
         self._forget_terms()
         if self.snapshot.is_due(applier.applied):
-            self._rounds.want_snapshot(self)
+            self._manager.want_snapshot(self)
         self._on_advance(self)
 
     def _apply(self, framed: Framed) -> bool:

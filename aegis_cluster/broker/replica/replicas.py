@@ -61,7 +61,7 @@ class ReplicaManager:
 
     partitions: filled by this object.
     state_of: creates the empty state of a partition.
-    offered, want_state: see `Rounds`.
+    offered, want_state: see `Manager`.
     """
 
     me: Member
@@ -142,7 +142,7 @@ class ReplicaManager:
             log=recovered.log,
             store=self.store,
             state=self.state_of(name),
-            rounds=self,
+            manager=self,
             clock=self.clock,
             send=self.send,
             read_later=self.read_later,

@@ -96,9 +96,9 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         transactions = self.fold.table.transactions
         self._abandoned = (
             {
-                transaction.identity
-                for transaction in transactions.values()
-                if transaction.phase is Phase.OPEN and transaction.serial is None
+                txn.identity
+                for txn in transactions.values()
+                if txn.phase is Phase.OPEN and txn.serial is None
             }
             if producers_are_dead
             else set()
@@ -118,10 +118,10 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         """Reply [producer id, epoch] once the previous producer's transaction has ended."""
         name, deadline_ms = request.key, deadline_ms or self._now_ms + exchange.wait_ms
         try:
-            transaction = self.fold.get(name)
-            commands = decisions.begin(transaction, request, self._fresh_id)
+            txn = self.fold.get(name)
+            commands = decisions.begin(txn, request, self._fresh_id)
             self._append(name, commands)
-            if transaction is not None and transaction.phase is Phase.OPEN:
+            if txn is not None and txn.phase is Phase.OPEN:
                 raise Unfinished("Its predecessor's transaction is being ended.")
         except Unfinished:
             again = partial(self.begin, exchange, request, deadline_ms)
@@ -165,7 +165,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         taken over.
         """
         name, identity = request.key, request.identity
-        transaction, serial = (
+        txn, serial = (
             self.fold.get(name),
             request.serial if isinstance(request.serial, int) else None,
         )
@@ -176,7 +176,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         )
         try:
             commands, decided = end(
-                name, transaction, identity, self._fresh_id, committed=request.committed
+                name, txn, identity, self._fresh_id, committed=request.committed
             )
             self._append(name, commands)
         except Refused as refusal:
@@ -197,8 +197,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         """Reply [] once the open transaction is aborted and all its markers are written."""
         name = request.key
         try:
-            transaction = self.fold.get(name)
-            self._append(name, decisions.abort(transaction, name, request.identity, self._fresh_id))
+            txn = self.fold.get(name)
+            self._append(name, decisions.abort(txn, name, request.identity, self._fresh_id))
         except Refused as refusal:
             self.refuse(name, exchange, refusal)
             return
@@ -213,8 +213,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
 
         def answer() -> list[Any]:
             if not self._takes_part(request):
-                transaction = self.fold.table.transactions.get(request.key)
-                decisions.check_owner(request.key, transaction, request.identity)
+                txn = self.fold.table.transactions.get(request.key)
+                decisions.check_owner(request.key, txn, request.identity)
                 raise NoOpenTransaction(
                     f"The open transaction of {request.key!r} does not include this partition. Let"
                     " it join first.",
@@ -235,14 +235,10 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         self.partition.on_read(partial(super().refuse, name, exchange, error), exchange.refuse)
 
     def _takes_part(self, request: VerifyTransaction) -> bool:
-        transaction = self.fold.table.transactions.get(request.key)
-        if (
-            transaction is None
-            or transaction.identity != request.identity
-            or transaction.phase is not Phase.OPEN
-        ):
+        txn = self.fold.table.transactions.get(request.key)
+        if txn is None or txn.identity != request.identity or txn.phase is not Phase.OPEN:
             return False
-        return any(participant.log == request.log for participant in transaction.participants)
+        return any(participant.log == request.log for participant in txn.participants)
 
     def lacking_markers(self, name: str) -> frozenset[Participant]:
         """Return the logs of a decided transaction that have not confirmed their marker yet."""
@@ -278,30 +274,22 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         if look_at_all:
             self._look_at_all_ms = now_ms + FORGET_EVERY_MS
         open_since: dict[tuple[Identity, int | None], int] = {}
-        for name, transaction in list(self.fold.table.transactions.items()):
-            phase_ms = age(transaction.touched_ms)
-            if transaction.phase is Phase.OPEN:
-                key = (transaction.identity, transaction.serial)
-                since_ms = open_since[key] = self._open_since.get(
-                    key, now_ms - age(transaction.since_ms)
-                )
+        for name, txn in list(self.fold.table.transactions.items()):
+            phase_ms = age(txn.touched_ms)
+            if txn.phase is Phase.OPEN:
+                key = (txn.identity, txn.serial)
+                since_ms = open_since[key] = self._open_since.get(key, now_ms - age(txn.since_ms))
                 phase_ms = now_ms - since_ms
-            if (transaction.phase is Phase.OPEN or look_at_all) and self.fold.get(
-                name
-            ) is transaction:
+            if (txn.phase is Phase.OPEN or look_at_all) and self.fold.get(name) is txn:
                 with suppress(Refused):  # a later tick decides again
-                    self._append(name, self._overdue(name, transaction, phase_ms))
+                    self._append(name, self._overdue(name, txn, phase_ms))
         self._open_since = open_since
 
-    def _overdue(
-        self, name: str, transaction: Transaction, phase_ms: int
-    ) -> list[TransactionCommand]:
+    def _overdue(self, name: str, txn: Transaction, phase_ms: int) -> list[TransactionCommand]:
         """Return the commands that end a timed-out transaction or an expired transactional id."""
-        if transaction.phase is Phase.OPEN and transaction.identity in self._abandoned:
-            return decisions.abort(
-                transaction, name, transaction.identity, self._fresh_id, decisions.BY_END
-            )
-        return decisions.time_passed(transaction, phase_ms, self._fresh_id)
+        if txn.phase is Phase.OPEN and txn.identity in self._abandoned:
+            return decisions.abort(txn, name, txn.identity, self._fresh_id, decisions.BY_END)
+        return decisions.time_passed(txn, phase_ms, self._fresh_id)
 
     def _end_waits(self, now_ms: int) -> None:
         for name, request in _take_late(self._waiting, now_ms):
@@ -313,27 +301,23 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
 
     def _finish(self, name: str) -> None:
         """Send the markers of a transaction whose decision is committed."""
-        transaction = self.fold.table.transactions.get(name)
-        if transaction is None or not transaction.is_decided or name in self._endings:
+        txn = self.fold.table.transactions.get(name)
+        if txn is None or not txn.is_decided or name in self._endings:
             return
-        ending = self._endings[name] = _Ending(transaction.identity, set(transaction.participants))
+        ending = self._endings[name] = _Ending(txn.identity, set(txn.participants))
         self._send(name, ending)
 
     def _send(self, name: str, ending: _Ending) -> None:
-        transaction = self.fold.table.transactions.get(name)
-        if (
-            transaction is None
-            or transaction.identity != ending.identity
-            or not transaction.is_decided
-        ):
+        txn = self.fold.table.transactions.get(name)
+        if txn is None or txn.identity != ending.identity or not txn.is_decided:
             self._endings.pop(name, None)
             return
         ending.retry_ms = self._now_ms + RETRY_MS
-        serial = (transaction.serial or 0) if transaction.follower == transaction.identity else 0
+        serial = (txn.serial or 0) if txn.follower == txn.identity else 0
         marker = Marker(
-            transaction.identity.producer,
-            transaction.identity.epoch + (0 if serial else 1),
-            transaction.phase is Phase.COMMITTING,
+            txn.identity.producer,
+            txn.identity.epoch + (0 if serial else 1),
+            txn.phase is Phase.COMMITTING,
             self.term % 2**31,
             serial,
         )
@@ -376,8 +360,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         if not commands:
             return
         index = self.append(name, commands)
-        transaction = self.fold.get(name)
-        if transaction is not None and transaction.is_decided:
+        txn = self.fold.get(name)
+        if txn is not None and txn.is_decided:
             self._after_commit(index, name)
 
     def _after_commit(self, index: LogIndex, name: str) -> None:
@@ -393,12 +377,8 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         fields: list[Any],
     ) -> None:
         """Reply at once if the decision is committed; later commands for this name need not be."""
-        transaction = self.fold.table.transactions.get(name)
-        if (
-            transaction is not None
-            and transaction.outcome_of(identity) is not None
-            and transaction.serial == serial
-        ):
+        txn = self.fold.table.transactions.get(name)
+        if txn is not None and txn.outcome_of(identity) is not None and txn.serial == serial:
             exchange.reply(fields)
         else:
             self.answer(name, exchange, fields, own=True)

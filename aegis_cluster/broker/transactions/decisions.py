@@ -54,7 +54,7 @@ class Unfinished(Exception):
 
 
 def begin(
-    transaction: Transaction | None, request: BeginProducer, fresh_id: FreshId
+    txn: Transaction | None, request: BeginProducer, fresh_id: FreshId
 ) -> list[TransactionCommand]:
     """Let a producer take over the transactional id.
 
@@ -69,40 +69,38 @@ def begin(
     timeout_ms, client = request.timeout_ms, request.client
     keeps_epoch = request.keeps_epoch is True
     kind = BeginKeeping if keeps_epoch else Begin
-    if transaction is None:
+    if txn is None:
         return [kind(name, fresh_id(), 0, timeout_ms, client, token)]
-    if token in transaction.tokens:
-        has_moved_on = bool(transaction.outcomes) and transaction.has_just_left(
-            transaction.outcomes[-1].identity
-        )
-        if token == transaction.tokens[-1] and transaction.phase is Phase.IDLE and not has_moved_on:
+    if token in txn.tokens:
+        has_moved_on = bool(txn.outcomes) and txn.has_just_left(txn.outcomes[-1].identity)
+        if token == txn.tokens[-1] and txn.phase is Phase.IDLE and not has_moved_on:
             return []
-        raise _fenced(name, transaction, transaction.identity)
-    if known is not None and not _is_still(transaction, known, keeps_epoch):
-        raise _fenced(name, transaction, known)
-    if transaction.phase is Phase.OPEN:
+        raise _fenced(name, txn, txn.identity)
+    if known is not None and not _is_still(txn, known, keeps_epoch):
+        raise _fenced(name, txn, known)
+    if txn.phase is Phase.OPEN:
         reason = BY_SUCCESSOR if known is None else BY_PRODUCER
-        return [_decide(transaction, fresh_id, committed=False, reason=reason)]
-    if transaction.is_decided:
+        return [_decide(txn, fresh_id, committed=False, reason=reason)]
+    if txn.is_decided:
         raise Unfinished("Its last transaction is being ended.")
-    return [kind(name, *_after(transaction.identity, fresh_id), timeout_ms, client, token)]
+    return [kind(name, *_after(txn.identity, fresh_id), timeout_ms, client, token)]
 
 
 def join(
-    name: str, transaction: Transaction | None, identity: Identity, wanted: Iterable[Participant]
+    name: str, txn: Transaction | None, identity: Identity, wanted: Iterable[Participant]
 ) -> list[TransactionCommand]:
     """Add logs to the producer's transaction.
 
     Raises `ProducerFenced`, `TransactionAborted`, `NoOpenTransaction`, `Throttled`, `Unfinished`.
     """
-    if transaction is not None and transaction.is_decided and identity == transaction.follower:
+    if txn is not None and txn.is_decided and identity == txn.follower:
         raise Unfinished("Its last transaction is being ended.")
-    if transaction is not None and transaction.is_decided and transaction.serial is not None:
-        raise _fenced(name, transaction, identity)
-    transaction = check_owner(name, transaction, identity)
-    _check_serial(transaction)
-    new = tuple(sorted({part for part in wanted if not transaction.includes(part)}))
-    if len(transaction.participants) + len(new) > TRANSACTION_PARTICIPANTS_MAX:
+    if txn is not None and txn.is_decided and txn.serial is not None:
+        raise _fenced(name, txn, identity)
+    txn = check_owner(name, txn, identity)
+    _check_serial(txn)
+    new = tuple(sorted({part for part in wanted if not txn.includes(part)}))
+    if len(txn.participants) + len(new) > TRANSACTION_PARTICIPANTS_MAX:
         raise Throttled(
             f"A transaction of {name!r} has {TRANSACTION_PARTICIPANTS_MAX} partitions, the most it"
             " may have."
@@ -112,7 +110,7 @@ def join(
 
 def end(
     name: str,
-    transaction: Transaction | None,
+    txn: Transaction | None,
     identity: Identity,
     fresh_id: FreshId,
     *,
@@ -124,129 +122,115 @@ def end(
     serial: which one it is, if the producer keeps its epoch.
     Raises `ProducerFenced`, `NoOpenTransaction`.
     """
-    if transaction is not None and serial is not None:
-        if transaction.identity != identity:
-            raise _fenced(name, transaction, identity)
-        if serial != transaction.serial or not serial:
+    if txn is not None and serial is not None:
+        if txn.identity != identity:
+            raise _fenced(name, txn, identity)
+        if serial != txn.serial or not serial:
             raise NoOpenTransaction(
                 f"Transaction {serial} of {name!r} is not its latest.", transactional_id=name
             )
-    if transaction is not None:
-        decided = transaction.outcome_of(identity)
+    if txn is not None:
+        decided = txn.outcome_of(identity)
         if decided is not None:
             return [], decided
-    transaction = check_owner(name, transaction, identity)
+    txn = check_owner(name, txn, identity)
     reason = "" if committed else BY_PRODUCER
-    decision = _decide(transaction, fresh_id, committed=committed, reason=reason)
-    if transaction.phase is Phase.IDLE:  # without participants there are no markers to wait for
+    decision = _decide(txn, fresh_id, committed=committed, reason=reason)
+    if txn.phase is Phase.IDLE:  # without participants there are no markers to wait for
         return [decision, Finish(name, *identity)], None
     return [decision], None
 
 
 def end_epoch(
-    name: str,
-    transaction: Transaction | None,
-    identity: Identity,
-    fresh_id: FreshId,
-    *,
-    committed: bool,
+    name: str, txn: Transaction | None, identity: Identity, fresh_id: FreshId, *, committed: bool
 ) -> tuple[list[TransactionCommand], Outcome | None]:
     """The same for a producer that may keep its epoch, and gives it up now (KIP-890).
 
     An abort does so also without a transaction, because a write may be on its way to open one.
     Raises `ProducerFenced`, `NoOpenTransaction`, `NotReady`.
     """
-    if transaction is not None and transaction.serial is not None:
-        if transaction.is_decided and identity == transaction.follower:
+    if txn is not None and txn.serial is not None:
+        if txn.is_decided and identity == txn.follower:
             raise NotReady(f"The last transaction of {name!r} is being ended; ask again.")
-        if transaction.has_just_left(identity) or (
-            transaction.is_decided and identity == transaction.identity
-        ):
-            return [], transaction.outcomes[-1]
-    transaction = check_owner(name, transaction, identity)
-    if transaction.serial is None:
-        raise _fenced(name, transaction, identity)
-    if transaction.phase is Phase.IDLE and committed:
+        if txn.has_just_left(identity) or (txn.is_decided and identity == txn.identity):
+            return [], txn.outcomes[-1]
+    txn = check_owner(name, txn, identity)
+    if txn.serial is None:
+        raise _fenced(name, txn, identity)
+    if txn.phase is Phase.IDLE and committed:
         raise NoOpenTransaction(f"{name!r} has no transaction to commit.", transactional_id=name)
-    _check_serial(transaction)
+    _check_serial(txn)
     reason = "" if committed else BY_PRODUCER
     decision = Decide(name, *identity, committed, reason, *_after(identity, fresh_id))
-    if transaction.phase is Phase.IDLE:  # it takes a serial, by which a repeat is recognised
+    if txn.phase is Phase.IDLE:  # it takes a serial, by which a repeat is recognised
         return [Join(name, *identity, ()), decision, Finish(name, *identity)], None
     return [decision], None
 
 
 def abort(
-    transaction: Transaction | None,
+    txn: Transaction | None,
     name: str,
     identity: Identity,
     fresh_id: FreshId,
     reason: str = BY_OPERATOR,
 ) -> list[TransactionCommand]:
     """Abort the given open transaction. Raises `NoOpenTransaction`."""
-    if (
-        transaction is None
-        or transaction.phase is not Phase.OPEN
-        or transaction.identity != identity
-    ):
-        state = "is not known" if transaction is None else f"is {transaction.phase.name.lower()}"
+    if txn is None or txn.phase is not Phase.OPEN or txn.identity != identity:
+        state = "is not known" if txn is None else f"is {txn.phase.name.lower()}"
         raise NoOpenTransaction(
             f"The transactional id {name!r} {state}: it has no open transaction to abort.",
             transactional_id=name,
         )
-    return [_decide(transaction, fresh_id, committed=False, reason=reason)]
+    return [_decide(txn, fresh_id, committed=False, reason=reason)]
 
 
-def time_passed(
-    transaction: Transaction, phase_ms: int, fresh_id: FreshId
-) -> list[TransactionCommand]:
+def time_passed(txn: Transaction, phase_ms: int, fresh_id: FreshId) -> list[TransactionCommand]:
     """Abort a transaction that has timed out, or delete a transactional id that has expired.
 
     phase_ms: how long it has been open or idle.
     """
-    if transaction.phase is Phase.OPEN and phase_ms >= transaction.timeout_ms:
-        return [_decide(transaction, fresh_id, committed=False, reason=BY_TIME)]
-    if transaction.phase is Phase.IDLE and phase_ms >= TRANSACTIONAL_ID_EXPIRY_MS:
-        return [Forget(transaction.name)]
+    if txn.phase is Phase.OPEN and phase_ms >= txn.timeout_ms:
+        return [_decide(txn, fresh_id, committed=False, reason=BY_TIME)]
+    if txn.phase is Phase.IDLE and phase_ms >= TRANSACTIONAL_ID_EXPIRY_MS:
+        return [Forget(txn.name)]
     return []
 
 
-def follower_of(transaction: Transaction, outcome: Outcome) -> Identity:
+def follower_of(txn: Transaction, outcome: Outcome) -> Identity:
     """Return the producer's identity for its next transaction; `NO_IDENTITY` if replaced."""
     if outcome.reason == BY_SUCCESSOR:
         return NO_IDENTITY
-    if transaction.identity == outcome.identity:
-        return transaction.follower or transaction.identity
-    same = transaction.identity == (outcome.identity.producer, outcome.identity.epoch + 1)
-    renewed = outcome.identity.epoch == LAST_EPOCH and transaction.identity.epoch == 0
-    is_last = transaction.outcomes[-1] == outcome
-    return transaction.identity if is_last and (same or renewed) else NO_IDENTITY
+    if txn.identity == outcome.identity:
+        return txn.follower or txn.identity
+    same = txn.identity == (outcome.identity.producer, outcome.identity.epoch + 1)
+    renewed = outcome.identity.epoch == LAST_EPOCH and txn.identity.epoch == 0
+    is_last = txn.outcomes[-1] == outcome
+    return txn.identity if is_last and (same or renewed) else NO_IDENTITY
 
 
-def _is_still(transaction: Transaction, known: Identity, keeps_epoch: bool) -> bool:
+def _is_still(txn: Transaction, known: Identity, keeps_epoch: bool) -> bool:
     """Whether no other producer has taken over the name since."""
-    outcome = transaction.outcome_of(known)
+    outcome = txn.outcome_of(known)
     if outcome is None:
-        return transaction.identity == known
-    if keeps_epoch and transaction.identity != known and _is_own(outcome.reason):
-        return transaction.has_just_left(known)  # or else a takeover has raised the epoch
-    return follower_of(transaction, outcome) != NO_IDENTITY
+        return txn.identity == known
+    if keeps_epoch and txn.identity != known and _is_own(outcome.reason):
+        return txn.has_just_left(known)  # or else a takeover has raised the epoch
+    return follower_of(txn, outcome) != NO_IDENTITY
 
 
-def _decide(transaction: Transaction, fresh_id: FreshId, *, committed: bool, reason: str) -> Decide:
+def _decide(txn: Transaction, fresh_id: FreshId, *, committed: bool, reason: str) -> Decide:
     """An epoch that is kept rises all the same if somebody else aborts the transaction, so that its
     producer cannot go on as if nothing had happened."""
-    stays = transaction.serial and _is_own(reason)
-    follower = transaction.identity if stays else _after(transaction.identity, fresh_id)
-    return Decide(transaction.name, *transaction.identity, committed, reason, *follower)
+    stays = txn.serial and _is_own(reason)
+    follower = txn.identity if stays else _after(txn.identity, fresh_id)
+    return Decide(txn.name, *txn.identity, committed, reason, *follower)
 
 
-def _check_serial(transaction: Transaction) -> None:
-    if transaction.serial == LAST_SERIAL and transaction.phase is Phase.IDLE:
+def _check_serial(txn: Transaction) -> None:
+    if txn.serial == LAST_SERIAL and txn.phase is Phase.IDLE:
         raise ProducerFenced(
-            f"The producer of {transaction.name!r} has had {LAST_SERIAL} transactions. Create a new"
-            " one.",
-            transactional_id=transaction.name,
+            f"The producer of {txn.name!r} has had {LAST_SERIAL} transactions. Create a new one.",
+            transactional_id=txn.name,
         )
 
 
@@ -265,20 +249,20 @@ def _after(identity: Identity, fresh_id: FreshId) -> Identity:
     return Identity(fresh_id(), 0)
 
 
-def check_owner(name: str, transaction: Transaction | None, identity: Identity) -> Transaction:
+def check_owner(name: str, txn: Transaction | None, identity: Identity) -> Transaction:
     """Raise unless this producer owns the transactional id and its transaction is undecided."""
-    if transaction is None:
+    if txn is None:
         raise ProducerFenced(
             f"The transactional id {name!r} is unknown, or was unused for a long time. Create a new"
             " producer.",
             transactional_id=name,
             stranger=True,
         )
-    if transaction.identity == identity and not transaction.is_decided:
-        return transaction
-    if transaction.serial is not None and transaction.identity != identity:
-        raise _fenced(name, transaction, identity)
-    outcome = transaction.outcome_of(identity)
+    if txn.identity == identity and not txn.is_decided:
+        return txn
+    if txn.serial is not None and txn.identity != identity:
+        raise _fenced(name, txn, identity)
+    outcome = txn.outcome_of(identity)
     if outcome is not None and not outcome.committed and outcome.reason != BY_SUCCESSOR:
         raise TransactionAborted(
             f"The transaction of {name!r} was aborted: {outcome.reason}.", transactional_id=name
@@ -287,15 +271,15 @@ def check_owner(name: str, transaction: Transaction | None, identity: Identity) 
         raise NoOpenTransaction(
             f"The transaction of {name!r} is committed already.", transactional_id=name
         )
-    raise _fenced(name, transaction, identity)
+    raise _fenced(name, txn, identity)
 
 
-def _fenced(name: str, transaction: Transaction, identity: Identity) -> ProducerFenced:
+def _fenced(name: str, txn: Transaction, identity: Identity) -> ProducerFenced:
     return ProducerFenced(
         f"Another producer has taken the transactional id {name!r} over; this one's epoch"
         f" {identity.epoch} is too late.",
         transactional_id=name,
-        have=transaction.identity.epoch,
+        have=txn.identity.epoch,
         got=identity.epoch,
-        stranger=identity.producer != transaction.identity.producer,
+        stranger=identity.producer != txn.identity.producer,
     )

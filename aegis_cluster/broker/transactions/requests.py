@@ -120,29 +120,27 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
     def _describe(
         self, coordinator: TransactionCoordinator, request: messages.DescribeTransaction
     ) -> messages.TransactionState:
-        transaction = coordinator.fold.table.transactions.get(request.key)
-        if transaction is None:
+        txn = coordinator.fold.table.transactions.get(request.key)
+        if txn is None:
             raise NoOpenTransaction(
                 f"There is no transactional id {request.key!r}, or it was unused for a long time.",
                 transactional_id=request.key,
             )
-        lacking = coordinator.lacking_markers(transaction.name)
-        age_ms = coordinator.partition.time.age(transaction.since_ms) if transaction.since_ms else 0
+        lacking = coordinator.lacking_markers(txn.name)
+        age_ms = coordinator.partition.time.age(txn.since_ms) if txn.since_ms else 0
         return messages.TransactionState(
-            *transaction.identity,
-            transaction.phase,
-            transaction.timeout_ms,
+            *txn.identity,
+            txn.phase,
+            txn.timeout_ms,
             age_ms,
-            transaction.client,
+            txn.client,
             tuple(
-                messages.PartInTransaction(
-                    *part.name, transaction.is_decided and part not in lacking
-                )
-                for part in transaction.participants
+                messages.PartInTransaction(*part.name, txn.is_decided and part not in lacking)
+                for part in txn.participants
             ),
-            tuple(messages.PastTransaction(*past) for past in transaction.outcomes),
+            tuple(messages.PastTransaction(*past) for past in txn.outcomes),
             self._env.context.me.node,
-            transaction.serial,
+            txn.serial,
         )
 
 
@@ -152,14 +150,14 @@ def _list(coordinator: TransactionCoordinator, request: messages.ListTransaction
     listed = [transactions[name] for name in names[: request.count]]
     rows = [
         [
-            transaction.name,
-            int(transaction.phase),
-            age(transaction.since_ms) if transaction.since_ms else 0,
-            len(transaction.participants),
-            transaction.client,
-            transaction.identity.producer,
-            transaction.last_committed,
+            txn.name,
+            int(txn.phase),
+            age(txn.since_ms) if txn.since_ms else 0,
+            len(txn.participants),
+            txn.client,
+            txn.identity.producer,
+            txn.last_committed,
         ]
-        for transaction in listed
+        for txn in listed
     ]
     return [rows, len(names) > request.count]

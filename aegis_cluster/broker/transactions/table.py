@@ -140,48 +140,35 @@ def moved(
             return _finished(after)
 
 
-def _joined(
-    transaction: Transaction, participants: tuple[Participant, ...], time_ms: int
-) -> Transaction:
-    invariant(
-        not transaction.is_decided, "a decided transaction takes nobody in", at=transaction.name
-    )
-    listed = list(transaction.participants)
+def _joined(txn: Transaction, participants: tuple[Participant, ...], time_ms: int) -> Transaction:
+    invariant(not txn.is_decided, "a decided transaction takes nobody in", at=txn.name)
+    listed = list(txn.participants)
     for participant in set(participants):  # often one at a time, so nothing is sorted again
-        if not transaction.includes(participant):
+        if not txn.includes(participant):
             insort(listed, participant)
     together = tuple(listed)
-    if transaction.phase is Phase.OPEN:
-        return replace(transaction, participants=together)
-    serial = None if transaction.serial is None else transaction.serial + 1
-    return replace(
-        transaction, phase=Phase.OPEN, participants=together, since_ms=time_ms, serial=serial
-    )
+    if txn.phase is Phase.OPEN:
+        return replace(txn, participants=together)
+    serial = None if txn.serial is None else txn.serial + 1
+    return replace(txn, phase=Phase.OPEN, participants=together, since_ms=time_ms, serial=serial)
 
 
-def _decided(transaction: Transaction, command: Decide, time_ms: int) -> Transaction:
-    invariant(not transaction.is_decided, "a transaction is decided once", at=transaction.name)
-    outcome = Outcome(*transaction.identity, command.committed, command.reason, time_ms)
+def _decided(txn: Transaction, command: Decide, time_ms: int) -> Transaction:
+    invariant(not txn.is_decided, "a transaction is decided once", at=txn.name)
+    outcome = Outcome(*txn.identity, command.committed, command.reason, time_ms)
     return replace(
-        transaction,
+        txn,
         phase=Phase.COMMITTING if command.committed else Phase.ABORTING,
         follower=command.follower,
-        outcomes=(*transaction.outcomes, outcome)[-OUTCOMES_KEPT:],
+        outcomes=(*txn.outcomes, outcome)[-OUTCOMES_KEPT:],
     )
 
 
-def _finished(transaction: Transaction) -> Transaction:
-    invariant(
-        transaction.is_decided and transaction.follower is not None, "only what is decided can end"
-    )
-    assert transaction.follower is not None
+def _finished(txn: Transaction) -> Transaction:
+    invariant(txn.is_decided and txn.follower is not None, "only what is decided can end")
+    assert txn.follower is not None
     return replace(
-        transaction,
-        identity=transaction.follower,
-        phase=Phase.IDLE,
-        participants=(),
-        follower=None,
-        since_ms=0,
+        txn, identity=txn.follower, phase=Phase.IDLE, participants=(), follower=None, since_ms=0
     )
 
 
@@ -214,13 +201,13 @@ class TransactionTable:
 
     def slices(self) -> Iterator[list[Any]]:
         """Yield the table as it is at the time of the call, in pieces for `add`."""
-        return _slices([transaction for _, transaction in sorted(self.transactions.items())])
+        return _slices([txn for _, txn in sorted(self.transactions.items())])
 
     def add(self, piece: list[Any]) -> None:
         """Add one piece from `slices`."""
         for fields in piece:
-            transaction = msgspec.convert(fields, Transaction)
-            self.transactions[transaction.name] = transaction
+            txn = msgspec.convert(fields, Transaction)
+            self.transactions[txn.name] = txn
 
 
 class TransactionFold(FoldAhead[TransactionTable]):
@@ -238,6 +225,6 @@ def _slices(rows: list[Transaction]) -> Iterator[list[Any]]:
         yield list(map(_fields, rows[start : start + SLICE_ROWS]))
 
 
-def _fields(transaction: Transaction) -> tuple[Any, ...]:
+def _fields(txn: Transaction) -> tuple[Any, ...]:
     """Leave out a serial that is not used, because release 0.1 knows none."""
-    return astuple(transaction)[:-1] if transaction.serial is None else astuple(transaction)
+    return astuple(txn)[:-1] if txn.serial is None else astuple(txn)
