@@ -55,11 +55,15 @@ class Parts:
         for a status answer. on_client_gone: see `Coordinators.client_gone`."""
         _add(self.handlers, handlers or {})
         _add(self.peer_handlers, peer_handlers or {})
-        for every_ms, job in [(0, tick), *jobs] if tick else jobs:
-            self._jobs.append(_Job(every_ms, job, self._started_ms + every_ms))
-        self._reports += [report] if report else []
-        self.on_metadata += [on_metadata] if on_metadata else []
-        self.on_client_gone += [on_client_gone] if on_client_gone else []
+        if tick is not None:
+            self._jobs.append(_Job(0, tick, self._started_ms))
+        self._jobs += [_Job(every_ms, job, self._started_ms + every_ms) for every_ms, job in jobs]
+        if report is not None:
+            self._reports.insert(0, report)
+        if on_metadata is not None:
+            self.on_metadata.append(on_metadata)
+        if on_client_gone is not None:
+            self.on_client_gone.append(on_client_gone)
 
     def tick(self, now_ms: int) -> None:
         """Run the jobs that are due."""
@@ -71,7 +75,7 @@ class Parts:
     def report(self) -> list[dict[str, Any]]:
         """Return the shard's problems, those of the last part first. `about` names what has the
         problem, unless that is a replica of this shard."""
-        return [problem for report in reversed(self._reports) for problem in report()]
+        return [problem for report in self._reports for problem in report()]
 
 
 def _add(handlers: dict[Api, Handler], methods: Methods) -> None:
