@@ -67,10 +67,12 @@ class Room(NamedTuple):
 
     position: the first of the positions that it has set aside for rows that are sent again. given:
     describes the transactions that it has returned, for its probe (`verify.probe.Probe.sees`).
+    passes: for tables whose rows change without the log, when it last began to read them.
     """
 
     position: tuple[int, int]
     given: str = ""
+    passes: Mapping[str, float] = {}
 
 
 def marks_of(points: Sequence[PartitionPoint], decoder: msgspec.msgpack.Decoder[T]) -> dict[int, T]:

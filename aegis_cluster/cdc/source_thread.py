@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.cdc.source import SourceBatch
@@ -36,18 +36,14 @@ class Database(Protocol):
     def progress(self) -> SnapshotProgress | None:
         """See `Source.progress`. Any thread may call it."""
 
-    def close(self) -> None: ...
-
-
-class Checkpointed(Protocol):
-    """A database whose feed can be verified."""
-
     def log_end(self) -> Any:
         """Return a place in the log after all transactions that are committed now."""
 
     def room_after(self, end: Any, count: int) -> Room | None:
         """Set `count` positions aside, if all changes up to a `log_end` were returned, no
         transaction is partly returned, and no table waits to be read. Otherwise return None."""
+
+    def close(self) -> None: ...
 
 
 class LogReader(Database, Protocol):
@@ -96,12 +92,11 @@ class SourceThread(Generic[D]):
 
     async def log_end(self) -> Any:
         """See `Database.log_end`."""
-        return await self._run(cast("Checkpointed", self._opened()).log_end)
+        return await self._run(self._opened().log_end)
 
     async def room_after(self, end: Any, count: int) -> Room | None:
         """See `Database.room_after`. Call it between two `read`s."""
-        database = cast("Checkpointed", self._opened())
-        return await self._run(lambda: database.room_after(end, count))
+        return await self._run(lambda: self._opened().room_after(end, count))
 
     async def close(self) -> None:
         """See `Source.close`."""

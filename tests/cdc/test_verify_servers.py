@@ -10,11 +10,13 @@ from contextlib import closing, contextmanager
 import pytest
 
 from aegis_cluster import StreamingEngine, TopicConfig
-from aegis_cluster.cdc import CDCEngine, PostgresSource, PostgresTarget, SQLiteTarget
+from aegis_cluster.cdc import CDCEngine, MySQLSource, PostgresSource, PostgresTarget, SQLiteTarget
 from aegis_cluster.cdc.verify import probe
+from aegis_cluster.testing.mariadb_server import mariadb
 from aegis_cluster.testing.postgres_server import postgres
+from tests.cdc.mysql_servers import SERVERS, captured
 from tests.cdc.test_verify import named
-from tests.needs import needs_postgres
+from tests.needs import needs_mariadb, needs_postgres
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -47,19 +49,24 @@ def execute(server, *statements):
         return cursor.fetchall() if cursor.description else None
 
 
+def moves(n):
+    """Change and move rows with even keys, and change a row without a key."""
+    key = n * 14 % ROWS
+    yield f"UPDATE t SET n = n + 1 WHERE id IN (0, {key})"
+    yield f"UPDATE t SET id = -id WHERE id IN ({key}, -{key})"
+    yield "UPDATE bag SET n = n + 1 WHERE n >= 0"
+
+
 @contextmanager
-def writer(server):
-    """Change, move, delete and insert rows with even keys, and rows without a key."""
+def writer(server, statements=moves):
     stop = threading.Event()
 
     def write():
         with closing(server.connect()) as connection, connection.cursor() as cursor:
             for n in itertools.count():
-                key = n * 14 % ROWS
-                cursor.execute(f"UPDATE t SET n = n + 1 WHERE id IN (0, {key})")
-                cursor.execute(f"UPDATE t SET id = -id WHERE id IN ({key}, -{key})")
-                cursor.execute("UPDATE bag SET n = n + 1 WHERE n >= 0")
-                if stop.wait(0.01):
+                for statement in statements(n):
+                    cursor.execute(statement)
+                if stop.wait(0.02):
                     return
 
     thread = threading.Thread(target=write)
@@ -156,3 +163,42 @@ def test_what_postgres_does_not_send_is_no_difference(tmp_path, server, monkeypa
             assert (report.verdict, report.tables[0].unsettled) == ("unknown", 1), report
 
     asyncio.run(work())
+
+
+@pytest.mark.parametrize("start", SERVERS)
+def test_mysql_and_mariadb_are_verified_with_a_mirror_in_sqlite(tmp_path, start):
+    with start() as server:
+        execute(server, *TABLES, *FILL)
+        source, target = MySQLSource(captured(server)), SQLiteTarget(tmp_path / "copy.db")
+
+        def change_unlogged():
+            execute(server, "SET sql_log_bin = 0", *UNLOGGED)
+
+        asyncio.run(verified_under_load(tmp_path, server, source, target, change_unlogged))
+
+
+@needs_mariadb
+def test_cascades_that_never_cease_are_no_differences(tmp_path):
+    child = (
+        "CREATE TABLE child (id int PRIMARY KEY, t int, FOREIGN KEY (t) REFERENCES t (id)"
+        " ON UPDATE CASCADE ON DELETE CASCADE)"
+    )
+
+    def cascades(n):
+        yield f"DELETE FROM t WHERE id = {n + 1}"
+        yield f"INSERT INTO t (id) VALUES ({ROWS + n})"
+        yield f"INSERT INTO child VALUES ({ROWS + n}, {ROWS + n})"
+
+    async def work():
+        async with (
+            StreamingEngine.open(tmp_path / "data") as engine,
+            CDCEngine(engine, MySQLSource(captured(server))) as cdc,
+        ):
+            with writer(server, cascades):
+                for _ in range(2):
+                    report = await cdc.verify()
+                    assert report.verdict == "equal", report
+
+    with mariadb() as server:
+        execute(server, *TABLES, *FILL, child, "INSERT INTO child SELECT id, id FROM t")
+        asyncio.run(work())

@@ -48,6 +48,13 @@ class Output:
         self.position = (first, self.position[1] + 1 if first == self.position[0] else 1)
         return self.position
 
+    def reserve(self, count: int) -> tuple[int, int]:
+        """Set positions aside, and return the first one. The mark after them lets another server
+        take over."""
+        positions = [self._next() for _ in range(count)]
+        self.mark()
+        return positions[0]
+
     def change(
         self,
         source: ChangeSource,

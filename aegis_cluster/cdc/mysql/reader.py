@@ -7,6 +7,7 @@ transactions, it writes marks (`output`) and lets rows of tables be read (`snaps
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import time
 import zlib
@@ -45,7 +46,7 @@ from aegis_cluster.cdc.mysql.settings import (
     log_end,
     log_files,
 )
-from aegis_cluster.cdc.mysql.snapshots import ASKED_MAX, Snapshots
+from aegis_cluster.cdc.mysql.snapshots import ASKED_MAX, LogEnd, Snapshots
 from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.cdc.mysql.tables import TableReader
 from aegis_cluster.cdc.mysql.takeover import Overlap
@@ -56,6 +57,7 @@ from aegis_cluster.cdc.source import (
     CHUNK_BYTES,
     NEW_FEED,
     READ_AGAIN,
+    Room,
     not_captured,
     replace_warnings,
 )
@@ -508,6 +510,25 @@ class Reader:
     def progress(self) -> SnapshotProgress | None:
         """See `Source.progress`. Another thread calls this."""
         return self._snapshots.progress() if self._dump is not None else None
+
+    def log_end(self) -> LogEnd:
+        """See `Database.log_end`."""
+        return LogEnd(log_end(self._control))
+
+    def room_after(self, end: LogEnd, count: int) -> Room | None:
+        """See `Database.room_after`."""
+        stream, output, schema = self._stream, self._output, self._schema
+        if output.batches or stream.out or stream.at < end.place or not self._is_settled:
+            return None
+        if not schema.is_settled or schema.needs.lost or not self._snapshots.has_read(end):
+            return None
+        position = output.position
+        if count:
+            self._snapshots.forget_rows()
+            position = output.reserve(count)
+        return Room(
+            position, json.dumps([stream.at, str(stream.gtids)]), {**self._snapshots.passes}
+        )
 
     def is_left(self) -> bool:
         """See `LogReader.is_left`. A server that is shutting down reports it only in reply to a

@@ -66,6 +66,16 @@ class _Piece:
     of_pass: _Pass | None = None
 
 
+@dataclass(slots=True)
+class LogEnd:
+    """Where the log ended when a checkpoint was requested. stale: the tables that were stale at
+    `passed_at`, when the stream had got there; None: it has not."""
+
+    place: Place
+    stale: set[str] | None = None
+    passed_at: float = 0.0
+
+
 class Snapshots:
     """Decides which rows are read next, and sends them."""
 
@@ -82,6 +92,8 @@ class Snapshots:
         self._empty: set[str] = set()
         """Tables without a key of which the feed is known to have no row."""
         self._began: dict[str, float] = {}
+        self.passes: dict[str, float] = {}
+        """When the last complete reading of each stale table began."""
         self._rests_until: dict[str, float] = {}
         self._rows_next, self._done = min(ROWS_AT_FIRST, rows_max), 0
 
@@ -118,7 +130,24 @@ class Snapshots:
         estimate = None if table is None else max(table.rows, self._done)
         return SnapshotProgress(waiting[0], self._done, estimate, len(waiting) - 1)
 
+    def has_read(self, end: LogEnd) -> bool:
+        """Whether no snapshot is due, and the tables that were stale when the stream passed the
+        end of the log were read since. They may be stale again: cascades need not ever cease."""
+        progress, needs = self._output.progress, self._schema.needs
+        if end.stale is None:
+            end.stale, end.passed_at = {*self._unfinished}, time.monotonic()
+        end.stale.intersection_update(self._unfinished)
+        is_due = progress.asked or needs.read or needs.rebuilt or self._schema.doubted
+        if is_due or progress.reading is not None or self.work is not None:
+            return False
+        return all(self.passes.get(name, 0.0) >= end.passed_at for name in end.stale)
+
     # ---- what the feed has
+
+    def forget_rows(self) -> None:
+        """Note that the feed gets rows from elsewhere, so that those it has must be learnt anew."""
+        for name in [*self._sent]:
+            self._forget(name)
 
     def begin_empty(self, names: Iterable[str]) -> None:
         """Note that the feed has no rows of these tables."""
@@ -214,8 +243,7 @@ class Snapshots:
         if self.work is not None:
             self.work.close()
         self.drop_piece()
-        for name in [*self._sent]:
-            self._forget(name)
+        self.forget_rows()
         self.work, self.lacking = None, frozenset()
         self._stale.clear()
 
@@ -413,6 +441,7 @@ class Snapshots:
     def _end(self, name: str) -> None:
         self._rows_next, self._done = min(ROWS_AT_FIRST, self._rows_max), 0
         if name in self._began:
-            now = time.monotonic()
-            self._rests_until[name] = now + max(REST_S, REST_FACTOR * (now - self._began.pop(name)))
+            now, began = time.monotonic(), self._began.pop(name)
+            self.passes[name] = began
+            self._rests_until[name] = now + max(REST_S, REST_FACTOR * (now - began))
         self._output.mark()

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.cdc.mysql.connection import Address, LostLog, explained, library
+from aegis_cluster.cdc.mysql.probe import MySQLProbe
 from aegis_cluster.cdc.mysql.reader import Reader
 from aegis_cluster.cdc.mysql.retention import MySQLLag, concern
 from aegis_cluster.cdc.source_thread import LogSource
@@ -22,6 +23,7 @@ from aegis_cluster.errors import AegisError, ConfigError, SourceUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from contextlib import ExitStack
 
     from aegis_cluster.cdc.source import PartitionPoint
 
@@ -90,6 +92,10 @@ class MySQLSource(LogSource[Reader]):
             return None
         behind = self._lag.seconds + time.monotonic() - self._lag_at
         return concern(self._lag._replace(seconds=behind))
+
+    def probe(self, opened: ExitStack) -> MySQLProbe:
+        """Open the database for a verification. opened: gets what has to be closed."""
+        return MySQLProbe(self._address, self._name, self._tables, opened)
 
     def _explained(self, error: Exception) -> AegisError | None:
         if isinstance(error, LostLog):  # the next start finds the reason

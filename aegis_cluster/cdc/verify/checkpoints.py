@@ -22,7 +22,7 @@ from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.errors import SourceUnavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from aegis_cluster.cdc.column_filter import Tracker
     from aegis_cluster.cdc.envelope import Change
@@ -33,12 +33,13 @@ WARNINGS_MAX: Final = 100
 
 
 class Checkpoint(NamedTuple):
-    """A point in a feed. offsets: the end of each partition. given: see `Room`. copies: the full
-    names of the tables that the connector leaves out as copies of masked ones. warnings: those of
-    the source, such as about tables that it cannot capture."""
+    """A point in a feed. offsets: the end of each partition. given, passes: see `Room`.
+    copies: the full names of the tables that the connector leaves out as copies of masked ones.
+    warnings: those of the source, such as about tables that it cannot capture."""
 
     offsets: list[int]
     given: str = ""
+    passes: Mapping[str, float] = {}
     copies: Sequence[str] = ()
     warnings: Sequence[str] = ()
 
@@ -143,7 +144,7 @@ class Checkpoints:
             copies = [source.full_name for source in self.tracker.settings.copies.originals]
             warnings = [*self._source.warnings.copy().values()][:WARNINGS_MAX]
             if not request.answer.done():
-                request.answer.set_result(Checkpoint(offsets, request.room.given, copies, warnings))
+                request.answer.set_result(Checkpoint(offsets, *request.room[1:], copies, warnings))
 
     def interrupt(self) -> None:
         """Note that the connector has stopped sending. Another one may send changes meanwhile."""

@@ -61,6 +61,7 @@ _CUT: Final = (
 )
 _UNSEEN: Final = "The feed has transactions that readers of the table may not see yet."
 _GONE: Final = "It was dropped or cannot be captured, and the feed has not emptied it."
+_CASCADES: Final = "Its rows keep changing without the log, as by foreign keys that cascade."
 _FILTERED: Final = "Its settings leave out changes, so the feed is no copy of it."
 
 
@@ -168,13 +169,13 @@ class Verification:
         for mirror in self._mirrors:
             mirror.tables.clear()
         await self._replay(start.offsets)
-        results, unseen = {}, set()
+        results, unsure = {}, {}
         for table in tables:
             given = start.given
             if not self._unanswered and not await self._live.sees(
                 table.live, given, insist=is_last
             ):
-                unseen.add(table.number)
+                unsure[table.number] = _UNSEEN
             results[table.number] = await self._read(table, start)
         end = await self._checkpoint()
         await run(lambda: feed_rows.watch(is_on=True))
@@ -186,8 +187,12 @@ class Verification:
             doubt = self._unanswered
             if now.get(table.live.name) != table.live[:3]:
                 doubt = ALTERED
-            is_unseen = table.number in unseen
-            if await run(self._judge, table, results[table.number], doubt, is_unseen):
+            name = table.live.source.full_name
+            if start.passes.get(name) != end.passes.get(name):
+                unsure[table.number] = _CASCADES
+            if await run(
+                self._judge, table, results[table.number], doubt, unsure.get(table.number)
+            ):
                 again.append(table)
         return results, again
 
@@ -289,9 +294,12 @@ class Verification:
         return None
 
     def _judge(
-        self, table: Compared, results: list[TableComparison], doubt: str | None, is_unseen: bool
+        self, table: Compared, results: list[TableComparison], doubt: str | None, unsure: str | None
     ) -> bool:
-        """Complete the results of a table. Returns whether another round would know more."""
+        """Complete the results of a table. Returns whether another round would know more.
+
+        doubt: why nothing is known. unsure: why rows that differ may be right.
+        """
         needs_more = self._feed_rows.has_suspects(table, touched=True)
         for result in results:
             copy = self._copy_of(result)
@@ -301,7 +309,7 @@ class Verification:
                 continue
             counts = Counter[str]()
             for suspect in _unexplained(table, copy.suspects(table)):
-                kind = UNSETTLED if doubt or is_unseen else suspect.kind
+                kind = UNSETTLED if doubt or unsure else suspect.kind
                 counts[kind] += suspect.rows
                 # Certain differences are named, however many rows are unsettled.
                 shown = counts.total() - counts[UNSETTLED] if kind != UNSETTLED else counts[kind]
@@ -311,12 +319,10 @@ class Verification:
             del result.differences[self._config.keys_max :]
             result.changed, result.missing = counts[CHANGED], counts[MISSING]
             result.extra, result.unsettled = counts[EXTRA], counts[UNSETTLED]
-            result.reason = doubt or (
-                (_UNSEEN if is_unseen else _CUT) if result.unsettled else None
-            )
+            result.reason = doubt or ((unsure or _CUT) if result.unsettled else None)
             if result.wrong or result.reason is None:
                 result.verdict = report.DIFFERS if result.wrong else report.EQUAL
-            needs_more = needs_more or (is_unseen and bool(counts))
+            needs_more = needs_more or bool(unsure and counts)
         return needs_more and doubt is None
 
     def _copy_of(self, result: TableComparison) -> FeedRows | MirrorRows:

@@ -1,0 +1,135 @@
+"""Reads the tables of MySQL and MariaDB for a verification, without locking rows."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.cdc.envelope import SNAPSHOT_OP, RowChange
+from aegis_cluster.cdc.mysql.connection import (
+    BUSY,
+    CATALOGUE_WAIT_S,
+    NO_SUCH_TABLE,
+    ask,
+    connect,
+    is_mariadb,
+    library,
+    literal,
+)
+from aegis_cluster.cdc.mysql.gtids import UNKNOWN
+from aegis_cluster.cdc.mysql.progress import Place
+from aegis_cluster.cdc.mysql.reader import scope_of
+from aegis_cluster.cdc.mysql.schema import Schema
+from aegis_cluster.cdc.mysql.tables import TableReader
+from aegis_cluster.cdc.source import CHUNK_BYTES
+from aegis_cluster.cdc.verify.probe import ALTERED, LiveTable, Probe, Unreadable
+
+if TYPE_CHECKING:
+    import contextlib
+    from collections.abc import Generator, Iterator, Sequence
+
+    from aegis_cluster.cdc.envelope import Change
+    from aegis_cluster.cdc.events import ChangeSource
+    from aegis_cluster.cdc.mysql.connection import Address
+    from aegis_cluster.cdc.table_choice import TableChoice
+
+_LOCKED: Final = frozenset({1205, 1213})
+"""The server's error codes for a lock timeout and a deadlock."""
+ROWS_AT_FIRST: Final = 200
+
+
+class MySQLProbe(Probe):
+    """See `Probe`."""
+
+    def __init__(
+        self, address: Address, name: str, choice: TableChoice, opened: contextlib.ExitStack
+    ) -> None:
+        """opened: gets the connections."""
+        self._control = connect(address)
+        opened.callback(self._control._force_close)
+        ask(self._control, f"SET SESSION lock_wait_timeout = {CATALOGUE_WAIT_S}")
+        reading, locking = connect(address), connect(address)
+        opened.callback(reading._force_close)
+        opened.callback(locking._force_close)
+        self._reader = TableReader(reading, locking)
+        self._scope = scope_of(self._control, address, name, choice)
+        self._schema = Schema(self._control, self._scope, lambda _: None)
+
+    def tables(self) -> list[LiveTable]:
+        """See `Probe`."""
+        self._schema.look()
+        return [
+            LiveTable(self._scope.source(name), table.names, table.key, table.rows)
+            for name, table in self._schema.captured.items()
+        ]
+
+    def wants(self, source: ChangeSource) -> bool:
+        """See `Probe`."""
+        return bool(self._scope.wanted([source.full_name]))
+
+    def sees(self, table: LiveTable, given: str, *, insist: bool) -> bool:
+        """See `Probe`. MySQL without GTIDs needs the lock, which waits for the table's writers."""
+        at, gtids = json.loads(given)
+        if not is_mariadb(self._control):
+            ((mode,),) = ask(self._control, "SELECT @@GLOBAL.gtid_mode")
+            if mode == "ON" and gtids != UNKNOWN:
+                sql = f"SELECT GTID_SUBSET({literal(gtids)}, @@GLOBAL.gtid_executed)"
+                return ask(self._control, sql) == [("1",)]
+            if not insist:
+                return False
+        described = self._schema.captured.get(table.source.full_name)
+        if described is None:
+            return True  # `pieces` reports it
+        try:
+            with self._reader.snapshot(described) as place:
+                return place >= Place(*at)
+        except library().MySQLError as error:
+            if error.args[0] not in BUSY | NO_SUCH_TABLE:
+                raise
+            return False
+
+    def pieces(self, table: LiveTable, rows_max: int) -> Generator[Sequence[Change] | None]:
+        """See `Probe`."""
+        described = self._schema.captured.get(table.source.full_name)
+        after, limit, is_begun = None, min(ROWS_AT_FIRST, rows_max), False
+        while described is not None:
+            try:
+                if not table.key:
+                    for piece in _cut(table, self._reader.rows(described), rows_max):
+                        is_begun = True
+                        yield piece
+                    return
+                rows = list(self._reader.rows(described, after=after, limit=limit))
+            except library().MySQLError as error:
+                if error.args[0] not in BUSY | NO_SUCH_TABLE:
+                    raise
+                if is_begun or error.args[0] not in _LOCKED:
+                    break
+                yield None
+                continue
+            if not rows:
+                return
+            pieces = list(_cut(table, iter(rows), rows_max))
+            yield from pieces
+            after, limit = rows[-1][1], min(4 * limit, rows_max)
+            if len(pieces) > 1:  # the rows are large
+                limit = len(pieces[0])
+        raise Unreadable(ALTERED)
+
+
+def _cut(
+    table: LiveTable, rows: Iterator[tuple[dict[str, Any], Any]], rows_max: int
+) -> Iterator[list[RowChange]]:
+    """Yield rows as changes, in pieces of a limited size."""
+    piece: list[RowChange] = []
+    size, now_ms = 0, time.time_ns() // 1_000_000
+    for row, _ in rows:
+        key = {name: row[name] for name in table.key}
+        piece.append(RowChange(table.source, SNAPSHOT_OP, (0, 0), now_ms, key, None, row))
+        size += sum(len(value) for value in row.values() if isinstance(value, (str, bytes)))
+        if len(piece) >= rows_max or size > CHUNK_BYTES:
+            yield piece
+            piece, size = [], 0
+    if piece:
+        yield piece
