@@ -23,10 +23,11 @@ from aegis_cluster.cdc.outbox import OutboxConfig, OutboxRouter
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.source import table_names
 from aegis_cluster.cdc.subscription import ChangeSubscription
+from aegis_cluster.cdc.verify import verification
+from aegis_cluster.cdc.verify.comparison import Comparison
 from aegis_cluster.cdc.verify.config import VerifyConfig
 from aegis_cluster.cdc.verify.requests import ConnectorLink, Responder, digest_of
 from aegis_cluster.cdc.verify.schedule import verify_regularly
-from aegis_cluster.cdc.verify.verification import Verification
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig
 from aegis_cluster.errors import ConfigError, Misuse, SourceUnavailable, TopicExists
 
@@ -223,8 +224,9 @@ class CDCEngine:
         link = ConnectorLink(
             engine, source, self._connector, digest_of(self._tables), config.wait_s
         )
-        verification = Verification(engine, source, tracker, link, config, on_progress)
-        return await verification.run(names, [*{t.name: t for t in targets}.values()])
+        comparison = Comparison(engine, source, tracker, link, config, on_progress)
+        distinct = [*{target.name: target for target in targets}.values()]
+        return await verification.verify(comparison, tracker.settings, names, distinct)
 
     def _verifying(self, connector: Connector) -> Iterator[Coroutine[Any, Any, None]]:
         """Yield what a connector does for verifications."""

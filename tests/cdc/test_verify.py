@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sqlite3
+import tracemalloc
 from contextlib import closing
 from typing import TYPE_CHECKING
 
@@ -18,7 +19,7 @@ from aegis_cluster.cdc import CDCConfig, CDCEngine, SQLiteSource, SQLiteTarget, 
 from aegis_cluster.cdc.configuration import load_connector
 from aegis_cluster.cdc.connector import Connector
 from aegis_cluster.cdc.sqlite import source as sqlite_source
-from aegis_cluster.cdc.verify import probe, requests, schedule, verification
+from aegis_cluster.cdc.verify import comparison, probe, repair, requests, schedule
 from aegis_cluster.cdc.verify.checkpoints import Checkpoints
 from aegis_cluster.cli.app import run as aegis
 from aegis_cluster.errors import ConfigError, Misuse, SourceError
@@ -223,7 +224,7 @@ def test_odd_keys_and_values_are_compared_and_repaired(tmp_path, shop, connectio
 
 
 def test_many_rows_are_repaired_by_a_snapshot(tmp_path, shop, connection, monkeypatch):
-    monkeypatch.setattr(verification, "REQUEST_BYTES", 1)
+    monkeypatch.setattr(repair, "REQUEST_BYTES", 1)
 
     async def work(engine):
         async with CDCEngine(engine, SQLiteSource(shop)) as cdc:
@@ -331,6 +332,51 @@ def test_the_command_says_what_it_cannot_know_without_a_connector(
     assert "did you mean 'users'" in capsys.readouterr().err
 
 
+def test_a_table_whose_end_the_feed_has_missed_is_reported(tmp_path, shop, connection):
+    async def work(engine):
+        async with CDCEngine(engine, SQLiteSource(shop)) as cdc:
+            await cdc.verify()
+        connection.executescript(
+            "DROP TABLE users; DELETE FROM _aegis_cdc_snapshots WHERE name = 'users'"
+        )
+        async with cdc:
+            verdicts = {table.table: table.verdict for table in (await cdc.verify()).tables}
+            assert verdicts == {"orders": "equal", "users": "unknown"}
+
+    run(tmp_path, work)
+
+
+@pytest.mark.simulation
+def test_ten_times_the_rows_need_no_more_memory(tmp_path, shop, connection, monkeypatch):
+    monkeypatch.setattr(probe, "CHUNK_ROWS_MAX", 100)
+    monkeypatch.setattr(comparison, "POLL_RECORDS", 100)
+    modules = [tracemalloc.Filter(True, "*/cdc/*"), tracemalloc.Filter(True, "*/wire/payload.py")]
+
+    async def work(engine):
+        sizes = []
+
+        def measure():
+            sizes[-1].append(
+                sum(t.size for t in tracemalloc.take_snapshot().filter_traces(modules).traces)
+            )
+
+        async with CDCEngine(engine, SQLiteSource(shop)) as cdc:
+            for count in (500, 4_500):
+                rows = ", ".join(["('someone', 'some@where')"] * count)
+                connection.execute(f"INSERT INTO users (name, mail) VALUES {rows}")
+                await cdc.verify("orders")
+                sizes.append([])
+                tracemalloc.start()
+                try:  # at the last checkpoint, all rows of feed and table are stored
+                    report = await cdc.verify("users", on_progress=at_step("waiting", measure))
+                finally:
+                    tracemalloc.stop()
+                assert report.verdict == "equal"
+        assert sizes[1][-1] < sizes[0][-1] + 4_500 * 10, "ten bytes for each further row"
+
+    run(tmp_path, work)
+
+
 def test_wrong_arguments_are_refused(tmp_path, shop):
     async def work(engine):
         async with CDCEngine(engine, SQLiteSource(shop)) as cdc:
@@ -356,7 +402,7 @@ def test_pieces_keep_to_the_rate(monkeypatch):
         worker = probe.Worker("test", lambda _: None)
         pieces = ([0] * 100 for _ in range(3))
         assert len([piece async for piece in worker.paced(pieces, 1)]) == 3
-        await worker.close()
+        await worker.aclose()
 
     monkeypatch.setattr(probe.asyncio, "sleep", pause)
     asyncio.run(work())

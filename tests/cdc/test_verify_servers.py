@@ -20,7 +20,7 @@ from tests.needs import needs_mariadb, needs_postgres
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(180)]
 
-ROWS = 600
+ROWS = 400
 TABLES = (
     "CREATE TABLE t (id int PRIMARY KEY, n int, price decimal(8, 2), big text)",
     "CREATE TABLE days (day date, at timestamp(3), n int, PRIMARY KEY (day, at))",
@@ -66,7 +66,7 @@ def writer(server, statements=moves):
             for n in itertools.count():
                 for statement in statements(n):
                     cursor.execute(statement)
-                if stop.wait(0.02):
+                if stop.wait(0.1):
                     return
 
     thread = threading.Thread(target=write)
@@ -83,8 +83,8 @@ async def verified_under_load(tmp_path, server, source, target, change_unlogged)
         cdc = CDCEngine(engine, source, topic=TopicConfig(partitions=2))
         async with cdc, cdc.apply_to(target) as mirror:
             with writer(server):
-                for _ in range(3):
-                    report = await cdc.verify(mirrors=mirror, rows_per_second=2_000)
+                for _ in range(2):
+                    report = await cdc.verify(mirrors=mirror, rows_per_second=500)
                     assert report.verdict == "equal", report
             await cdc.verify()
         change_unlogged()

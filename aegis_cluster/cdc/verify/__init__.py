@@ -4,7 +4,8 @@ The idea: a table is read between two *checkpoints*, at which the feed has all t
 committed. A row that was read is right if the feed had it at some moment between the two. So rows
 in flight are settled by the order of the log, and never by waiting.
 
-- `verification` does the steps, by the options in `config`, and returns a `report`.
+- `verification` does the steps, by the options in `config`: a `comparison`, whose `verdicts` make a
+  `report`, and perhaps a `repair`.
 - `probe` reads the tables, `feed_rows` replays the feed, and `mirror_rows` reads a mirror. Their
   rows meet in a temporary file (`spill`).
 - In the connector, `checkpoints` finds these points between its batches, and `resend` sends rows

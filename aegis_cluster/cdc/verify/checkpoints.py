@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
 
 WARNINGS_MAX: Final = 100
+_INTERRUPTED: Final = "The connector starts again."
 
 
 class Checkpoint(NamedTuple):
@@ -73,10 +74,13 @@ class Checkpoints:
     _requests: list[_Request] = field(default_factory=list)
     _watches: list[Watch] = field(default_factory=list)
     _more: bool = True
+    is_sending: bool = False
 
     async def reach(self, rows: Sequence[Change] = (), watch: Watch | None = None) -> Checkpoint:
         """Wait until the feed has all that is committed now. rows: are sent then, if `watch` has
         seen no change of their keys. Raises `SourceUnavailable` if the connector starts again."""
+        if not self.is_sending:
+            raise SourceUnavailable(_INTERRUPTED)
         request = _Request(asyncio.get_running_loop().create_future(), rows, watch)
         self._requests.append(request)
         try:
@@ -98,6 +102,7 @@ class Checkpoints:
 
     async def read(self) -> SourceBatch:
         """Return the source's next batch, or the batch of a request whose time has come."""
+        self.is_sending = True
         for request in [request for request in self._requests if request.room is None]:
             if request.end is None:
                 request.end = await self._source.log_end()
@@ -148,11 +153,12 @@ class Checkpoints:
 
     def interrupt(self) -> None:
         """Note that the connector has stopped sending. Another one may send changes meanwhile."""
+        self.is_sending = False
         for watch in self._watches:
             watch.unchanged.clear()
         for request in self._requests:
             if not request.answer.done():
-                request.answer.set_exception(SourceUnavailable("The connector starts again."))
+                request.answer.set_exception(SourceUnavailable(_INTERRUPTED))
 
 
 async def feed_ends(engine: StreamingEngine, feed: str) -> list[int]:

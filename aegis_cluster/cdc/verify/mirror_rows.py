@@ -17,7 +17,7 @@ from aegis_cluster.cdc.envelope import encode_row_key, event_from
 from aegis_cluster.cdc.events import halves
 from aegis_cluster.cdc.names import is_table, quoted
 from aegis_cluster.cdc.values import JsonText
-from aegis_cluster.cdc.verify.report import CHANGED, EXTRA, MISSING
+from aegis_cluster.cdc.verify.report import CHANGED, EXTRA, FEED, MISSING
 from aegis_cluster.cdc.verify.spill import Suspect, differing, shortened
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class MirrorRows:
 
     def __init__(self, spill: sqlite3.Connection, number: int, target: Target, feed: str) -> None:
         """target: is open. number: distinguishes the mirrors in the file."""
-        self.name = target.name
+        self.name = f"./{FEED}" if target.name == FEED else target.name
         self.target = target
         self.tables: dict[tuple[str, str], Compared] = {}
         """The tables that are being compared."""

@@ -103,7 +103,7 @@ class Worker:
             pauses.reset()
             read_at = time.monotonic()
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         """Close what the thread has opened, even if this call is cancelled."""
         ending = self._thread.submit(self.opened.close)
         self._thread.shutdown(wait=False)
@@ -138,12 +138,12 @@ class LiveTables:
         try:
             await self._worker.run(connect)
         except BaseException:
-            await self._worker.close()
+            await self._worker.aclose()
             raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._worker.close()
+        await self._worker.aclose()
 
     async def tables(self) -> list[LiveTable]:
         """See `Probe.tables`."""

@@ -22,7 +22,7 @@ from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.cdc.commands import TOPIC
 from aegis_cluster.cdc.control_topic import POLL_S, make_topic
 from aegis_cluster.cdc.verify.checkpoints import Checkpoint
-from aegis_cluster.cdc.verify.resend import resend
+from aegis_cluster.cdc.verify.resend import BEHIND, resend
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.errors import AegisError, ConfigError, SourceError, SourceUnavailable
@@ -40,7 +40,6 @@ SILENT_S: Final = 15.0
 """Without a reply for this time, no connector runs. A takeover is quicker."""
 _AGAIN: Final = Backoff(0.05, 2.0)
 _NO_CONNECTOR: Final = "No connector runs, so changes may be on their way; start one."
-_BEHIND: Final = "The connector is behind or reads tables, for longer than `wait`."
 
 
 class Unanswered(Exception):
@@ -57,6 +56,7 @@ class Resend(msgspec.Struct, tag="resend"):
     table: tuple[str, str]
     keys: dict[str, str | None]
     rows_per_second: int
+    wait_s: float
 
 
 class Snapshot(msgspec.Struct, tag="snapshot"):
@@ -75,7 +75,7 @@ async def carry_out(request: Request, connector: Connector, source: Source) -> A
         return await connector.checkpoints.reach()
     if isinstance(request, Snapshot):
         return await source.snapshot(request.table)
-    return await resend(connector, source, request.table, request.keys, request.rows_per_second)
+    return await resend(connector, source, *msgspec.structs.astuple(request))
 
 
 def digest_of(tables: Mapping[str, CDCConfig]) -> int:
@@ -122,7 +122,7 @@ class ConnectorLink:
         except TimeoutError:
             if not waiting.expired():
                 raise
-            raise Unanswered(_BEHIND) from None
+            raise Unanswered(BEHIND) from None
 
     async def ask(self, request: Request) -> Any:
         """Return the result of a request. Raises the errors of `checkpoint`."""
@@ -180,8 +180,9 @@ class Responder:
         self._engine, self._source, self._connector = engine, source, connector
         self._digest = digest
         self._tasks = Tasks()
-        self._working: dict[str, tuple[asyncio.Task[None], float]] = {}
-        """By a request's name, its task and the time when it was last repeated."""
+        self._working: dict[str, tuple[asyncio.Task[dict[str, Any]], float]] = {}
+        """By a request's name, its task and the time when it was last repeated. A task stays after
+        its end, since a repetition may cross its answer."""
 
     async def run(self) -> None:
         """Answer until cancelled, and retry after failures."""
@@ -212,22 +213,20 @@ class Responder:
         task, _ = self._working.get(name, (None, 0.0))
         task = task or self._tasks.start(self._work(name, payload))
         self._working[name] = task, time.monotonic()
-        await self._answer(name)
+        await self._answer(name, task.result() if task.done() else {})
 
-    async def _work(self, name: str, payload: Any) -> None:
-        with contextlib.suppress(AegisError):  # the request is repeated
-            try:
-                request = msgspec.convert(payload, Request)
-                result = await carry_out(request, self._connector, self._source)
-            except SourceUnavailable:
-                self._working.pop(name, None)
-                raise
-            except (AegisError, ValueError, TypeError) as error:
-                await self._answer(name, error=str(error))
-            else:
-                await self._answer(name, result=result)
-            return  # a repetition that has crossed the answer must not begin the work again
-        self._working.pop(name, None)
+    async def _work(self, name: str, payload: Any) -> dict[str, Any]:
+        try:
+            request = msgspec.convert(payload, Request)
+            answer = {"result": await carry_out(request, self._connector, self._source)}
+        except Exception as error:  # noqa: BLE001 - the asker gets it, and the capture goes on
+            answer = {"error": str(error)}
+            if isinstance(error, SourceUnavailable) and not self._connector.checkpoints.is_sending:
+                self._working.pop(name, None)  # its repetition begins anew, perhaps elsewhere
+                return {}
+        with contextlib.suppress(AegisError):  # a repetition gets the answer
+            await self._answer(name, answer)
+        return answer
 
-    async def _answer(self, name: str, **content: Any) -> None:
+    async def _answer(self, name: str, content: dict[str, Any]) -> None:
         await _publish(self._engine, f"answer/{name}", {"settings": self._digest, **content})

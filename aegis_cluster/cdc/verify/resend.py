@@ -7,9 +7,10 @@ table, since a masked key cannot be looked up.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc.envelope import RowChange
 from aegis_cluster.cdc.source import CHUNK_BYTES, CHUNK_ROWS_MAX, SourceBatch
@@ -18,12 +19,15 @@ from aegis_cluster.cdc.verify.probe import LiveTables, Unreadable
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from aegis_cluster.cdc.connector import Connector
     from aegis_cluster.cdc.envelope import Change
     from aegis_cluster.cdc.source import Source
+    from aegis_cluster.cdc.verify.checkpoints import Checkpoint
     from aegis_cluster.cdc.verify.probe import LiveTable
+
+BEHIND: Final = "The connector is behind or reads tables, for longer than `wait`."
 
 
 async def resend(
@@ -32,17 +36,25 @@ async def resend(
     name: tuple[str, str],
     keys: Mapping[str, str | None],
     rows_per_second: int,
+    wait_s: float,
 ) -> None:
     """Send the rows with these record keys, and a delete for each that the table does not have.
 
-    keys: each with its values and their tags as JSON, or None if it needs no tags. Raises
-    `SourceError`, `SourceUnavailable`.
+    keys: each with its values and their tags as JSON, or None if it needs no tags. wait_s: the
+    longest wait for a checkpoint. Raises `SourceError`, `SourceUnavailable`.
     """
     checkpoints = connector.checkpoints
     absent: dict[bytes | None, str | None] = {key.encode(): typed for key, typed in keys.items()}
     async with LiveTables(source, rows_per_second) as live:
         with checkpoints.watching(name, set(absent)) as watch:
-            start = await checkpoints.reach()
+
+            async def send(rows: Sequence[Change]) -> Checkpoint:
+                try:
+                    return await asyncio.wait_for(checkpoints.reach(rows, watch), wait_s)
+                except TimeoutError:
+                    raise SourceError(BEHIND) from None
+
+            start = await send(())
             table = next((table for table in await live.tables() if table.name == name), None)
             is_copy = table is not None and table.source.full_name in start.copies
             if table is None or is_copy or not await live.sees(table, start.given, insist=True):
@@ -58,7 +70,7 @@ async def resend(
                             rows.append(row)
                             size += len(row.record_value(source.name, 0))
                     if size > CHUNK_BYTES:
-                        await checkpoints.reach(rows, watch)
+                        await send(rows)
                         rows, size = [], 0
                     if not absent:
                         break
@@ -66,7 +78,7 @@ async def resend(
                 raise SourceError(f"The table {name[1]} cannot be read. {error}") from error
             rows += (_delete(table, key, typed) for key, typed in absent.items())
             for at in range(0, len(rows), CHUNK_ROWS_MAX):
-                await checkpoints.reach(rows[at : at + CHUNK_ROWS_MAX], watch)
+                await send(rows[at : at + CHUNK_ROWS_MAX])
 
 
 def _delete(table: LiveTable, record_key: Any, typed: str | None) -> RowChange:

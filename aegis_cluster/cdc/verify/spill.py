@@ -44,7 +44,7 @@ def open_spill() -> sqlite3.Connection:
     connection = sqlite3.connect("", check_same_thread=False)
     connection.executescript(
         "PRAGMA temp_store = FILE; PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;"
-        "PRAGMA cache_size = -8000"
+        "PRAGMA cache_size = -4000"
     )
     return connection
 

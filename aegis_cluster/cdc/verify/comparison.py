@@ -1,0 +1,265 @@
+"""Reads tables, feed and mirrors between two checkpoints, and compares their rows."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from aegis_cluster.cdc.feed_follower import LOOK_S
+from aegis_cluster.cdc.source import SourceBatch
+from aegis_cluster.cdc.verify import spill
+from aegis_cluster.cdc.verify.checkpoints import Checkpoint, feed_ends
+from aegis_cluster.cdc.verify.feed_rows import FeedRows
+from aegis_cluster.cdc.verify.mirror_rows import MirrorRows
+from aegis_cluster.cdc.verify.probe import ALTERED, LiveTables, Unreadable, Worker, piece_rows
+from aegis_cluster.cdc.verify.report import (
+    TableComparison,
+    VerifyProgress,
+)
+from aegis_cluster.cdc.verify.requests import SILENT_S, Unanswered
+from aegis_cluster.cdc.verify.verdicts import judge, unexplained
+from aegis_cluster.client.message import Offset
+from aegis_cluster.client.read.subscribe_config import SubscribeConfig
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from aegis_cluster.cdc.column_filter import Tracker
+    from aegis_cluster.cdc.envelope import Change
+    from aegis_cluster.cdc.mirror.target import Target
+    from aegis_cluster.cdc.source import Source
+    from aegis_cluster.cdc.verify.config import VerifyConfig
+    from aegis_cluster.cdc.verify.feed_rows import Record
+    from aegis_cluster.cdc.verify.requests import ConnectorLink
+    from aegis_cluster.cdc.verify.spill import Compared
+    from aegis_cluster.engine import StreamingEngine
+
+POLL_RECORDS: Final = 1_000
+MIRROR_LOOK_S: Final = 0.1
+_UNSEEN: Final = "The feed has transactions that readers of the table may not see yet."
+_CASCADES: Final = "Its rows keep changing without the log, as by foreign keys that cascade."
+
+
+class Comparison:
+    """Compares a feed and some mirrors with the tables, as often as it is asked to."""
+
+    def __init__(
+        self,
+        engine: StreamingEngine,
+        source: Source,
+        tracker: Tracker,
+        link: ConnectorLink,
+        config: VerifyConfig,
+        on_progress: Callable[[VerifyProgress], object],
+    ) -> None:
+        self._engine, self.feed, self._tracker = engine, source.name, tracker
+        self.link, self.config, self.on_progress = link, config, on_progress
+        self.live = LiveTables(source, config.rows_per_second)
+        self.worker = Worker(source.name, spill.explained)
+        """The thread that uses the temporary file and the mirrors."""
+        self.feed_rows: FeedRows
+        self.mirrors: list[MirrorRows] = []
+        self._next: list[int] = []
+        """The next offset to replay, by partition."""
+        self._unanswered: str | None = None
+        """Why a checkpoint is missing. No difference is certain then."""
+
+    async def open(self, tables: Sequence[Compared], targets: Sequence[Target]) -> None:
+        """Open the temporary file and the mirrors. Closing `worker` closes them."""
+        offsets = await self._engine.offsets(self.feed)
+        self._next = [offsets[partition].log_start for partition in sorted(offsets)]
+
+        def open_all() -> None:
+            enter = self.worker.opened.enter_context
+            file = enter(contextlib.closing(spill.open_spill()))
+            cut = [partition for partition, offset in enumerate(self._next) if offset]
+            self.feed_rows = FeedRows(file, tables, cut)
+            for number, target in enumerate(targets):
+                twin = enter(contextlib.closing(target.twin()))
+                twin.open()
+                self.mirrors.append(MirrorRows(file, number, twin, self.feed))
+
+        await self.worker.run(open_all)
+
+    async def feed_ends(self) -> list[int]:
+        """Return the end of each partition."""
+        return await feed_ends(self._engine, self.feed)
+
+    async def checkpoint(self) -> Checkpoint:
+        """Return a checkpoint, or else the feed's end."""
+        if self._unanswered is None:
+            self.on_progress(VerifyProgress("waiting for the connector"))
+            try:
+                return await self.link.checkpoint()
+            except Unanswered as error:
+                self._unanswered = str(error)
+        return Checkpoint(await self.feed_ends())
+
+    async def compare(
+        self, tables: Sequence[Compared], start: Checkpoint
+    ) -> dict[int, list[TableComparison]]:
+        """Return the results of each table by its number, that of the feed first."""
+        results, again = await self._round(tables, start, is_last=False)
+        if again and self._unanswered is None:
+            results |= (await self._round(again, await self.checkpoint(), is_last=True))[0]
+        return results
+
+    async def _round(
+        self, tables: Sequence[Compared], start: Checkpoint, *, is_last: bool
+    ) -> tuple[dict[int, list[TableComparison]], list[Compared]]:
+        """Read tables between two checkpoints. Also returns those that need another round."""
+        run, feed_rows = self.worker.run, self.feed_rows
+        for mirror in self.mirrors:
+            mirror.tables.clear()
+        await self.replay(start.offsets)
+        results, unsure = {}, {}
+        for table in tables:
+            sees = partial(self.live.sees, table.live, start.given, insist=is_last)
+            if not self._unanswered and not await sees():
+                unsure[table.number] = _UNSEEN
+            results[table.number] = await self._read(table, start)
+        end = await self.checkpoint()
+        await run(lambda: feed_rows.watch(is_on=True))
+        await self.replay(end.offsets)
+        await run(lambda: feed_rows.watch(is_on=False))
+        now = {table.name: table[:3] for table in await self.live.tables()}
+        again = []
+        for table in tables:
+            doubt = self._unanswered
+            if now.get(table.live.name) != table.live[:3]:
+                doubt = ALTERED
+            name = table.live.source.full_name
+            if start.passes.get(name) != end.passes.get(name):
+                unsure[table.number] = _CASCADES
+            if await run(
+                self._judge, table, results[table.number], doubt, unsure.get(table.number)
+            ):
+                again.append(table)
+        return results, again
+
+    async def replay(self, ends: Sequence[int]) -> None:
+        """Replay the feed up to these offsets."""
+        total = sum(max(0, end - offset) for end, offset in zip(ends, self._next, strict=True))
+        if not total:
+            return
+        done = 0
+        async with self._engine.subscribe(
+            self.feed, SubscribeConfig(start=Offset.EARLIEST)
+        ) as subscriber:
+            for partition, offset in enumerate(self._next):
+                await subscriber.seek(partition, Offset.at(offset))
+            while done < total:
+                records: list[Any] = []
+                messages = await subscriber.poll(POLL_RECORDS, timeout=LOOK_S)
+                if not messages:
+                    await self.feed_ends()  # unlike a poll, this fails if the cluster stays away
+                for message in messages:
+                    partition = message.partition
+                    if message.offset < ends[partition]:
+                        done += message.offset + 1 - self._next[partition]
+                        self._next[partition] = message.offset + 1
+                        if message.payload is not None:
+                            records.append((partition, message.key, message.payload))
+                await self.worker.run(self.feed_rows.apply, records)
+                for mirror in self.mirrors:
+                    if mirror.tables:
+                        await self.worker.run(mirror.apply, records)
+                self.on_progress(VerifyProgress("reading the feed", done, total))
+
+    async def _read(self, table: Compared, start: Checkpoint) -> list[TableComparison]:
+        """Read a table and its mirrors. A result has a reason if its rows were not compared."""
+        run, name = self.worker.run, table.live.source.full_name
+        results = [TableComparison(name)]
+        copies: list[FeedRows | MirrorRows] = [self.feed_rows]
+        for mirror in self.mirrors:
+            result = await self._await_mirror(mirror, table, start)
+            if result is not None:
+                results.append(result)
+                copies += [mirror] if result.reason is None else []
+        done = 0
+        try:
+            for copy in copies:
+                await run(copy.begin, table)
+            async for piece in self.live.pieces(table.live):
+                await run(self._add, table, piece, copies)
+                done += len(piece)
+                self.on_progress(VerifyProgress(f"reading {name}", done, table.live.estimate))
+        except Unreadable as error:
+            return [replace(result, reason=str(error)) for result in results]
+        for copy in copies:
+            if isinstance(copy, MirrorRows):
+                await self._read_mirror(copy, table, done)
+            await run(copy.end, table)
+        return [replace(result, rows=done) for result in results]
+
+    def _add(
+        self, table: Compared, piece: Sequence[Change], copies: Sequence[FeedRows | MirrorRows]
+    ) -> None:
+        records: list[Record] = []
+        for change in self._tracker.tracked(SourceBatch(piece)).changes:
+            if change.failure is not None:
+                raise Unreadable(f"A row cannot be read: {change.failure}")
+            key, envelope = change.record_key, change.record_value(self.feed, 0)
+            records.append((0, key.decode() if key else None, msgspec.json.decode(envelope)))
+        for copy in copies:
+            copy.add(table, records)
+
+    async def _read_mirror(self, mirror: MirrorRows, table: Compared, total: int) -> None:
+        rate, done = self.config.rows_per_second, 0
+        step = f"reading {table.live.source.full_name} in {mirror.name}"
+        async for piece in self.worker.paced(mirror.read(table, piece_rows(rate)), rate):
+            done += len(piece)
+            self.on_progress(VerifyProgress(step, done, total))
+
+    async def _await_mirror(
+        self, mirror: MirrorRows, table: Compared, start: Checkpoint
+    ) -> TableComparison | None:
+        """Wait until a mirror has passed a checkpoint. Returns None if it does not copy the
+        table."""
+
+        def look() -> dict[int, int] | None:
+            with mirror.target.reading():
+                return mirror.offsets(table)
+
+        result = TableComparison(table.live.source.full_name, mirror.name)
+        until = time.monotonic() + self.config.wait_s
+        while (offsets := await self.worker.run(look)) is not None:
+            ends = enumerate(start.offsets)
+            behind = sum(max(0, end - offsets.get(partition, 0)) for partition, end in ends)
+            if not behind:
+                return result
+            if behind != mirror.behind:
+                mirror.behind, mirror.moved_at = behind, time.monotonic()
+            if time.monotonic() > min(until, mirror.moved_at + SILENT_S):
+                result.reason = f"The mirror does not run, or is slow: it lacks {behind:,} records."
+                return result
+            self.on_progress(VerifyProgress(f"waiting for {mirror.name}"))
+            await asyncio.sleep(MIRROR_LOOK_S)
+        return None
+
+    def _judge(
+        self, table: Compared, results: list[TableComparison], doubt: str | None, unsure: str | None
+    ) -> bool:
+        """Complete the results of a table; see `judge`. Returns whether another round would know
+        more."""
+        needs_more = self.feed_rows.has_suspects(table, touched=True)
+        for result in results:
+            copy = self.copy_of(result)
+            if isinstance(copy, MirrorRows) and table.number in copy.emptied:
+                result.reason, needs_more = "The table was emptied while it was compared.", True
+            if result.reason is None:
+                suspects = unexplained(table, copy.suspects(table))
+                judge(result, suspects, self.config.keys_max, doubt, unsure)
+                needs_more = needs_more or bool(unsure and result.unsettled)
+        return needs_more and doubt is None
+
+    def copy_of(self, result: TableComparison) -> FeedRows | MirrorRows:
+        """Return the rows of the copy that a result is about."""
+        mirrors = (mirror for mirror in self.mirrors if mirror.name == result.copy)
+        return next(mirrors, self.feed_rows)

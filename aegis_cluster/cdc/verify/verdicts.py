@@ -1,0 +1,72 @@
+"""Decides which differences count, and what is certain about a table."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.cdc.events import Operation
+from aegis_cluster.cdc.verify import report
+from aegis_cluster.cdc.verify.report import (
+    CHANGED,
+    EXTRA,
+    MISSING,
+    UNSETTLED,
+    Difference,
+    TableComparison,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from aegis_cluster.cdc.selection import CDCConfig
+    from aegis_cluster.cdc.verify.spill import Compared, Suspect
+
+_CUT: Final = (
+    "Retention has removed the feed's oldest records, so it cannot be known whether it had these"
+    " rows. `aegis cdc snapshot` puts all rows into it again."
+)
+
+
+def kinds_of(settings: CDCConfig, *, has_key: bool) -> frozenset[str]:
+    """Return the kinds of differences that a table's settings do not explain."""
+    operations = {*(settings.operations or Operation)}
+    if settings.where is not None or not settings.snapshot or Operation.INSERT not in operations:
+        return frozenset()
+    if not has_key and not (settings.include_old_values and Operation.UPDATE in operations):
+        return frozenset()
+    kinds = {MISSING, UNSETTLED}
+    if Operation.UPDATE in operations:
+        kinds.add(CHANGED)
+    if {Operation.DELETE, Operation.TRUNCATE} <= operations:
+        kinds.add(EXTRA)
+    return frozenset(kinds)
+
+
+def unexplained(table: Compared, suspects: Iterable[Suspect]) -> Iterator[Suspect]:
+    return (suspect for suspect in suspects if suspect.kind in table.kinds)
+
+
+def judge(
+    result: TableComparison,
+    suspects: Iterable[Suspect],
+    keys_max: int,
+    doubt: str | None,
+    unsure: str | None,
+) -> None:
+    """Complete a result. doubt: why nothing is known. unsure: why rows that differ may be right."""
+    counts = Counter[str]()
+    certain: list[Difference] = []
+    unsettled: list[Difference] = []
+    for suspect in suspects:
+        kind = UNSETTLED if doubt or unsure else suspect.kind
+        counts[kind] += suspect.rows
+        named = unsettled if kind == UNSETTLED else certain
+        if len(named) < keys_max:
+            named.append(Difference(kind, suspect.shown, suspect.columns))
+    result.differences = [*certain, *unsettled][:keys_max]
+    result.changed, result.missing = counts[CHANGED], counts[MISSING]
+    result.extra, result.unsettled = counts[EXTRA], counts[UNSETTLED]
+    result.reason = doubt or ((unsure or _CUT) if result.unsettled else None)
+    if result.wrong or result.reason is None:
+        result.verdict = report.DIFFERS if result.wrong else report.EQUAL
