@@ -146,10 +146,13 @@ class Checkpoints:
         request = batch.checkpoint
         if request is not None:
             offsets = await feed_ends(self._engine, self._feed)
+            room: Room = request.room
             copies = [source.full_name for source in self.tracker.settings.copies.originals]
             warnings = [*self._source.warnings.copy().values()][:WARNINGS_MAX]
             if not request.answer.done():
-                request.answer.set_result(Checkpoint(offsets, *request.room[1:], copies, warnings))
+                request.answer.set_result(
+                    Checkpoint(offsets, room.given, room.passes, copies, warnings)
+                )
 
     def interrupt(self) -> None:
         """Note that the connector has stopped sending. Another one may send changes meanwhile."""

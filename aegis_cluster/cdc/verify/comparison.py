@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
 
 POLL_RECORDS: Final = 1_000
+READ_AHEAD_BYTES: Final = 2 << 20
+"""Replaying is slower than fetching, so a subscriber's usual buffer would only fill up."""
 MIRROR_LOOK_S: Final = 0.1
 _UNSEEN: Final = "The feed has transactions that readers of the table may not see yet."
 _CASCADES: Final = "Its rows keep changing without the log, as by foreign keys that cascade."
@@ -152,6 +154,8 @@ class Comparison:
         async with self._engine.subscribe(
             self.feed, SubscribeConfig(start=Offset.EARLIEST)
         ) as subscriber:
+            if (fetcher := subscriber._buffer.fetcher) is not None:
+                fetcher.buffer_bytes_max = READ_AHEAD_BYTES
             for partition, offset in enumerate(self._next):
                 await subscriber.seek(partition, Offset.at(offset))
             while done < total:

@@ -147,6 +147,7 @@ class Fetcher:
         self._required = frozenset(required)
         self._cursors: dict[TopicPartition, _Cursor] = {}
         self._chunks: deque[_Chunk] = deque()
+        self.buffer_bytes_max = BUFFER_BYTES_MAX
         self._buffered = 0
         self._asked = 0
         """The most bytes that the fetches in flight may return."""
@@ -356,7 +357,7 @@ class Fetcher:
     def _fetch_idle(self, now: float) -> float | None:
         """Start long polls for idle partitions. Returns the seconds until the next call; None: wait
         for a change."""
-        if self._buffered >= BUFFER_BYTES_MAX or self._failure is not None:
+        if self._buffered >= self.buffer_bytes_max or self._failure is not None:
             return None
         pause: float | None = None
         by_shard: dict[ShardAddress, list[_Cursor]] = defaultdict(list)
@@ -385,7 +386,7 @@ class Fetcher:
 
     async def _fetch(self, address: ShardAddress, cursors: list[_Cursor]) -> None:
         loop = asyncio.get_running_loop()
-        room = (BUFFER_BYTES_MAX - self._buffered - self._asked) // 2
+        room = (self.buffer_bytes_max - self._buffered - self._asked) // 2
         whole = min(FETCH_BYTES_DEFAULT, max(room, 0))
         budget = max(whole // len(cursors), PARTITION_BYTES_MIN)
         asked = min(budget * len(cursors), FETCH_BYTES_MAX)
