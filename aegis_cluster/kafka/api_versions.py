@@ -7,12 +7,9 @@ which is also their epoch, and clients use the newest that any broker has told.
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
-from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages.cluster import (
     ApiVersion,
@@ -22,7 +19,6 @@ from aegis_cluster.kafka.messages.cluster import (
     SupportedFeatureKey,
 )
 from aegis_cluster.kafka.messages.records import ProduceRequest
-from aegis_cluster.kafka.release import is_finalized_at
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -37,29 +33,6 @@ FEATURES: Final = {
 """The level of each feature (KIP-848, KIP-890), and what it needs; until then it is at 0."""
 LEVEL_0_SINCE: Final = 4
 """Clients of earlier versions fail on a feature whose lowest level is 0 (KAFKA-17011)."""
-RELEASE_ANSWER_S: Final = 1.0
-FRESH_S: Final = 1.0
-
-
-class Release:
-    """Asks for the cluster's release, until it is the newest."""
-
-    def __init__(self, gateway: Gateway) -> None:
-        self._gateway = gateway
-        self._fresh_until = 0.0
-
-    async def latest(self) -> int | None:
-        """Return the release; None if no node has answered yet."""
-        cluster = self._gateway.cluster
-        if cluster.metadata.release < versions.NEWEST and cluster.now() >= self._fresh_until:
-            await asyncio.shield(self._gateway.tasks.once(self, self._ask))
-        return cluster.metadata.release if cluster.metadata.nodes else None
-
-    async def _ask(self) -> None:
-        cluster = self._gateway.cluster
-        with contextlib.suppress(AegisError):
-            await is_finalized_at(cluster, versions.NEWEST, cluster.now() + RELEASE_ANSWER_S)
-        self._fresh_until = cluster.now() + FRESH_S
 
 
 async def api_versions(
@@ -76,7 +49,9 @@ async def api_versions(
             response.supported_features = [
                 SupportedFeatureKey(name, 0, level) for name, (level, _) in FEATURES.items()
             ]
-        if (release := await gateway.state(Release).latest()) is not None:
+        await gateway.brokers.ready()
+        release = gateway.cluster.metadata.release
+        if gateway.cluster.metadata.nodes:  # otherwise no node has told the release yet
             response.finalized_features_epoch = release
             response.finalized_features = [
                 FinalizedFeatureKey(name, level, level)

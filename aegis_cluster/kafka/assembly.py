@@ -9,6 +9,7 @@ from aegis_cluster.kafka.brokers import Broker, Brokers
 from aegis_cluster.kafka.gateway import Gateway, Settings
 from aegis_cluster.kafka.handlers import HANDLERS
 from aegis_cluster.kafka.server import Server
+from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
     from aegis_cluster.network.gateway_arguments import GatewayArguments
@@ -18,7 +19,7 @@ def assemble(given: GatewayArguments) -> Server:
     """The server of a gateway and its client of the cluster, for the running event loop."""
     cluster = cluster_of(given)
     others = {other.name: other.advertised for other in given.others}
-    own = Broker(given.node, *given.advertised, others)
+    own = Broker(given.node, {FIRST_LISTENER: given.advertised, **others})
     brokers = Brokers(own, cluster, given.nodes[0])
     security = ("SASL_" if given.users else "") + ("SSL" if given.certificate else "PLAINTEXT")
     settings = Settings(given.create_topics, given.partitions, given.first_join_ms, security)

@@ -15,8 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.tasks import Tasks
@@ -25,7 +24,7 @@ from aegis_cluster.wire.descriptions import FIRST_LISTENER
 from aegis_cluster.wire.messages.records import AskMetadata, AskView
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping
 
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.ids import NodeId
@@ -43,20 +42,16 @@ STARTING_S: Final = 3.0
 
 
 class Broker(NamedTuple):
-    """A node with a gateway, and the address of that. others: those of its other listeners."""
+    """A node with a gateway. listeners: the host and port of each, by its name."""
 
     node: NodeId
-    host: str
-    port: int
-    others: Mapping[str, Sequence[Any]] = MappingProxyType({})
+    listeners: Mapping[str, tuple[str, int]]
 
     def reached_by(self, listener: str) -> tuple[NodeId, str, int] | None:
         """The node, host and port for a client that has come through a listener; None if this
         broker has none of that name."""
-        if listener == FIRST_LISTENER:
-            return self.node, self.host, self.port
-        address = self.others.get(listener)
-        return None if address is None else (self.node, address[0], address[1])
+        address = self.listeners.get(listener)
+        return address and (self.node, *address)
 
 
 class Brokers:
@@ -70,8 +65,8 @@ class Brokers:
         self._cluster = cluster
         self._is_ready = asyncio.Event()
         self._misses: dict[NodeId, int] = {}
-        self._announced: dict[NodeId, Broker | None] = {}
-        """What the cluster view has said; None for a node without a gateway."""
+        self._announced: dict[NodeId, Mapping[str, tuple[str, int]]] = {}
+        """The listeners that the cluster view has told."""
         self._brokers: dict[NodeId, Broker] = {}
         self._made_from: Mapping[NodeId, NodeInfo] | None = None
         """The nodes of the metadata from which `_brokers` was made; None: it is out of date."""
@@ -103,16 +98,14 @@ class Brokers:
         nodes = self._cluster.metadata.nodes
         if nodes is not self._made_from:
             up = (self._broker_of(info) for info in nodes.values() if not self.is_down(info.node))
-            brokers = {broker.node: broker for broker in (*up, self._own) if broker}
+            brokers = {broker.node: broker for broker in (*up, self._own) if broker.listeners}
             self._brokers, self._made_from = dict(sorted(brokers.items())), nodes
         return self._brokers
 
-    def _broker_of(self, info: NodeInfo) -> Broker | None:
+    def _broker_of(self, info: NodeInfo) -> Broker:
         if info.listeners is None:
-            return self._announced.get(info.node)
-        others = {name: (host, port) for name, host, port in info.listeners}
-        first = others.pop(FIRST_LISTENER, None)
-        return first and Broker(info.node, *first, others)
+            return Broker(info.node, self._announced.get(info.node, {}))
+        return Broker(info.node, {name: (host, port) for name, host, port in info.listeners})
 
     # ---- looking at the nodes
 
@@ -146,9 +139,12 @@ class Brokers:
         endpoints = {node: metadata.routes.control(info) for node, info in others.items()}
         answers = await asyncio.gather(*map(self._ask, endpoints.values()))
         up = [node for node, answer in zip(others, answers, strict=True) if answer is not None]
+        replies = [answer for answer in answers if answer is not None]
         self.note_up(up)
+        # The own node does not know the release yet if it has just joined.
+        metadata.release = max([metadata.release, *(told.release for told in replies)])
         # If nobody else knows a controller, it may be this node that is cut off.
-        if any(answer.controller for answer in answers if answer is not None):
+        if any(told.controller for told in replies):
             # A new gateway has seen no node answer, and must not name one that is long dead.
             before = 0 if self._is_ready.is_set() else MISSES_MAX
             for node in sorted(others.keys() - up):
@@ -178,7 +174,6 @@ class Brokers:
         is_up: bool = view.get("state") == "up"
         for said in view.get("nodes", ()):
             if is_up or said["node"] not in self._announced:
-                host, port = said.get("kafka") or ("", 0)
-                broker = Broker(said["node"], host, port, said.get("kafka_listeners", {}))
-                self._announced[broker.node] = broker if host else None
+                told = {FIRST_LISTENER: said.get("kafka"), **said.get("kafka_listeners", {})}
+                self._announced[said["node"]] = told if said.get("kafka") else {}
         return is_up

@@ -126,12 +126,11 @@ def _broker_configs(gateway: Gateway, broker: str) -> dict[str, object]:
     """Return what tools look at to decide what they may do."""
     replicas = max(1, min(DEFAULT_REPLICAS, len(gateway.cluster.metadata.nodes)))
     topic = configs_of(DEFAULTS, replicas)
-    own = gateway.brokers.of(gateway.node)
-    listeners = {gateway.settings.security: (own.host, own.port), **own.others}
+    listeners, first = gateway.brokers.of(gateway.node).listeners, gateway.settings.security
     return {
         **_chosen_configs(gateway.settings),
         "advertised.listeners": ",".join(
-            f"{name}://{HostPort(*address)}" for name, address in listeners.items()
+            f"{name or first}://{HostPort(*address)}" for name, address in listeners.items()
         ),
         "broker.id": broker,
         "compression.type": topic["compression.type"],

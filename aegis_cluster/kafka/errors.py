@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class ErrorCode(IntEnum):
-    """Kafka's numbers and names."""
+    """Kafka's numbers and names, as far as we use them."""
 
     UNKNOWN_SERVER_ERROR = -1
     NONE = 0
@@ -33,7 +33,6 @@ class ErrorCode(IntEnum):
     LEADER_NOT_AVAILABLE = 5
     NOT_LEADER_OR_FOLLOWER = 6
     REQUEST_TIMED_OUT = 7
-    REPLICA_NOT_AVAILABLE = 9
     MESSAGE_TOO_LARGE = 10
     OFFSET_METADATA_TOO_LARGE = 12
     COORDINATOR_LOAD_IN_PROGRESS = 14
@@ -50,7 +49,6 @@ class ErrorCode(IntEnum):
     INVALID_SESSION_TIMEOUT = 26
     REBALANCE_IN_PROGRESS = 27
     TOPIC_AUTHORIZATION_FAILED = 29
-    GROUP_AUTHORIZATION_FAILED = 30
     CLUSTER_AUTHORIZATION_FAILED = 31
     INVALID_TIMESTAMP = 32
     UNSUPPORTED_SASL_MECHANISM = 33
@@ -61,34 +59,24 @@ class ErrorCode(IntEnum):
     INVALID_REPLICATION_FACTOR = 38
     INVALID_REPLICA_ASSIGNMENT = 39
     INVALID_CONFIG = 40
-    NOT_CONTROLLER = 41
     INVALID_REQUEST = 42
-    UNSUPPORTED_FOR_MESSAGE_FORMAT = 43
     POLICY_VIOLATION = 44
     OUT_OF_ORDER_SEQUENCE_NUMBER = 45
-    DUPLICATE_SEQUENCE_NUMBER = 46
     INVALID_PRODUCER_EPOCH = 47
     INVALID_TXN_STATE = 48
     INVALID_PRODUCER_ID_MAPPING = 49
     INVALID_TRANSACTION_TIMEOUT = 50
     CONCURRENT_TRANSACTIONS = 51
-    TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
     SECURITY_DISABLED = 54
     OPERATION_NOT_ATTEMPTED = 55
     KAFKA_STORAGE_ERROR = 56
-    LOG_DIR_NOT_FOUND = 57
     SASL_AUTHENTICATION_FAILED = 58
     UNKNOWN_PRODUCER_ID = 59
     NON_EMPTY_GROUP = 68
     GROUP_ID_NOT_FOUND = 69
     FETCH_SESSION_ID_NOT_FOUND = 70
-    INVALID_FETCH_SESSION_EPOCH = 71
     LISTENER_NOT_FOUND = 72
-    TOPIC_DELETION_DISABLED = 73
-    FENCED_LEADER_EPOCH = 74
-    UNKNOWN_LEADER_EPOCH = 75
     UNSUPPORTED_COMPRESSION_TYPE = 76
-    OFFSET_NOT_AVAILABLE = 78
     MEMBER_ID_REQUIRED = 79
     GROUP_MAX_SIZE_REACHED = 81
     FENCED_INSTANCE_ID = 82
@@ -98,7 +86,6 @@ class ErrorCode(IntEnum):
     PRODUCER_FENCED = 90
     RESOURCE_NOT_FOUND = 91
     UNKNOWN_TOPIC_ID = 100
-    INCONSISTENT_TOPIC_ID = 103
     TRANSACTIONAL_ID_NOT_FOUND = 105
     FENCED_MEMBER_EPOCH = 110
     UNRELEASED_INSTANCE_ID = 111
@@ -185,12 +172,12 @@ _COORDINATOR_CODES: Final[Codes] = {
 """All requests to coordinators may be repeated, and all clients know this code in each of them."""
 
 
-def code_of(error: AegisError) -> ErrorCode:
+def code_of(error: AegisError | Refusal) -> ErrorCode:
     """Return the code for an answer about the cluster or its topics."""
     return _code(_CODES, error)
 
 
-def leader_code_of(error: AegisError) -> ErrorCode:
+def leader_code_of(error: AegisError | Refusal) -> ErrorCode:
     """Return the code for one partition, in the answer to anything but a fetch."""
     return _code(_LEADER_CODES, error)
 
@@ -200,13 +187,15 @@ def fetch_code_of(error: AegisError) -> ErrorCode:
     return _code(_FETCH_CODES, error)
 
 
-def coordinator_code_of(error: AegisError) -> ErrorCode:
+def coordinator_code_of(error: AegisError | Refusal) -> ErrorCode:
     """Return the code for an answer about a group or a transaction."""
     return _code(_COORDINATOR_CODES, error)
 
 
-def _code(codes: Codes, error: AegisError) -> ErrorCode:
+def _code(codes: Codes, error: AegisError | Refusal) -> ErrorCode:
     """Return the code of the error's class, or of its nearest parent that has one."""
+    if isinstance(error, Refusal):
+        return error.code
     if isinstance(error, errors.ProducerFenced) and error.details.get("stranger"):
         return ErrorCode.INVALID_PRODUCER_ID_MAPPING
     return next(codes[kind] for kind in type(error).__mro__ if kind in codes)
@@ -222,4 +211,4 @@ class Refusal(Exception):
 
 def refusal_of(error: AegisError | Refusal) -> tuple[ErrorCode, str]:
     """Return the code and the message for an answer about the cluster or its topics."""
-    return error.code if isinstance(error, Refusal) else code_of(error), str(error)[:1_000]
+    return code_of(error), str(error)[:1_000]

@@ -289,7 +289,7 @@ def _finish(write: Write) -> None:
 
 
 def _fail(item: Item, error: AegisError | Refusal) -> None:
-    _refuse(item, error.code if isinstance(error, Refusal) else leader_code_of(error), str(error))
+    _refuse(item, leader_code_of(error), str(error))
     if isinstance(error, BadRecords):
         named = error.reasons.items()
         item.response.record_errors = [BatchIndexAndErrorMessage(at, why) for at, why in named]

@@ -11,10 +11,9 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.errors import AegisError
-from aegis_cluster.kafka.leaders import METADATA_S, Leaders
+from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.kafka.topic_settings import write_rules
 from aegis_cluster.wire.messages.records import AskMetadata
 from aegis_cluster.wire.topic_rules import is_topic_name
@@ -29,8 +28,6 @@ if TYPE_CHECKING:
 WATCH_S: Final = 30.0
 AGAIN: Final = Backoff(0.1, 0.5)
 """The pauses after the own node has not answered."""
-UNFINALIZED_S: Final = 1.0
-"""A node notes a new release some time after the metadata has it, so it is asked this often."""
 
 
 class TopicRules:
@@ -63,19 +60,13 @@ class TopicRules:
         return self._rules.get(topic.name) or write_rules(topic.settings)
 
     async def _watch(self) -> None:
-        cluster, metadata = self._gateway.cluster, self._metadata
-
-        async def ask(index: int, wait_s: float) -> None:
-            endpoint, deadline = self._gateway.brokers.endpoint, cluster.now() + wait_s
-            metadata.merge(await cluster.ask(endpoint, AskMetadata(index, []), deadline), [])
-
+        cluster, metadata, brokers = self._gateway.cluster, self._metadata, self._gateway.brokers
+        brokers.watch()  # it learns of a new release, which a node notes without a new index
         pauses = Pauses(AGAIN)
         while True:
+            request, deadline = AskMetadata(metadata.index + 1, []), cluster.now() + WATCH_S
             try:
-                is_finalized = metadata.release >= versions.NEWEST
-                await ask(metadata.index + 1, WATCH_S if is_finalized else UNFINALIZED_S)
+                metadata.merge(await cluster.ask(brokers.endpoint, request, deadline), [])
             except AegisError:
-                try:
-                    await ask(0, METADATA_S)
-                except AegisError:
+                if cluster.now() < deadline - WATCH_S / 2:  # otherwise there was just no change
                     await pauses.wait()

@@ -30,7 +30,7 @@ async def serve(bootstrap: str) -> None:
     """Run the only gateway, which stands in for all nodes."""
     nodes = bootstrap.split(",")
     cluster = ClusterClient(nodes)
-    brokers = Brokers(Broker(NodeId(1), "gateway", 9092), cluster, nodes[0])
+    brokers = Brokers(Broker(NodeId(1), {"": ("gateway", 9092)}), cluster, nodes[0])
     serving = server.Server(Gateway(cluster, NodeId(1), brokers), HANDLERS, users=False)
     await asyncio.get_running_loop().create_server(serving.accept, port=9092)
     await asyncio.Event().wait()

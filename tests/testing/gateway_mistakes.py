@@ -151,7 +151,7 @@ def an_aborted_commit_is_answered_as_done(patch):
 
 
 def the_commit_of_a_fenced_producer_is_answered_as_done(patch):
-    edit(patch, steps.end_transaction, "error_code=_code_for(caller, refusal)", "")
+    edit(patch, steps.end_transaction, "error_code=_code_for(caller, error)", "")
 
 
 def an_abort_commits(patch):

@@ -8,7 +8,7 @@ on a decision that no longer holds.
 from __future__ import annotations
 
 from itertools import starmap
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -51,7 +51,7 @@ from aegis_cluster.wire.messages.hosted import AskMembers, CommitHosted, NotedPo
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.messages.groups import OffsetCommitRequestTopic
@@ -60,6 +60,8 @@ if TYPE_CHECKING:
     Codes = dict[TopicPartition, ErrorCode]
     Within = tuple[int, int, int]
     """A transaction: its producer's id and epoch, and its serial."""
+
+T = TypeVar("T")
 
 ROW_BYTES: Final = 64
 """The most bytes of a position in a request, besides its texts."""
@@ -95,12 +97,8 @@ async def offset_commit(
     epoch = request.generation_id_or_member_epoch
     sender = Sender(request.member_id, request.group_instance_id, epoch)
     codes = await _commit_as(gateway, request.group_id, sender, _offsets_in(request.topics))
-    return OffsetCommitResponse(
-        topics=[
-            OffsetCommitResponseTopic(name, list(starmap(OffsetCommitResponsePartition, rows)))
-            for name, rows in _by_topic(codes).items()
-        ]
-    )
+    topics = _by_topic(codes, OffsetCommitResponseTopic, OffsetCommitResponsePartition)
+    return OffsetCommitResponse(topics=topics)
 
 
 async def txn_offset_commit(
@@ -114,16 +112,10 @@ async def txn_offset_commit(
         check_name(group, may_be_empty=True)
         serial = await steps.open_serial(gateway, caller, request)
         codes = await _commit_as(gateway, group, sender, offsets, (producer, epoch, serial))
-    except Refusal as refusal:
-        codes = dict.fromkeys(offsets, refusal.code)
-    return TxnOffsetCommitResponse(
-        topics=[
-            TxnOffsetCommitResponseTopic(
-                name, list(starmap(TxnOffsetCommitResponsePartition, rows))
-            )
-            for name, rows in _by_topic(codes).items()
-        ]
-    )
+    except (AegisError, Refusal) as error:
+        codes = dict.fromkeys(offsets, coordinator_code_of(error))
+    topics = _by_topic(codes, TxnOffsetCommitResponseTopic, TxnOffsetCommitResponsePartition)
+    return TxnOffsetCommitResponse(topics=topics)
 
 
 def _offsets_in(
@@ -140,11 +132,11 @@ def _offsets_in(
     }
 
 
-def _by_topic(codes: Mapping[TopicPartition, ErrorCode]) -> dict[str, list[tuple[int, ErrorCode]]]:
-    rows: dict[str, list[tuple[int, ErrorCode]]] = {}
+def _by_topic(codes: Codes, topic_row: Callable[..., T], row: Callable[..., object]) -> list[T]:
+    rows: dict[str, list[object]] = {}
     for (topic, partition), code in codes.items():
-        rows.setdefault(topic, []).append((partition, code))
-    return rows
+        rows.setdefault(topic, []).append(row(partition, code))
+    return list(starmap(topic_row, rows.items()))
 
 
 async def _commit_as(
@@ -168,13 +160,14 @@ async def _commit_as(
             if not offsets:
                 break
         return codes | dict.fromkeys(offsets, ErrorCode.NOT_COORDINATOR)
-    except Refusal as refusal:
-        return codes | dict.fromkeys(offsets, refusal.code) | _unknown(gateway, offsets, refusal)
+    except (AegisError, Refusal) as error:
+        code = coordinator_code_of(error)
+        return codes | dict.fromkeys(offsets, code) | _unknown(gateway, offsets, code)
 
 
-def _unknown(gateway: Gateway, partitions: Iterable[TopicPartition], refusal: Refusal) -> Codes:
+def _unknown(gateway: Gateway, partitions: Iterable[TopicPartition], code: ErrorCode) -> Codes:
     """Kafka looks at the partitions before it looks at the member."""
-    if refusal.code not in _OF_MEMBERS:
+    if code not in _OF_MEMBERS:
         return {}
     topics = gateway.state(Topics)
     codes = {partition: _check_offset(topics, partition, Offset()) for partition in partitions}
@@ -183,10 +176,7 @@ def _unknown(gateway: Gateway, partitions: Iterable[TopicPartition], refusal: Re
 
 async def _renew_topics(gateway: Gateway) -> None:
     """An offset for the log of a topic that was just deleted and created again would be lost."""
-    try:
-        await gateway.state(Topics).renew(gateway.cluster.now() + COORDINATOR_S, now=True)
-    except AegisError as error:
-        raise Refusal(coordinator_code_of(error)) from error
+    await gateway.state(Topics).renew(gateway.cluster.now() + COORDINATOR_S, now=True)
 
 
 async def _admit(
@@ -295,16 +285,10 @@ async def offset_delete(
     ]
     try:
         codes = await _delete(gateway, request.group_id, partitions)
-    except Refusal as refusal:
-        return OffsetDeleteResponse(refusal.code)
-    except AegisError as error:
+    except (AegisError, Refusal) as error:
         return OffsetDeleteResponse(coordinator_code_of(error))
-    return OffsetDeleteResponse(
-        topics=[
-            OffsetDeleteResponseTopic(name, list(starmap(OffsetDeleteResponsePartition, rows)))
-            for name, rows in _by_topic(codes).items()
-        ]
-    )
+    topics = _by_topic(codes, OffsetDeleteResponseTopic, OffsetDeleteResponsePartition)
+    return OffsetDeleteResponse(topics=topics)
 
 
 async def _delete(gateway: Gateway, group: str, partitions: list[TopicPartition]) -> Codes:
@@ -368,9 +352,7 @@ async def _fetch(
             await gateway.state(Hosts).ask(group, check)
         partitions = await _asked_partitions(gateway, request, deadline)
         positions = await _positions(gateway, group, partitions, deadline)
-    except Refusal as refusal:
-        return OffsetFetchResponseGroup(group, error_code=refusal.code)
-    except AegisError as error:
+    except (AegisError, Refusal) as error:
         return OffsetFetchResponseGroup(group, error_code=coordinator_code_of(error))
     rows: dict[str, list[OffsetFetchResponsePartition]] = {}
     for key in partitions:

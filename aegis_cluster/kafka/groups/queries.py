@@ -101,7 +101,7 @@ async def describe_groups(
         try:
             group = await _describe(gateway, name, deadline)
         except (Refusal, AegisError) as error:
-            group = DescribedGroup(_code(error), name)
+            group = DescribedGroup(coordinator_code_of(error), name)
         if request.include_authorized_operations:
             group.authorized_operations = ON_GROUPS
         groups.append(group)
@@ -159,7 +159,7 @@ async def consumer_group_describe(
         try:
             group = _consumer_group(name, await _members(gateway, name, deadline))
         except (Refusal, AegisError) as error:
-            group = DescribedConsumerGroup(_code(error), refusal_of(error)[1], name)
+            group = DescribedConsumerGroup(coordinator_code_of(error), refusal_of(error)[1], name)
         if request.include_authorized_operations:
             group.authorized_operations = ON_GROUPS
         groups.append(group)
@@ -222,17 +222,13 @@ async def _delete(gateway: Gateway, name: str) -> ErrorCode:
             gateway.cluster, name, gateway.cluster.now() + COORDINATOR_S
         )
     except (Refusal, AegisError) as error:
-        return _code(error)
+        return coordinator_code_of(error)
     return ErrorCode.NONE
 
 
 async def _members(gateway: Gateway, name: str, deadline: float) -> MembersState:
     check_name(name, may_be_empty=True)
     return await coordinators.ask_coordinator(gateway.cluster, AskMembers(name), deadline)
-
-
-def _code(error: Refusal | AegisError) -> ErrorCode:
-    return error.code if isinstance(error, Refusal) else coordinator_code_of(error)
 
 
 HANDLERS: Final[Handlers] = {

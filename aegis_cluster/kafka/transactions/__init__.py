@@ -14,7 +14,7 @@ epoch. A producer shows which one it speaks only by the version of each request.
 - `partitions`: an administrator's requests to partitions, for their producers or to delete records.
 
 Offsets are committed within a transaction in two steps. `steps.open_serial` returns the serial, or
-raises `Refusal` with Kafka's code. Then the group's coordinator gets producer id, epoch and serial,
+raises the reason for a refusal. Then the group's coordinator gets producer id, epoch and serial,
 passes them to `Coordinator.accepts`, and keeps the offsets pending under producer id and epoch, as
 for any other transaction.
 """

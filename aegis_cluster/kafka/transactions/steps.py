@@ -7,7 +7,6 @@ affects the next transaction.
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
@@ -39,7 +38,7 @@ from aegis_cluster.wire.messages.transactions import EndTransaction, Identity, P
 from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection
 
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
@@ -59,11 +58,11 @@ SECOND_PROTOCOL_SINCE: Final = 5
 """From this version on, EndTxn raises the epoch, and TxnOffsetCommit adds its group (KIP-890)."""
 
 
-def _code_for(caller: Caller, refusal: Refusal) -> ErrorCode:
+def _code_for(caller: Caller, error: AegisError | Refusal) -> ErrorCode:
     """Return the code in the answer to one of this module's requests."""
-    if refusal.code is ErrorCode.INVALID_PRODUCER_EPOCH and caller.version >= FENCED_SINCE:
-        return ErrorCode.PRODUCER_FENCED
-    return refusal.code
+    code = coordinator_code_of(error)
+    is_fenced = code is ErrorCode.INVALID_PRODUCER_EPOCH and caller.version >= FENCED_SINCE
+    return ErrorCode.PRODUCER_FENCED if is_fenced else code
 
 
 def is_valid_id(name: str) -> bool:
@@ -80,13 +79,12 @@ async def add_partitions(
     partitions = {TopicPartition(t.name, number) for t in request.topics for number in t.partitions}
     code, unknown = ErrorCode.OPERATION_NOT_ATTEMPTED, set[TopicPartition]()
     try:
-        with _refusals():
-            if len(partitions) > TRANSACTION_PARTICIPANTS_MAX:
-                raise Refusal(ErrorCode.INVALID_REQUEST)
-            unknown = await _join_known(cluster, request, partitions, deadline)
+        if len(partitions) > TRANSACTION_PARTICIPANTS_MAX:
+            raise Refusal(ErrorCode.INVALID_REQUEST)
+        unknown = await _join_known(cluster, request, partitions, deadline)
         code = code if unknown else ErrorCode.NONE
-    except Refusal as refusal:
-        code = _code_for(caller, refusal)
+    except (AegisError, Refusal) as error:
+        code = _code_for(caller, error)
 
     def result(partition: TopicPartition) -> AddPartitionsToTxnPartitionResult:
         own = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if partition in unknown else code
@@ -114,11 +112,10 @@ async def add_offsets(
     cluster = gateway.cluster
     deadline = cluster.now() + TRANSACTION_STEP_S
     try:
-        with _refusals():
-            partition = await partition_of_group(cluster, request.group_id, deadline)
-            await _join(cluster, request, [partition], deadline)
-    except Refusal as refusal:
-        return AddOffsetsToTxnResponse(error_code=_code_for(caller, refusal))
+        partition = await partition_of_group(cluster, request.group_id, deadline)
+        await _join(cluster, request, [partition], deadline)
+    except (AegisError, Refusal) as error:
+        return AddOffsetsToTxnResponse(error_code=_code_for(caller, error))
     return AddOffsetsToTxnResponse()
 
 
@@ -129,15 +126,12 @@ async def end_transaction(
     cluster = gateway.cluster
     deadline = cluster.now() + TRANSACTION_STEP_S
     try:
-        with _refusals():
-            is_second = caller.version >= SECOND_PROTOCOL_SINCE
-            if is_second and await can_store(cluster, versions.RAISED_EPOCHS, deadline):
-                return EndTxnResponse(
-                    0, ErrorCode.NONE, *await _end_epoch(cluster, request, deadline)
-                )
-            await _end_latest(cluster, request, deadline)
-    except Refusal as refusal:
-        return EndTxnResponse(error_code=_code_for(caller, refusal))
+        is_second = caller.version >= SECOND_PROTOCOL_SINCE
+        if is_second and await can_store(cluster, versions.RAISED_EPOCHS, deadline):
+            return EndTxnResponse(0, ErrorCode.NONE, *await _end_epoch(cluster, request, deadline))
+        await _end_latest(cluster, request, deadline)
+    except (AegisError, Refusal) as error:
+        return EndTxnResponse(error_code=_code_for(caller, error))
     return EndTxnResponse()
 
 
@@ -175,17 +169,13 @@ async def _end_latest(cluster: ClusterClient, request: EndTxnRequest, deadline: 
 
 async def open_serial(gateway: Gateway, caller: Caller, request: TxnOffsetCommitRequest) -> int:
     """Return the serial of the producer's open transaction, to which this group has been added. In
-    the second protocol, this adds it.
-
-    Raises `Refusal`.
-    """
+    the second protocol, this adds it. Raises `AegisError`, `Refusal`."""
     cluster = gateway.cluster
     deadline = cluster.now() + TRANSACTION_STEP_S
-    with _refusals():
-        partition = await partition_of_group(cluster, request.group_id, deadline)
-        if caller.version >= SECOND_PROTOCOL_SINCE:
-            await _join(cluster, request, [partition], deadline)
-        state = await _own_state(cluster, request.transactional_id, _identity_of(request), deadline)
+    partition = await partition_of_group(cluster, request.group_id, deadline)
+    if caller.version >= SECOND_PROTOCOL_SINCE:
+        await _join(cluster, request, [partition], deadline)
+    state = await _own_state(cluster, request.transactional_id, _identity_of(request), deadline)
     is_missing = all(part.topic_partition != partition for part in state.parts)
     if state.phase is not Phase.OPEN or is_missing:
         is_new = caller.version >= ABORTABLE_SINCE
@@ -272,15 +262,6 @@ def _check(name: str, identity: Identity) -> None:
         raise Refusal(ErrorCode.INVALID_PRODUCER_ID_MAPPING)
     if identity.epoch < 0:
         raise Refusal(ErrorCode.INVALID_PRODUCER_EPOCH)
-
-
-@contextmanager
-def _refusals() -> Iterator[None]:
-    """Raise the cluster's errors as `Refusal`."""
-    try:
-        yield
-    except AegisError as error:
-        raise Refusal(coordinator_code_of(error)) from error
 
 
 HANDLERS: Final[Handlers] = {
