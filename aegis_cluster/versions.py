@@ -254,6 +254,12 @@ CDC_TYPES: Final = Addition(
     3,
     True,
 )
+MYSQL_NOTES: Final = Addition(
+    "marks of a MySQL feed",
+    "stale and skipped tables, a digest of the catalogue, and the GTIDs of each partition",
+    3,
+    True,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

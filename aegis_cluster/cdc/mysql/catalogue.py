@@ -47,6 +47,11 @@ class Definition(NamedTuple):
     is_counter: bool = False
     expression: str = ""
 
+    @property
+    def is_string(self) -> bool:
+        """Whether it has text or bytes."""
+        return bool(self.charset) or self.kind in ("binary", *_BYTES)
+
 
 @dataclass(frozen=True, slots=True)
 class Table:

@@ -62,13 +62,15 @@ _BY_GTID: Final = 4
 CHECKSUM: Final = 4
 """The length of an event's checksum."""
 _LOST_LOG: Final = 1236
+_INVALID_TEXT: Final = 1300
 _UNKNOWN: Final = frozenset({1045, 1049, 1698, 3118, 4151})
 """The server's error codes for a wrong user or password, an unknown database, and a locked user."""
 FORBIDDEN: Final = frozenset({1044, 1142, 1143, 1227})
 """The server's error codes for a missing privilege."""
 NO_SUCH_TABLE: Final = frozenset({1049, 1146, 1932})
-BUSY: Final = frozenset({1054, 1205, 1213, 1412})
-"""The error codes for an unknown column, a lock timeout, a deadlock and an altered table."""
+BUSY: Final = frozenset({1054, 1205, 1213, 1412, 1814})
+"""The error codes for an unknown column, a lock timeout, a deadlock, an altered table, and one
+whose file is being replaced."""
 _CLIENT_ERRORS: Final = range(2000, 3000)
 
 
@@ -295,8 +297,13 @@ class CharacterSets:
 
     def _converted(self, name: str, *texts: bytes) -> Sequence[str]:
         asked = ", ".join(f"CONVERT(_{name} X'{text.hex()}' USING utf8mb4)" for text in texts)
-        found: Sequence[str] = ask(self._connection, f"SELECT {asked}")[0]
-        return found
+        try:
+            converted: Sequence[str] = ask(self._connection, f"SELECT {asked}")[0]
+        except library().MySQLError as error:
+            if error.args[0] != _INVALID_TEXT:
+                raise
+            raise ValueError(f"a text is not valid in {name}") from None
+        return converted
 
 
 def explained(error: Any) -> SourceError | SourceUnavailable:

@@ -44,7 +44,7 @@ class Link(NamedTuple):
 
 def links_in(sql: str, table: Name) -> Iterator[Link]:
     """Yield the links in the definition of a table, as SHOW CREATE TABLE has it."""
-    definition = Cursor([*tokens(sql, Dialect())], table.database)
+    definition = Cursor(tokens(sql, Dialect()), table.database)
     for clause in _list(definition):
         if clause.seek("REFERENCES"):
             parent = clause.name()

@@ -51,7 +51,7 @@ class Programs:
                 if not text:
                     return None
                 try:
-                    words = Cursor([*tokens(text, Dialect())], name.database)
+                    words = Cursor(tokens(text, Dialect()), name.database)
                     new = {other for other, _ in words.names()} - mentioned
                 except NotUnderstood:
                     return None

@@ -280,7 +280,6 @@ class Reader:
 
     def _open_log(self, progress: Progress, file: str) -> None:
         self._close_log()
-        self._dump = self._connect()
         gtids = (Domains if is_mariadb(self._control) else Ranges)(progress.gtids)
         offset = progress.at.offset if file else FIRST_OFFSET
         stream = ChangeStream(
@@ -288,6 +287,7 @@ class Reader:
             self._prepared_earlier, self._again_if_lost,
         )  # fmt: skip
         self._output.begin(progress, stream)
+        self._dump = self._connect()
         self._log = LogReader(self._dump, file, offset, self._server_id, gtids)
         while not stream.identity:
             stream.take(self._log.next())
@@ -295,8 +295,7 @@ class Reader:
     def _close_log(self) -> None:
         if self._dump is not None:
             self._dump._force_close()
-            with contextlib.suppress(AttributeError):  # the start may have failed before it
-                self._stream.close()
+            self._stream.close()
 
     def _base_above(self, file: int) -> int:
         """Return the `Progress.base` that puts positions in a file above all positions in the
@@ -361,6 +360,7 @@ class Reader:
 
     def _step(self) -> None:
         snapshots = self._snapshots
+        self._watch(is_idle=False)
         if snapshots.work is None and self._is_settled:
             self._between()
         if snapshots.work is not None:
@@ -465,7 +465,6 @@ class Reader:
         if self._schema.needs.lost is not None:
             self._start_over(self._schema.needs.lost, progress.number)
             return
-        self._watch(is_idle=False)
         self._schema.settle(stream.at)
         self._show_warnings()
         is_news = snapshots.take_needs()

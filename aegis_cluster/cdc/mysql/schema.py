@@ -150,14 +150,17 @@ class Schema:
     def _check_rights(self, before: dict[str, Table]) -> None:
         """A table that the user may not read any more must not pass for a dropped one."""
         for name in self.scope.wanted(before.keys() - self.captured.keys()):
-            table, now = before[name], self.tables.get(name)
-            if not table.refusal and (
+            now = self.tables.get(name)
+            if not before[name].refusal and (
                 now.refusal == catalogue.UNREADABLE
                 if now
-                else table.database in self._partly_seen
-                and error_of(self._connection, f"SELECT 1 FROM {table.sql} LIMIT 0") in FORBIDDEN
+                else self._is_forbidden(self.scope.table(name))
             ):
                 raise SourceError(f"The table {name} {catalogue.UNREADABLE}, or is to be excluded.")
+
+    def _is_forbidden(self, table: Name) -> bool:
+        sql = f"SELECT 1 FROM {quoted(table.database)}.{quoted(table.name)} LIMIT 0"
+        return bool(self._partly_seen) and error_of(self._connection, sql) in FORBIDDEN
 
     def check_names(self, *, is_new: bool) -> None:
         """Raise `SourceError` if a table that is wanted by name cannot be captured, or if a new
@@ -165,9 +168,10 @@ class Schema:
         database = ", ".join(self.scope.databases)
         for name in self.scope.wanted(map(self.scope.named, self.scope.choice.named)):
             table = self.tables.get(name)
-            if table is None and is_new:
+            if table is None and (is_new or self._is_forbidden(self.scope.table(name))):
                 tip = hint(name, self.tables)
-                raise SourceError(f"The database {database} has no table {name!r}; {tip}")
+                rights = " that the user may read" if self._partly_seen else ""
+                raise SourceError(f"The database {database} has no table {name!r}{rights}; {tip}")
             if table is not None and table.refusal:
                 raise SourceError(f"The table {name} {table.refusal}; remove it from `tables`.")
         if is_new and not self.tables:
@@ -336,7 +340,7 @@ class Schema:
         columns = [
             column
             for column, definition in new.definitions.items()
-            if column.lower() in retyped or (ALL_COLUMNS in retyped and definition.charset)
+            if column.lower() in retyped or (ALL_COLUMNS in retyped and definition.is_string)
         ]
         # After an earlier statement for a column, its definition before this one is unknown.
         changed = [c for c in columns if {(name, c), (name, ALL_COLUMNS)} & self._touched]

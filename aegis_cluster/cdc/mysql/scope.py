@@ -93,6 +93,11 @@ class Scope:
         schema, _, table = name.partition(".") if self.has_schemas else ("", "", name)
         return ChangeSource(self.feed, schema, table, CONNECTOR)
 
+    def table(self, name: str) -> Name:
+        """Return the table that has this name in the feed."""
+        source = self.source(name)
+        return Name(source.schema or self.databases[0], source.table)
+
     def _joined(self, table: Name) -> str:
         return str(table) if self.has_schemas else table.name
 

@@ -204,12 +204,10 @@ class Snapshots:
         needs, progress = self._schema.needs, self._output.progress
         self._stale |= needs.stale
         needs.stale.clear()
-        for name in [name for name in self._sent if name not in self._schema.children]:
-            self._forget(name)
+        for name in self._sent.keys() - self._schema.children:
+            if name not in self._unfinished:
+                self._forget(name)
         rebuilt = [*dict.fromkeys(needs.rebuilt)]
-        if rebuilt:
-            self._output.mark()  # the next connector may not come to the same conclusion
-            self.truncate(rebuilt)
         for name in (*needs.reordered, *rebuilt):
             self._cancel_pass(name)
             if progress.chunk is not None and progress.chunk.table == name:
@@ -223,6 +221,9 @@ class Snapshots:
         if len(progress.asked) > ASKED_MAX:
             progress.reading, progress.chunk, progress.asked = "", None, []
             self.drop_piece()
+        if rebuilt:
+            self._output.mark()  # the next connector may not come to the same conclusion
+            self.truncate(rebuilt)
         needs.read, needs.rebuilt, needs.reordered = [], [], []
         return bool(asked or rebuilt)
 

@@ -27,8 +27,8 @@ _CONTROLS: Final = (BEGIN, COMMIT, ROLLBACK_TO, ROLLBACK, SAVEPOINT, XA_START, X
 ALL_COLUMNS: Final = ""
 """Stands for every column of a table in `Meaning.retyped`."""
 _HARMLESS: Final = (
-    "ANALYZE", "OPTIMIZE", "FLUSH", "SET PASSWORD", "SET DEFAULT ROLE", "RENAME USER", "INSTALL",
-    "UNINSTALL", "RELEASE SAVEPOINT",
+    "ANALYZE TABLE", "ANALYZE TABLES", "OPTIMIZE", "FLUSH", "SET PASSWORD", "SET DEFAULT ROLE",
+    "RENAME USER", "INSTALL", "UNINSTALL", "RELEASE SAVEPOINT",
 )  # fmt: skip
 _WITHOUT_ROWS: Final = (
     "VIEW", "TRIGGER", "PROCEDURE", "FUNCTION", "EVENT", "PACKAGE", "USER", "ROLE", "SERVER",
@@ -103,7 +103,7 @@ def meaning(sql: str, database: str, dialect: Dialect = Dialect()) -> Meaning:  
     if sql in (BEGIN, COMMIT):  # MySQL has one in every transaction
         return Meaning(sql)
     try:
-        words = [token for token in tokens(sql, dialect) if token.keyword != ";"]
+        words = (token for token in tokens(sql, dialect) if token.keyword != ";")
         return _meaning(Cursor(words, database))
     except NotUnderstood:
         return not_understood()
@@ -151,11 +151,11 @@ def _create(sql: Cursor) -> Meaning:
         return _index(sql, may_change_key="UNIQUE" in before)
     if kind in _DATABASE and "REPLACE" in before:
         return Meaning(dropped_database=sql.identifier())
-    if kind not in ("TABLE", "VIEW", "SEQUENCE") or (kind != "TABLE" and "REPLACE" not in before):
+    if kind == "SEQUENCE" and "REPLACE" in before:  # it may replace a table
+        return Meaning(emptied=[sql.name()])
+    if kind != "TABLE":
         return Meaning()
     table = sql.name()
-    if kind != "TABLE":  # a sequence may replace a table
-        return Meaning(altered=[table])
     effect = Meaning(cascades=_cascades(sql))
     is_filled = _has_query(sql)
     if is_filled:
@@ -251,6 +251,8 @@ def _keeps_rows(clause: Cursor, table: Name, effect: Meaning) -> bool:
     rows, their keys and their columns."""
     if clause.take(*_HARMLESS_CLAUSES):
         return True
+    if clause.take("REORGANIZE PARTITION"):  # new lists of values may leave rows out, ranges cannot
+        return not clause.has("IN")
     if clause.take("CONVERT TO"):
         effect.retyped.append(ALL_COLUMNS)
         return True

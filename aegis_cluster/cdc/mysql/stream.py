@@ -267,7 +267,10 @@ class ChangeStream:
         schema, scope = self._schema, self._schema.scope
         self.has_news = True
         if effect.is_unknown:
-            self._gap("The server's log has a statement whose effect on rows is not known.")
+            where = (
+                f"file {end.file} of the server's log has a statement before offset {end.offset}"
+            )
+            self._gap(f"The {where} whose effect on rows is not known.")
         elif scope.folded(effect.dropped_database) in scope.databases:
             self._gap(f"The database {effect.dropped_database} was dropped.")
         elif (effect.written or effect.called) and schema.is_changed_by(effect):
@@ -346,7 +349,8 @@ class ChangeStream:
             except SourceError as error:
                 failure = str(error)
         if links := self._schema.links_from(target.table):
-            self._schema.cause([link for link in links if is_triggered(link, event, sides)])
+            key = () if table is None else table.key
+            self._schema.cause([link for link in links if is_triggered(link, event, sides, key)])
         if target.name is None:
             return []
         if table is None or sides is None:
@@ -371,18 +375,21 @@ class ChangeStream:
         return []
 
 
-def is_triggered(link: Link, event: Event, sides: Sequence[Sides] | None) -> bool:
-    """Whether rows of a link's parent may have changed its child. sides: None: they are unknown."""
+def is_triggered(
+    link: Link, event: Event, sides: Sequence[Sides] | None, key: Sequence[str]
+) -> bool:
+    """Whether rows of a link's parent may have changed its child. sides: None: they are unknown.
+    key: the parent's."""
     if link.kind != KEY or not binlog.may_cascade(event):
         return link.kind != KEY
     if binlog.operation(event) == "d":
         return link.on_delete
-    return bool(link.columns) and (
-        sides is None or any(_differ(old or {}, new or {}, link.columns) for old, new in sides)
-    )
+    # With SYSTEM VERSIONING, a delete is logged as an update of the key.
+    columns = {*link.columns, *(name.lower() for name in key if link.on_delete)}
+    return sides is None or any(_differ(old or {}, new or {}, columns) for old, new in sides)
 
 
-def _differ(old: Mapping[str, Any], new: Mapping[str, Any], columns: Sequence[str]) -> bool:
+def _differ(old: Mapping[str, Any], new: Mapping[str, Any], columns: set[str]) -> bool:
     names = [name for name in old if name.lower() in columns]
     return len(names) < len(columns) or any(old[name] != new[name] for name in names)
 

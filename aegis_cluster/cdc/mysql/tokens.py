@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import re
 from functools import cache
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
 WORD, NAME, TEXT, SIGN = "word", "name", "text", "sign"
 """The kinds of tokens. A word is a keyword, a number or a name without quotes."""
@@ -33,6 +34,9 @@ class Token(NamedTuple):
     kind: str
     value: str
     keyword: str = ""
+
+
+_END: Final = Token(SIGN, "")
 
 
 class NotUnderstood(Exception):
@@ -93,23 +97,28 @@ class Name(NamedTuple):
 
 
 class Cursor:
-    """Reads tokens from left to right. database: the database of names without one."""
+    """Reads tokens from left to right, and only as far as needed. database: the database of names
+    without one."""
 
-    def __init__(self, found: list[Token], database: str) -> None:
-        self._tokens, self._index, self.database = found, 0, database
+    def __init__(self, source: Iterable[Token], database: str) -> None:
+        self._source, self.database = iter(source), database
+        self._tokens: list[Token] = []
+        self._index = 0
 
     def __bool__(self) -> bool:
-        return self._index < len(self._tokens)
+        return self.peek() is not _END
 
     def peek(self, ahead: int = 0) -> Token:
         """Return a token without passing it; an empty one after the end."""
         index = self._index + ahead
-        return self._tokens[index] if index < len(self._tokens) else Token(SIGN, "")
+        self._tokens += islice(self._source, max(0, index + 1 - len(self._tokens)))
+        return self._tokens[index] if index < len(self._tokens) else _END
 
     def next(self) -> Token:
         """Pass a token, and return it."""
+        token = self.peek()
         self._index += 1
-        return self.peek(-1)
+        return token
 
     def take(self, *phrases: str) -> str:
         """Pass the first of these sequences of keywords that follows, and return it; else ""."""
@@ -152,6 +161,7 @@ class Cursor:
 
     def rest(self) -> list[Token]:
         """Return the tokens that follow, without passing them."""
+        self._tokens += self._source
         return self._tokens[self._index :]
 
     def has(self, *keywords: str) -> bool:
