@@ -88,9 +88,15 @@ class MySQLServer(DatabaseServer):
         )  # fmt: skip
         return program
 
+    @property
+    def _directories(self) -> list[str]:
+        """A server that starts deletes the temporary tables of all others in the same directory."""
+        data = self.directory / "data"
+        return ["--no-defaults", f"--datadir={data}", f"--tmpdir={self.directory}"]
+
     def _make(self, program: str, *options: str) -> None:
         subprocess.run(
-            [program, "--no-defaults", f"--datadir={self.directory / 'data'}", *options],
+            [program, *self._directories, *options],
             check=True, capture_output=True, cwd="/", **runner(),
         )  # fmt: skip
 
@@ -101,7 +107,7 @@ class MySQLServer(DatabaseServer):
 
     def _command(self) -> list[str | Path]:
         return [
-            self._program, "--no-defaults", f"--datadir={self.directory / 'data'}",
+            self._program, *self._directories,
             f"--port={self.port}", "--bind-address=127.0.0.1",
             f"--socket={self.directory / 'socket'}", f"--pid-file={self.directory / 'pid'}",
             f"--log-error={self.directory / 'error.log'}",
