@@ -347,7 +347,7 @@ def test_a_snapshot_has_all_rows_whatever_the_server_gives_its_sessions(
             f"INSERT INTO l {numbers} SELECT CONCAT(REPEAT('x', 1100), SHA2(i, 256)) FROM s",
             "CREATE TABLE j (k VARCHAR(9) CHARSET cp932 COLLATE cp932_bin PRIMARY KEY, i INT)",
             f"INSERT INTO j {numbers} SELECT CONCAT(UNHEX('ED40'), i), i FROM s",
-            "SET GLOBAL sql_select_limit = 1, max_join_size = 5, completion_type = 2",
+            "SET GLOBAL sql_select_limit = 1, max_join_size = 5, autocommit = 0",
         )
         try:
             async with Feed(server) as feed:
@@ -355,7 +355,7 @@ def test_a_snapshot_has_all_rows_whatever_the_server_gives_its_sessions(
         finally:
             server.run(
                 "SET GLOBAL sql_select_limit = DEFAULT, max_join_size = DEFAULT",
-                "SET GLOBAL completion_type = 0",
+                "SET GLOBAL autocommit = 1",
             )
         assert not feed.differences("t", "l", "j")
 

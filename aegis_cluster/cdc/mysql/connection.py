@@ -128,7 +128,7 @@ def connect(address: Address) -> Any:
     options = {"connect_timeout": 10, **address.options}
     try:
         connection = library().connect(
-            database=address.database, charset="utf8mb4", autocommit=True, conv={},
+            database=address.database, charset="utf8mb4", autocommit=None, conv={},
             read_timeout=SILENT_S, write_timeout=SILENT_S, **options,
         )  # fmt: skip
     except RuntimeError as error:  # MySQL 8's authentication needs one more library
