@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
 from aegis_cluster.broker.shard import Shard
+from aegis_cluster.cluster.controller import assign_replicas
 from aegis_cluster.cluster.metadata_table import MetadataTable
 from aegis_cluster.testing.simulation import Simulation, knobs, replaced
 from aegis_cluster.testing.simulator import operations
@@ -205,15 +206,16 @@ def _ignore(_result: AegisError | object, _index: int) -> None:
     """Ignore the result, since the request is repeated."""
 
 
-def _place_replicas(table: Any, **wanted: Any) -> Any:
+def _assign_replicas(table: Any, **wanted: Any) -> Any:
     """Create the command for a move with the program that the controller runs."""
-    release = versions.PROGRAM if isinstance(table, MetadataTable) else OLD
-    return module(release, "cluster.controller").assign_replicas(table, **wanted)
+    if isinstance(table, MetadataTable):
+        return assign_replicas(table, **wanted)
+    return module(OLD, "cluster.controller").place_replicas(table, **wanted)
 
 
 def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
     """Replace the same constants in the older program."""
-    wanted: list[tuple[ModuleType, str, Any]] = [(operations, "place_replicas", _place_replicas)]
+    wanted: list[tuple[ModuleType, str, Any]] = [(operations, "assign_replicas", _assign_replicas)]
     # Those of workloads are for clients and gateways, which always run today's program here.
     for place, name, value in knobs(replace(plan, workloads=())):
         now = place.__name__.removeprefix("aegis_cluster.")
