@@ -227,10 +227,10 @@ def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
 @cache
 def _give_todays_names() -> None:
     """Let the simulator read the older program's objects by the names that today's have."""
-    module(OLD, "wire.descriptions").PartitionInfo.log_id = property(attrgetter("group"))
-    module(OLD, "broker.replica.partition").Partition.applier = property(
-        lambda old: SimpleNamespace(folded=max(old.applied, old._folded))
-    )
+    partition = module(OLD, "broker.replica.partition").Partition
+    for kind in (partition, module(OLD, "wire.descriptions").PartitionInfo):
+        kind.log_id = property(attrgetter("group"))
+    partition.applier = property(lambda old: SimpleNamespace(folded=max(old.applied, old._folded)))
     store = module(OLD, "storage.store").ShardStore
     store.rounds = property(lambda old: old)
     store.checkpoints = property(
