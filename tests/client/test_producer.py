@@ -301,6 +301,28 @@ def test_the_first_retries_after_a_change_of_the_leader_do_not_back_off(
     run(test())
 
 
+def test_a_reply_after_the_end_starts_no_task() -> None:
+    async def test() -> None:
+        async with (
+            fake_node(topic_info()) as node,
+            StreamingEngine.connect(node.endpoint) as engine,
+        ):
+
+            async def refuse_late(request: Request) -> None:
+                await asyncio.sleep(1)
+                no_leader(request)
+
+            node.answers[Api.PRODUCE] = refuse_late
+            producer = engine.producer()
+            await producer.send("t", 1)
+            await producer.close(timeout=0.5)
+            asked = node.count(Api.METADATA)
+            await asyncio.sleep(2)
+            assert (node.count(Api.PRODUCE), node.count(Api.METADATA)) == (1, asked)
+
+    run(test())
+
+
 def test_concurrent_calls_of_publish_share_a_batch() -> None:
     async def test() -> None:
         async with (

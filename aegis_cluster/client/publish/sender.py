@@ -343,6 +343,8 @@ class Sender:
         batches: list[Taken],
         outcome: Reply | AegisError,
     ) -> None:
+        if self._is_stopped:
+            return  # its batches have their outcomes, and a retry would start a task after the end
         self._in_flight[endpoint].pop(number, None)
         try:
             if isinstance(outcome, AegisError):
