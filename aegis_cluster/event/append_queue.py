@@ -226,7 +226,7 @@ class AppendQueue:
                     again += [item for item in group if not item.future.done()]
         for item in again:
             item.is_alone, item.is_sent = True, False
-        shard.waiting[:0] = again
+        shard.waiting[:0] = again  # before later appends to the same streams
         if shard.waiting:
             self._wake(address)
 

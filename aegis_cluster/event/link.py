@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from itertools import starmap
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster.client.connection.cluster import CONNECT_S
@@ -196,10 +197,10 @@ def _page_from(
             record = by_offset.get(offset + number)
             if record is not None:
                 records.append((first + number, record))
-            elif offset + number not in scavenged:
+            elif offset + number not in scavenged:  # skipping it would hide a lost event
                 raise OutcomeUnknown("A stream's frames lack one of its events.", offset=offset)
     if backwards:
-        records.sort(reverse=True, key=_version)
+        records.sort(reverse=True, key=itemgetter(0))
         high = head.last if start is None else start
         records = [numbered for numbered in records if head.before <= numbered[0] <= high]
     else:
@@ -231,10 +232,6 @@ def _batches(frames: bytes, offset: int, result: FetchResult) -> tuple[list[Reco
         if len(batch) and batch.last_offset >= start:
             batches.append(batch)
     return batches, offset
-
-
-def _version(numbered: tuple[int, Record]) -> int:
-    return numbered[0]
 
 
 def _by_offset(frames: bytes) -> tuple[dict[int, Record], set[int]]:

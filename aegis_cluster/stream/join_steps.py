@@ -87,7 +87,6 @@ class TableStep(Step):
         self.kept = [self._latest, self._expiry]
 
     async def process(self, batch: Columns, index: int) -> None:
-        """Process records of input `index`."""
         out = Columns.empty()
         rows = zip(batch.keys, batch.values, batch.times, batch.marks, batch.origins, strict=True)
         for key, value, time, mark, origin in rows:
@@ -107,7 +106,6 @@ class TableStep(Step):
         await self.emit(out)
 
     async def finish(self, mark: int) -> None:
-        """End a batch. mark: this step's watermark."""
         out = Columns.empty()
         self._forget(mark, self.context.origin, out)
         await self.emit(out)
@@ -152,7 +150,6 @@ class RunningAggregateStep(Step):
         self.kept = [self._states, self._expiry]
 
     async def process(self, batch: Columns, index: int) -> None:
-        """Process records of input `index`."""
         aggregate, states = self.node.spec.aggregate, self._states
         results: list[Any] = []
         indexes: list[int] = []
@@ -174,7 +171,6 @@ class RunningAggregateStep(Step):
         await self.emit(batch.taken(indexes).with_values(results))
 
     async def finish(self, mark: int) -> None:
-        """End a batch. mark: this step's watermark."""
         self._forget(mark)
 
     def _forget(self, mark: int) -> None:

@@ -177,7 +177,6 @@ class CallStep(Step):
         self._caller = Caller(self, node.spec.function, with_key=with_key)
 
     async def process(self, batch: Columns, index: int) -> None:
-        """Process records of input `index`."""
         batch, results = await self._caller.over(batch)
         if self.node.spec.is_sink:
             self.context.count("written", len(batch))
@@ -188,7 +187,6 @@ class FlatMapStep(CallStep):
     """Replaces each value by any number of values."""
 
     async def process(self, batch: Columns, index: int) -> None:
-        """Process records of input `index`."""
         batch, results = await self._caller.over(batch)
         indexes: list[int] = []
         values: list[Any] = []
@@ -251,7 +249,6 @@ class PooledMapStep(Step):
     """Replaces values by a function that runs in other processes."""
 
     async def process(self, batch: Columns, index: int) -> None:
-        """Process records of input `index`."""
         spec = self.node.spec
         outcomes = await mapped(spec.function, batch.values, spec.processes)
         for origin, (_, error) in zip(batch.origins, outcomes, strict=True):
@@ -269,7 +266,6 @@ class BranchStep(Step):
         self._callers = [Caller(self, condition) for condition in node.spec.conditions]
 
     async def process(self, batch: Columns, index: int) -> None:
-        """Process records of input `index`."""
         for output, caller in enumerate(self._callers):
             batch, matches = await caller.over(batch)
             await self.emit(batch.chosen(matches), output)
@@ -286,7 +282,6 @@ class GatheringStep(Step):
         self._parts: list[tuple[int, Columns]] = []
 
     async def process(self, batch: Columns, index: int) -> None:
-        """Process records of input `index`."""
         self._parts.append((index, batch))
 
     def take(self) -> tuple[Columns, list[int]]:
@@ -314,7 +309,6 @@ class SendStep(Step):
     """Sends records to a topic."""
 
     async def process(self, batch: Columns, index: int) -> None:
-        """Process records of input `index`."""
         self.context.send(self.node, index, batch)
 
 

@@ -272,10 +272,7 @@ class Task:
     def goes_by_clock(self) -> bool:
         """Whether the task uses the time of processing, so that the watermark is the current
         time."""
-        return any(
-            isinstance(root.spec, spec.Source) and root.spec.timestamp is PROCESSING_TIME
-            for root in self._roots
-        )
+        return any(map(_reads_clock, self._roots))
 
     async def process(
         self, records: Records, now_ms: int = 0, appended_ms: int | None = None
@@ -634,12 +631,14 @@ def unpacked_record(data: bytes) -> tuple[Any, Any] | None:
     return None if kind == MARK else (rest[0], rest[1])
 
 
+def _reads_clock(root: Node) -> bool:
+    return isinstance(root.spec, spec.Source) and root.spec.timestamp is PROCESSING_TIME
+
+
 def _goes_by_clock(topology: Topology, topic: str) -> bool:
     """Whether a topic's tasks, or those that write to the topic, use the time of processing."""
-    return any(
-        isinstance(root.spec, spec.Source) and root.spec.timestamp is PROCESSING_TIME
-        for root in topology.roots(topic)
-    ) or any(_goes_by_clock(topology, other) for other in topology.upstream(topic))
+    writers = (_goes_by_clock(topology, other) for other in topology.upstream(topic))
+    return any(map(_reads_clock, topology.roots(topic))) or any(writers)
 
 
 def part_of(records: Any, start: int, end: int) -> Any:

@@ -121,7 +121,6 @@ class WindowingStep(Step):
         """The keys that have changed, by name, for preliminary results. A crash loses them."""
 
     async def process(self, batch: Columns, index: int) -> None:
-        """Process records of input `index`."""
         rows = zip(batch.keys, batch.values, batch.times, batch.marks, batch.origins, strict=True)
         for key, value, time, mark, origin in rows:
             if mark > self._mark:
@@ -143,7 +142,6 @@ class WindowingStep(Step):
         await self._hand_on()
 
     async def finish(self, mark: int) -> None:
-        """End a batch. mark: this step's watermark."""
         if mark > self._mark:
             await self._advance(mark, self.context.origin)
             if self._touched is not None and mark >= self._early_at:
@@ -261,7 +259,6 @@ class AlignedStep(WindowingStep):
         time."""
 
     async def process(self, batch: Columns, index: int) -> None:
-        """Process records of input `index`."""
         await (self._process_simply(batch) if self._is_simple else super().process(batch, index))
 
     async def _process_simply(self, batch: Columns) -> None:

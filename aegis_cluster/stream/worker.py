@@ -183,7 +183,7 @@ class Worker:
     async def _start(self) -> None:
         """Join the group. Raises the error that stopped the worker meanwhile."""
         self._main = self._tasks.start_awaited(self._run())
-        self._main.add_done_callback(lambda _: self._started.set())
+        self._main.add_done_callback(lambda _: self._started.set())  # it may end before it joins
         try:
             await self._started.wait()
         except asyncio.CancelledError:  # the caller gets no worker that it could stop
@@ -514,6 +514,8 @@ class Worker:
             if self._jobs[partition].store is not None:
                 self._cycle.save(self._jobs[partition].task, self._changelog(partition.topic))
         is_settled_late = await self._send_is_settled_late()
+        # The files come after the transaction: one that is behind catches up from its changelog,
+        # but one that is ahead would count records twice.
         for partition, job in self._jobs.items():
             if job.store is not None and (partition in self._changed or partition in checkpoints):
                 job.store.commit(

@@ -200,6 +200,7 @@ class SchemaStore:
         transaction = self._owner.transaction(())
         try:
             async with transaction:
+                # Only now is this door the owner, so the decision before may be outdated.
                 decided = decide(await self.current(deadline))
                 self._seen_as_owner = self._records
                 keys = [record.key.encode() for record in decided.records]
