@@ -337,6 +337,24 @@ def test_a_write_in_statement_format_stops_the_feed_if_it_can_reach_a_table(
     asyncio.run(play())
 
 
+def test_what_the_user_cannot_see_behind_a_statement_is_said(server: MySQLServer) -> None:
+    async def play() -> None:
+        server.run(
+            *table("other.sums"), "CREATE FUNCTION other.f() RETURNS INT DETERMINISTIC RETURN 1"
+        )
+        async with Feed(server) as feed:
+            await feed.news()
+            as_text = "SET binlog_format = STATEMENT"
+            server.run(as_text, "REPLACE INTO other.sums (id, v) SELECT 1, COUNT(*) FROM t")
+            assert not await feed.news()
+            assert "Sessions write to other.sums" in feed.warnings
+            server.run(as_text, "UPDATE other.sums SET v = other.f()")
+            with pytest.raises(SourceError, match="binlog_format other than ROW"):
+                await feed.news()
+
+    asyncio.run(play())
+
+
 def test_a_snapshot_has_all_rows_whatever_the_server_gives_its_sessions(
     server: MySQLServer,
 ) -> None:

@@ -385,10 +385,15 @@ class Schema:
             self._written.add(plain(table))
             self.cause([Link(plain(table), plain(table))])
 
-    def is_changed_by(self, effect: Meaning) -> bool:
-        """Whether a statement that changes rows may have changed those of a captured table."""
+    def is_changed_by(self, effect: Meaning, database: str) -> bool:
+        """Whether a statement that changes rows may have changed those of a captured table.
+        database: its session's."""
         programs, written = self._programs, [*map(self.scope.plain, effect.written)]
         if self.scope.captured(*written) or (effect.is_call and not programs.exists(written[0])):
+            return True
+        # Built-in functions have no database, and triggers usually write to their own.
+        calls = (name for name in {*effect.called} - {*effect.written} if name.database != database)
+        if not programs.sees_all and (any(calls) or any(map(self.scope.name, written))):
             return True
         mentioned = programs.mentioned([*written, *effect.called])
         if mentioned is None or self.captured.keys() & self.scope.captured(*mentioned):

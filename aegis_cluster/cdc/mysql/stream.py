@@ -273,7 +273,7 @@ class ChangeStream:
             self._gap(f"The {where} whose effect on rows is not known.")
         elif scope.folded(effect.dropped_database) in scope.databases:
             self._gap(f"The database {effect.dropped_database} was dropped.")
-        elif (effect.written or effect.called) and schema.is_changed_by(effect):
+        elif (effect.written or effect.called) and schema.is_changed_by(effect, query.database):
             self._gap("A session has written with binlog_format other than ROW.")
         elif not effect.written:
             if not query.is_certain:
