@@ -258,8 +258,6 @@ PASSING_SHARE: Final = 1 / 8
 HIDDEN_SHARE: Final = 1 / 4
 """The share of those seeds that have faults."""
 WORKLOAD_SHARE: Final = 1 / 8
-GATEWAY_SHARE: Final = 1 / 8
-"""The share of seeds with a workload that goes through the gateways."""
 GROWING_SHARE: Final = 1 / 4
 """The share of seeds whose journals begin small and grow."""
 
@@ -293,15 +291,6 @@ def draw_additions(plan: Plan, seed: int, workloads: Sequence[str]) -> None:
         plan.workloads = (rng.choice(workloads),)
     if generator("journals").random() < GROWING_SHARE:
         add_growing_journals(plan)
-
-
-def draw_gateway_load(plan: Plan, seed: int, workloads: Sequence[str]) -> None:
-    """Add one of these workloads to some seeds, and let their faults last for it. Seeds with
-    another workload get none, since its operator may abort any transaction."""
-    rng = random.Random(f"gateways {seed}")
-    if rng.random() < GATEWAY_SHARE and not plan.workloads and plan.transactions is None:
-        plan.workloads = (rng.choice(workloads),)
-        plan.safety_us = max(plan.safety_us, 4 * SECOND)
 
 
 def add_growing_journals(plan: Plan) -> None:

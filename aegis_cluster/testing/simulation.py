@@ -29,12 +29,11 @@ from aegis_cluster.cluster import controller, metadata_table
 from aegis_cluster.errors import InvariantBroken
 from aegis_cluster.testing.load.clients import Asker, Producer, Reader, Topic, TopicMaker
 from aegis_cluster.testing.load.events import EVENTS, EventWriter, lost_event, stored_events
-from aegis_cluster.testing.load.gateway_workload import GatewayWorkload
 from aegis_cluster.testing.load.lease import Holder, LeaseService
 from aegis_cluster.testing.load.passing import PASSING, PassingTopic
 from aegis_cluster.testing.load.transactions import TransactionRun
-from aegis_cluster.testing.load.workloads import THROUGH_GATEWAYS, WORKLOADS
-from aegis_cluster.testing.plan import Plan, draw_additions, draw_gateway_load, draw_plan
+from aegis_cluster.testing.load.workloads import WORKLOADS
+from aegis_cluster.testing.plan import Plan, draw_additions, draw_plan
 from aegis_cluster.testing.simulator.faults import Adversary
 from aegis_cluster.testing.simulator.gateways import add_gateways
 from aegis_cluster.testing.simulator.members import members_named
@@ -129,16 +128,12 @@ class Simulation:
     """A cluster and its clients. Call `run`, or end other calls with `close`."""
 
     node_kind = SimulatedNode
+    workload_kinds = WORKLOADS
 
     def __init__(self, seed: int, plan: Plan | None = None) -> None:
         self.seed = seed
         self.rng = random.Random(seed)
-        if plan is None:
-            plan = draw_plan(self.rng)
-            draw_additions(plan, seed, sorted(WORKLOADS.keys() - THROUGH_GATEWAYS))
-            if self.node_kind.has_gateways:
-                draw_gateway_load(plan, seed, sorted(THROUGH_GATEWAYS))
-        self.plan = plan
+        self.plan = plan = plan or self._draw_plan()
         self.scheduler = Scheduler()
         self.network = Network(self.scheduler, self._generator())
         self.watch = ReplicaWatch(lambda: self.scheduler.now_us // MS)
@@ -184,6 +179,11 @@ class Simulation:
         self._sessions = 0
         self._writing = False
 
+    def _draw_plan(self) -> Plan:
+        plan = draw_plan(self.rng)
+        draw_additions(plan, self.seed, sorted(WORKLOADS))
+        return plan
+
     def _generator(self) -> random.Random:
         return random.Random(self.rng.getrandbits(64))
 
@@ -205,17 +205,16 @@ class Simulation:
 
     def _new_workload(self, name: str) -> Workload:
         rng = random.Random(f"workload {name} {self.seed}")
-        workload = WORKLOADS[name](self.programs, self.scheduler, bootstrap_of(self.nodes), rng)
-        if isinstance(workload, GatewayWorkload):
-            workload.nodes = self.nodes
-        return workload
+        kind = self.workload_kinds[name]
+        return kind(self.programs, self.scheduler, bootstrap_of(self.nodes), rng)
 
     # ---- the run
 
     def run(self) -> Report:
         """Run both stages. Errors of the cluster are reported, not raised."""
+        of_workloads = [knob for workload in self.workloads.values() for knob in workload.knobs]
         try:
-            with replaced(knobs(self.plan)), self.programs.surroundings:
+            with replaced([*knobs(self.plan), *of_workloads]), self.programs.surroundings:
                 self._run()
         except (Runaway, MemoryError) as error:
             self.report.fail(
@@ -709,7 +708,6 @@ def knobs(plan: Plan) -> list[tuple[ModuleType, str, object]]:
         wanted += [(producers, "PRODUCERS_MAX", plan.producers_known)]
     if plan.slice_rows:
         wanted += [(module, name, plan.slice_rows) for module, name in SLICES]
-    wanted += [knob for name in plan.workloads for knob in WORKLOADS[name].knobs]
     return wanted
 
 

@@ -30,6 +30,7 @@ from aegis_cluster.testing.simulator import operations
 from aegis_cluster.testing.simulator.node import SimulatedNode
 from aegis_cluster.testing.simulator.process import SimulatedProcess
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
+from chaos.gateways.simulation import GatewaySimulation
 from chaos.rolling.inside import load
 from chaos.rolling.programs import PREVIOUS, NotThere, released
 
@@ -72,7 +73,7 @@ def is_rolled(seed: int) -> bool:
 
 def run_seed(seed: int) -> Report:
     """Run one seed, with nodes of one release or of both."""
-    return (RolledSimulation if is_rolled(seed) else Simulation)(seed).run()
+    return (RolledSimulation if is_rolled(seed) else GatewaySimulation)(seed).run()
 
 
 def module(release: str, name: str) -> Any:
@@ -115,7 +116,6 @@ class RolledNode(SimulatedNode):
 
     release = OLD
     process_kind = RolledProcess
-    has_gateways = False  # they would be today's, also beside an older shard
 
     def roll(self, release: str) -> None:
         """Restart with another program, unless the directory does not allow it."""
@@ -125,7 +125,8 @@ class RolledNode(SimulatedNode):
 
 
 class RolledSimulation(Simulation):
-    """A simulation of a cluster with two releases."""
+    """A simulation of a cluster with two releases. It has no clients of gateways, since these
+    would be today's also beside an older shard."""
 
     node_kind = RolledNode
     nodes: list[RolledNode]  # type: ignore[assignment]
@@ -216,8 +217,7 @@ def _assign_replicas(table: Any, **wanted: Any) -> Any:
 def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
     """Replace the same constants in the older program."""
     wanted: list[tuple[ModuleType, str, Any]] = [(operations, "assign_replicas", _assign_replicas)]
-    # Those of workloads are for clients and gateways, which always run today's program here.
-    for place, name, value in knobs(replace(plan, workloads=())):
+    for place, name, value in knobs(plan):
         now = place.__name__.removeprefix("aegis_cluster.")
         old = module(OLD, KNOBS_MOVED.get(now, now))
         wanted.append((old, name, _old_config(plan) if name == "new_config" else value))

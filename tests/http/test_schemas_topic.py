@@ -15,7 +15,7 @@ from aegis_cluster.http.schemas.model import Schema, Version
 from aegis_cluster.http.schemas.records import removal, version_record
 from aegis_cluster.ids import SCHEMAS_TOPIC
 from aegis_cluster.testing import simulated
-from aegis_cluster.testing.load.schemas import door
+from chaos.gateways.schemas import door
 
 pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.slow]
 

@@ -9,9 +9,9 @@ import pytest
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.testing import simulated
-from aegis_cluster.testing.load.schemas import door
-from aegis_cluster.testing.load.schemas.model import Shape
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT
+from chaos.gateways.schemas import door
+from chaos.gateways.schemas.model import Shape
 
 pytestmark = pytest.mark.usefixtures("quiet")
 

@@ -28,8 +28,8 @@ from aegis_cluster.kafka.messages.records import (
 from aegis_cluster.kafka.offsets import EARLIEST
 from aegis_cluster.network.gateway_arguments import GatewayArguments
 from aegis_cluster.testing import simulated
-from aegis_cluster.testing.load.kafka.requests.conversation import Conversation, batch
-from aegis_cluster.testing.load.kafka.requests.transactions import begin
+from chaos.gateways.kafka.requests.conversation import Conversation, batch
+from chaos.gateways.kafka.requests.transactions import begin
 
 pytestmark = pytest.mark.usefixtures("quiet")
 

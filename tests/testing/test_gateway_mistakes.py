@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from aegis_cluster.testing.plan import Plan
-from aegis_cluster.testing.simulation import Verdict, run_seed
+from aegis_cluster.testing.simulation import Verdict
 from aegis_cluster.testing.simulator.scheduler import SECOND
+from chaos.gateways.simulation import GatewaySimulation
 from tests.planted import find
 from tests.testing import gateway_mistakes as planted
 
@@ -71,7 +72,7 @@ def run(seed, name):
     """The workload has troubles of its own, so it needs little else. Races need several nodes."""
     nodes = 3 if name == "schemas" else 1
     plan = Plan(nodes=nodes, producers=1, readers=0, write_every_us=SECOND, workloads=(name,))
-    return run_seed(seed, plan)
+    return GatewaySimulation(seed, plan).run()
 
 
 @pytest.mark.parametrize("name", MISTAKES)

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 
-from aegis_cluster.testing.load.workloads import THROUGH_GATEWAYS, WORKLOADS
 from aegis_cluster.testing.plan import draw_plan
-from aegis_cluster.testing.simulation import Report, Verdict, run_seed
+from aegis_cluster.testing.simulation import Report, Verdict
+from chaos.gateways.simulation import THROUGH_GATEWAYS, GatewaySimulation
 from chaos.soak import describe
 from tests.planted import find
 from tests.testing import client_mistakes as planted
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from tests.planted import Mistake
 
 ROOT = Path(__file__).parents[2]
+WORKLOADS = GatewaySimulation.workload_kinds
 SEEDS_MAX = 50
 """The number of seeds to try, from 0, if the known seed does not find the mistake."""
 
@@ -32,7 +33,7 @@ pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(300)]
 def run(seed: int, name: str) -> Report:
     plan = draw_plan(random.Random(seed))
     plan.workloads = (name,)
-    return run_seed(seed, plan)
+    return GatewaySimulation(seed, plan).run()
 
 
 @pytest.mark.parametrize("name", sorted(WORKLOADS))

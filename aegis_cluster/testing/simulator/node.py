@@ -42,8 +42,6 @@ class SimulatedNode(Machine):
     """A machine with its shard processes, which can be killed, paused and restarted."""
 
     process_kind = SimulatedProcess
-    has_gateways = True
-    """Whether seeds may choose workloads that need them."""
 
     def __init__(
         self, *, on_turn: Callable[[Machine, SimulatedProcess], None] | None = None, **rest: Any

@@ -8,8 +8,8 @@ from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest
 from aegis_cluster.kafka.messages.transactions import EndTxnRequest, InitProducerIdRequest
 from aegis_cluster.limits import TRANSACTION_TIMEOUT_MS_MIN
-from aegis_cluster.testing.load.kafka.requests.conversation import expect
-from aegis_cluster.testing.load.kafka.requests.transactions import (
+from chaos.gateways.kafka.requests.conversation import expect
+from chaos.gateways.kafka.requests.transactions import (
     LONG_MS,
     NOT_OPEN,
     Producer,
@@ -18,7 +18,7 @@ from aegis_cluster.testing.load.kafka.requests.transactions import (
 )
 
 if TYPE_CHECKING:
-    from aegis_cluster.testing.load.kafka.requests.conversation import Versions
+    from chaos.gateways.kafka.requests.conversation import Versions
 
 FENCED: Final = ErrorCode.PRODUCER_FENCED
 TOO_OLD: Final = ErrorCode.INVALID_PRODUCER_EPOCH

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aiokafka import ConsumerRebalanceListener, errors
 
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.testing.load.kafka.clients import EVERYTHING, REQUEST_MS, KafkaWorkload
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
+from chaos.gateways.kafka.clients import EVERYTHING, REQUEST_MS, KafkaWorkload
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

@@ -10,17 +10,17 @@ from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import groups
 from aegis_cluster.kafka.messages.transactions import AddOffsetsToTxnRequest, EndTxnRequest
 from aegis_cluster.limits import KAFKA_OFFSET_NOTE_BYTES_MAX, SESSION_TIMEOUT_MS_MIN
-from aegis_cluster.testing.load.kafka.requests.conversation import (
+from chaos.gateways.kafka.requests.conversation import (
     MISSING,
     PARTITIONS,
     Conversation,
     codes_in,
     expect,
 )
-from aegis_cluster.testing.load.kafka.requests.transactions import LONG_MS, begin
+from chaos.gateways.kafka.requests.transactions import LONG_MS, begin
 
 if TYPE_CHECKING:
-    from aegis_cluster.testing.load.kafka.requests.conversation import Line
+    from chaos.gateways.kafka.requests.conversation import Line
 
 REBALANCE: Final = ErrorCode.REBALANCE_IN_PROGRESS
 UNKNOWN: Final = ErrorCode.UNKNOWN_MEMBER_ID

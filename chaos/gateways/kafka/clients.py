@@ -10,8 +10,8 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, errors
 
 from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.errors import AegisError
-from aegis_cluster.testing.load.gateway_workload import GatewayWorkload
 from aegis_cluster.testing.simulator.gateways import kafka_of
+from chaos.gateways.workload import GatewayWorkload
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -10,7 +10,8 @@ from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import records
 from aegis_cluster.kafka.messages.transactions import InitProducerIdRequest
 from aegis_cluster.kafka.offsets import EARLIEST, LATEST, NEWEST_TIME
-from aegis_cluster.testing.load.kafka.requests.conversation import (
+from aegis_cluster.wire.layout import BATCH_UNCOVERED_BYTES
+from chaos.gateways.kafka.requests.conversation import (
     MISSING,
     Conversation,
     batch,
@@ -21,10 +22,9 @@ from aegis_cluster.testing.load.kafka.requests.conversation import (
     offsets_of,
     partitions_of,
 )
-from aegis_cluster.wire.layout import BATCH_UNCOVERED_BYTES
 
 if TYPE_CHECKING:
-    from aegis_cluster.testing.load.kafka.requests.conversation import Line
+    from chaos.gateways.kafka.requests.conversation import Line
 
 TIMES: Final = ((30, 10, 20), (20,), (40, 90, 50), (60, 90), (70,))
 """The times of the records in each batch that is read. They go back, too."""

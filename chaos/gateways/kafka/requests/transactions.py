@@ -9,7 +9,8 @@ from aegis_cluster.kafka.fetch import READ_COMMITTED
 from aegis_cluster.kafka.messages import transactions
 from aegis_cluster.kafka.offsets import LATEST
 from aegis_cluster.limits import TRANSACTION_TIMEOUT_MS_MAX, TRANSACTION_TIMEOUT_MS_MIN
-from aegis_cluster.testing.load.kafka.requests.conversation import (
+from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
+from chaos.gateways.kafka.requests.conversation import (
     MISSING,
     Conversation,
     batch,
@@ -17,10 +18,9 @@ from aegis_cluster.testing.load.kafka.requests.conversation import (
     expect,
     partitions_of,
 )
-from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 
 if TYPE_CHECKING:
-    from aegis_cluster.testing.load.kafka.requests.conversation import Line
+    from chaos.gateways.kafka.requests.conversation import Line
 
 LONG_MS: Final = 600_000
 """A timeout that no run reaches."""

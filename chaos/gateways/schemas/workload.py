@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.upkeep import compaction
 from aegis_cluster.network.gateway_arguments import HTTP_LIBRARIES
-from aegis_cluster.testing.load.gateway_workload import GatewayWorkload
-from aegis_cluster.testing.load.schemas import door
-from aegis_cluster.testing.load.schemas.door import NoAnswer
-from aegis_cluster.testing.load.schemas.model import (
+from aegis_cluster.testing.simulator.scheduler import SECOND
+from chaos.gateways.schemas import door
+from chaos.gateways.schemas.door import NoAnswer
+from chaos.gateways.schemas.model import (
     INCOMPATIBLE,
     LEVELS,
     READ_ONLY,
@@ -30,7 +30,7 @@ from aegis_cluster.testing.load.schemas.model import (
     Shape,
     Subject,
 )
-from aegis_cluster.testing.simulator.scheduler import SECOND
+from chaos.gateways.workload import GatewayWorkload
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -16,10 +16,10 @@ from aiokafka import TopicPartition, errors
 from aegis_cluster.broker.upkeep import compaction
 from aegis_cluster.client.message import to_ms
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.testing.load.kafka.clients import EVERYTHING, KafkaWorkload
 from aegis_cluster.testing.verdicts import checkers
 from aegis_cluster.testing.verdicts.history import History, Outcome, Read, Watermark, Write
 from aegis_cluster.wire.partitioner import partition_for
+from chaos.gateways.kafka.clients import EVERYTHING, KafkaWorkload
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

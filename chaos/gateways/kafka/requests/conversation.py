@@ -28,7 +28,7 @@ from aegis_cluster.wire.layout import batch_header
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
-    from aegis_cluster.testing.load.gateway_workload import GatewayWorkload
+    from chaos.gateways.workload import GatewayWorkload
 
 R = TypeVar("R", bound=Response)
 

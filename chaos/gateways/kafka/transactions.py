@@ -21,7 +21,6 @@ from aegis_cluster.broker.replica import producers
 from aegis_cluster.broker.upkeep import compaction
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.testing.load.kafka.clients import EVERYTHING, KafkaWorkload
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.testing.verdicts.history import Outcome
 from aegis_cluster.testing.verdicts.transaction_history import (
@@ -34,6 +33,7 @@ from aegis_cluster.testing.verdicts.transaction_history import (
     TransactionHistory,
 )
 from aegis_cluster.testing.verdicts.transactions import check_transactions
+from chaos.gateways.kafka.clients import EVERYTHING, KafkaWorkload
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

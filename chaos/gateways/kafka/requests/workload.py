@@ -8,20 +8,20 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.testing.load.gateway_workload import GatewayWorkload
-from aegis_cluster.testing.load.kafka.requests.conversation import (
+from chaos.gateways.kafka.requests.conversation import (
     PARTITIONS,
     Interrupted,
     WrongAnswer,
 )
-from aegis_cluster.testing.load.kafka.requests.groups import ClassicMembers, ConsumerMembers
-from aegis_cluster.testing.load.kafka.requests.records import Reads, Writes
-from aegis_cluster.testing.load.kafka.requests.second_protocol import SecondProtocol
-from aegis_cluster.testing.load.kafka.requests.transactions import Transactions
+from chaos.gateways.kafka.requests.groups import ClassicMembers, ConsumerMembers
+from chaos.gateways.kafka.requests.records import Reads, Writes
+from chaos.gateways.kafka.requests.second_protocol import SecondProtocol
+from chaos.gateways.kafka.requests.transactions import Transactions
+from chaos.gateways.workload import GatewayWorkload
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.testing.load.kafka.requests.conversation import Conversation
+    from chaos.gateways.kafka.requests.conversation import Conversation
 
 CONVERSATIONS: Final = (
     Writes,

@@ -7,8 +7,8 @@ import json
 from contextlib import closing
 from typing import Any, Final
 
-from aegis_cluster.testing.load.schemas.model import Refused
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT
+from chaos.gateways.schemas.model import Refused
 
 ANSWER_S: Final = 5.0
 CLUSTER_FAILED: Final = (50001, 50002)

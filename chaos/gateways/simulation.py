@@ -1,0 +1,51 @@
+"""A simulation that also has the workloads which go through the gateways."""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.testing.load.workloads import WORKLOADS
+from aegis_cluster.testing.simulation import Simulation
+from aegis_cluster.testing.simulator.scheduler import SECOND
+from chaos.gateways.kafka.groups import KafkaGroups
+from chaos.gateways.kafka.records import KafkaRecords, KafkaTables
+from chaos.gateways.kafka.requests.workload import KafkaRequests
+from chaos.gateways.kafka.transactions import KafkaTransactions
+from chaos.gateways.schemas.workload import Schemas
+from chaos.gateways.workload import GatewayWorkload
+
+if TYPE_CHECKING:
+    from aegis_cluster.testing.load.workload import Workload
+    from aegis_cluster.testing.plan import Plan
+
+THROUGH_GATEWAYS: Final[dict[str, type[Workload]]] = {
+    "kafka_groups": KafkaGroups,
+    "kafka_records": KafkaRecords,
+    "kafka_requests": KafkaRequests,
+    "kafka_tables": KafkaTables,
+    "kafka_transactions": KafkaTransactions,
+    "schemas": Schemas,
+}
+GATEWAY_SHARE: Final = 1 / 8
+"""The share of seeds with one of these workloads."""
+
+
+class GatewaySimulation(Simulation):
+    """A cluster with our own clients and those of its gateways."""
+
+    workload_kinds = WORKLOADS | THROUGH_GATEWAYS
+
+    def _draw_plan(self) -> Plan:
+        plan, rng = super()._draw_plan(), random.Random(f"gateways {self.seed}")
+        # Not beside another workload, whose operator may abort any transaction.
+        if rng.random() < GATEWAY_SHARE and not plan.workloads and plan.transactions is None:
+            plan.workloads = (rng.choice(sorted(THROUGH_GATEWAYS)),)
+            plan.safety_us = max(plan.safety_us, 4 * SECOND)
+        return plan
+
+    def _new_workload(self, name: str) -> Workload:
+        workload = super()._new_workload(name)
+        if isinstance(workload, GatewayWorkload):
+            workload.nodes = self.nodes
+        return workload
