@@ -43,6 +43,8 @@ class _Run:
 
     batch: OpenBatch
     time_ms: int
+    second: float
+    """The same time in seconds. Floats compare faster than large integers."""
     size_max: int
 
 
@@ -92,7 +94,7 @@ class Accumulator:
         pending = Pending(info.name, batch.outcome, batch.count - 1)
         if is_bare and not self._has_full_batch:
             size_max = self._partitions[info.name, partition].record_bytes_max
-            self._runs[info.name] = _Run(batch, row[0], size_max)
+            self._runs[info.name] = _Run(batch, row[0], row[0] / 1_000, size_max)
         if self._has_full_batch:
             await self.let_full_batches_leave()
         return pending
@@ -101,7 +103,7 @@ class Accumulator:
         """A shortcut of `send` for a bare value that follows another in the same millisecond, whose
         partition and deadline it gets. Returns None, and adds nothing, if the run has ended."""
         run = self._runs.get(topic)
-        if run is None or run.time_ms != time.time_ns() // 1_000_000:
+        if run is None or not 0.0 <= time.time() - run.second < 0.001:
             return None
         batch, size = run.batch, len(value) + BUFFERED_RECORD_EXTRA_BYTES
         if size > run.size_max or self.sender.backlog or not batch.admit(1, size, batch.deadline):
