@@ -56,7 +56,7 @@ class Copies:
         """Find the copies.
 
         tables: all tables, with their columns. hidden: the columns that are masked or left out, for
-        the tables that have some. others: the tables without settings.
+        the tables that have some, also dropped ones. others: the tables without settings.
         """
         first = self._first = (
             frozenset(map(_digest, tables)) if self._first is None else self._first
@@ -68,7 +68,7 @@ class Copies:
                 if is_named_as_copy(source, original):
                     is_copy = is_new or not columns.isdisjoint(names)
                 else:
-                    is_copy = is_new and tables[original] <= columns
+                    is_copy = is_new and original in tables and tables[original] <= columns
                 if is_copy or (source in self and not columns.isdisjoint(names)):
                     originals[source] = original
         self._copies |= frozenset(map(_digest, originals))

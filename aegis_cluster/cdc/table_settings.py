@@ -48,6 +48,8 @@ class TableSettings:
         """Columns that are masked in any table."""
         self._left_out: frozenset[str] = frozenset()
         """Columns that are left out of any table."""
+        self._hidden: Mapping[ChangeSource, frozenset[str]] = {}
+        """The columns that are masked or left out, for the tables that have or had some."""
 
     def of(self, source: ChangeSource) -> CDCConfig | None:
         """Return the settings of a table, or None."""
@@ -87,7 +89,11 @@ class TableSettings:
                 self._check_columns(source, columns, before)
         now = {source: frozenset(_all(source, columns)) for source, columns in tables.now.items()}
         masked, left_out = set[str](), set[str]()
-        hidden: dict[ChangeSource, frozenset[str]] = {}
+        # A tool may drop a table before its copy gets the name.
+        hidden = {source: names for source, names in self._hidden.items() if source not in now}
+        for source in tables.before.keys() - now.keys():
+            if (settings := self.of(source)) and (settings.masks or settings.columns):
+                hidden.setdefault(source, frozenset(_all(source, settings.masks)))
         for source, names in now.items():
             if (settings := self.of(source)) is not None:
                 covered = names.intersection(_all(source, settings.masks))
@@ -96,6 +102,7 @@ class TableSettings:
                 left_out |= unlisted
                 if covered or unlisted:
                     hidden[source] = covered | unlisted
+        self._hidden = hidden
         self.copies.look(now, hidden, (source for source in now if self.of(source) is None))
         self._masked, self._left_out, self._there = frozenset(masked), frozenset(left_out), now
 
@@ -165,7 +172,7 @@ class TableSettings:
     def concern(self, source: ChangeSource) -> bool:
         """Whether a table's changes may have to be filtered."""
         is_gone = self._there is not None and source not in self._there
-        is_suspect = source in self.copies or (is_gone and bool(self._masked or self._left_out))
+        is_suspect = source in self.copies or (is_gone and bool(self._hidden))
         return self.of(source) is not None or is_suspect
 
     def outdated(self, source: ChangeSource, row: Iterable[str], key: Collection[str]) -> set[str]:
@@ -181,7 +188,7 @@ class TableSettings:
         if there is None:
             if settings is not None:
                 return set()
-            if any(is_named_as_copy(source, table) and self.of(table) for table in self._there):
+            if any(is_named_as_copy(source, table) for table in self._hidden):
                 return {*columns.values()}  # the copy may have had other names for them
             hidden = self._masked | (self._left_out - _all(source, key).keys())
             return {column for name, column in columns.items() if name in hidden}

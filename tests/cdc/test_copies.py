@@ -34,6 +34,13 @@ def test_copies_are_recognised(name, columns, is_new, is_copy):
     assert settings.is_copy(table(name)) == is_copy
 
 
+def test_a_copy_is_recognised_after_its_table_was_dropped():
+    settings = TableSettings({"users": MASKED})
+    settings.look(Tables({table("users_new"): COLUMNS}, {table("users"): [COLUMNS]}, {}))
+    assert settings.is_copy(table("users_new"))
+    assert settings.outdated(table("_users_old"), COLUMNS, ["id"]) == {*COLUMNS}
+
+
 def test_a_feed_follows_a_swap_and_knows_its_copies_after_a_restart(tmp_path, shop, connection):
     async def work(engine):
         for number, statements in enumerate(steps, 10):

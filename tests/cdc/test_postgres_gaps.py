@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from aegis_cluster.cdc import SourceError, Truncate
+from aegis_cluster.cdc import PostgresSource, SourceError, Truncate
 from tests.cdc.test_postgres_tables import (  # noqa: F401 - two are fixtures
     _quick_looks,
     play,
@@ -147,6 +147,39 @@ def test_a_publication_that_narrows_or_renames_is_refused(server, wrong, right, 
             it.execute(f"ALTER PUBLICATION aegis_{it.name} SET ({right})")
             await it.until_same()
             it.execute(f"ALTER PUBLICATION aegis_{it.name} SET ({wrong})")
+
+    play(server, next(NAMES), work)
+
+
+@needs_postgres(18)
+def test_generated_columns_that_are_published_are_in_the_snapshot(server):  # noqa: F811
+    async def work(it):
+        it.execute(
+            "CREATE TABLE t (id int PRIMARY KEY, g int GENERATED ALWAYS AS (id * 2) STORED);"
+            f" INSERT INTO t VALUES (1); CREATE PUBLICATION aegis_{it.name} FOR TABLE t"
+            " WITH (publish_generated_columns = stored)"
+        )
+        await it.until_same()
+        it.execute(INSERT)
+        await it.until_same()
+
+    play(server, next(NAMES), work)
+
+
+def test_a_publication_that_had_another_name_for_a_while_loses_nothing(server):  # noqa: F811
+    """Before version 18, the server cannot send the log of that time."""
+
+    async def work(it):
+        it.execute(TABLES)
+        it.options["on_lost_slot"] = "snapshot"
+        await it.until_same()
+        await it.runner.die()
+        source = PostgresSource(it.dsn, name=it.name, **it.options)
+        it.runner._make = lambda: source  # a connector keeps its source
+        it.execute(f"ALTER PUBLICATION aegis_{it.name} RENAME TO other")
+        it.execute(WRITE)
+        it.execute(f"ALTER PUBLICATION other RENAME TO aegis_{it.name}")
+        await it.until_same()
 
     play(server, next(NAMES), work)
 

@@ -70,7 +70,8 @@ class Publication:
 
     def __init__(self, ask: Ask, slot: str) -> None:
         self.tables: dict[Name, int] = {}
-        """The published tables, with their ids."""
+        """The published tables that are not left out, with their ids."""
+        self._published: dict[Name, int] = {}
         self.sent: dict[int, Sent] = {}
         """What it sends of each table, by id."""
         self._roots: list[str] = []
@@ -98,7 +99,10 @@ class Publication:
         """Read which tables are published, and what of them."""
         rows = self._ask(_TABLES, self.slot)
         self._roots = [f"{schema}.{table}" for schema, table, _, kind, *_ in rows if kind == "p"]
-        self.tables = {(schema, table): oid for schema, table, oid, *_ in rows}
+        self._published = {(schema, table): oid for schema, table, oid, *_ in rows}
+        self.tables = {
+            name: oid for name, oid in self._published.items() if oid not in self.left_out
+        }
         self.sent = {
             oid: Sent(listed.get("attnames"), has_list, listed.get("rowfilter"))
             for _, _, oid, _, listed, has_list in rows
@@ -138,8 +142,9 @@ class Publication:
         """Publish only these tables: PostgreSQL refuses updates of a published table that has lost
         its key. Call `look` before."""
         left_out = set()
-        for name in sorted(self.tables.keys() - tables):
-            oid = self.tables.pop(name)
+        self.tables = {name: oid for name, oid in self._published.items() if name in tables}
+        for name in sorted(self._published.keys() - tables):
+            oid = self._published[name]
             # The connector would add it again without the administrator's limits.
             is_kept = self.sent[oid].is_narrowed
             if is_kept or not self._alter(f"DROP TABLE ONLY {'.'.join(map(quoted, name))}"):
