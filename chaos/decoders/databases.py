@@ -15,6 +15,7 @@ from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.mysql import binlog, statements
 from aegis_cluster.cdc.mysql.gtids import Ranges
+from aegis_cluster.cdc.mysql.texts import LENIENT, UNICODE
 from aegis_cluster.cdc.postgres.connection import lsn_of
 from aegis_cluster.cdc.postgres.rows import TableRows, copied
 from aegis_cluster.cdc.postgres.snapshot import Seen
@@ -142,6 +143,12 @@ STREAMS: Final = [
 ]
 
 
+def _texts(data: bytes) -> None:
+    data.decode(LENIENT)
+    for decode in UNICODE.values():
+        decode(data)
+
+
 def _described(relation: Relation) -> TableRows:
     columns = [(column.name, column.type_oid) for column in relation.columns]
     key = tuple(column.name for column in relation.columns if column.is_key)
@@ -180,6 +187,7 @@ DECODERS: Final = {
     "statement of MySQL": Decoder(
         of_text(lambda sql: statements.meaning(sql, "d")), (), STATEMENTS, mixed(STATEMENTS)
     ),
+    "text of MySQL": Decoder(_texts, (ValueError, struct.error), [b"\0\0\0a"]),
     "GTIDs": Decoder(of_text(Ranges), (ValueError,), [GTIDS], mixed([GTIDS])),
     "PostgreSQL's stream": Decoder(
         _stream, (PeerViolation, SourceError), STREAMS, overwritten(STREAMS)

@@ -23,6 +23,8 @@ NOT_FUZZED = {
     "broker/subscriptions/requests.py": "numbers of a fixed size, after a check of the length",
     "cdc/debezium/mysql_types.py": "numbers at fixed places of a shape",
     "cdc/mirror/mirror.py": "makes a number of a hash",
+    "cdc/verify/mirror_rows.py": "what a comparison has written itself to a temporary file",
+    "cli/start.py": "an option of a command, which the standard library parses",
     "event/log.py": "only calls decoders that are fuzzed",
     "network/packet_line.py": "lengths between a node's own processes",
     "node/kafka_probe.py": "one number from the node's own gateway",
