@@ -31,7 +31,7 @@ class FeedFollower:
 
     def __init__(self, engine: StreamingEngine, feed: str) -> None:
         self.on_progress: Callable[[], None] = lambda: None
-        """Called when a poll's changes are done."""
+        """Called when a poll's changes are done, even if there were none."""
         self.on_trouble: Callable[[AegisError], None] = lambda _: None
         """Called with a temporary error, before the next try."""
         self._engine, self._feed = engine, feed

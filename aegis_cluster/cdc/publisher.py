@@ -94,6 +94,7 @@ class FeedPublisher(FeedFollower):
                 while True:
                     messages = await subscriber.poll(POLL_RECORDS, timeout=LOOK_S)
                     if not messages:
+                        self.on_progress()
                         continue
                     prepared = await self._prepare(messages)
                     async with producer.transaction(subscriber) as tx:

@@ -153,11 +153,15 @@ def time_of_day(text: str) -> time:
 
 
 def _document(text: str) -> Any:
-    """Parse a JSON document. PostgreSQL's may have integers with more digits than `int` reads."""
+    """Parse a JSON document. PostgreSQL's may have integers with more digits than `int` reads. One
+    that is nested too deeply for Python stays text."""
     try:
-        return json.loads(text)
-    except ValueError:
-        return _WITH_LONG_NUMBERS(text)
+        try:
+            return json.loads(text)
+        except ValueError:
+            return _WITH_LONG_NUMBERS(text)
+    except RecursionError:
+        return JsonText(text)
 
 
 def _whole(digits: str) -> int | Decimal:

@@ -134,3 +134,11 @@ def test_triggers_and_foreign_keys_stay_on_if_the_user_may_not_disable_them(
     apply(PostgresTarget(dsn), change(Insert, {"id": 1}, o=1))
     with pytest.raises(SourceError, match="GRANT SET ON PARAMETER"):
         apply(PostgresTarget(dsn), change(Insert, {"id": 2}, o=3))
+
+
+def test_the_text_of_a_document_becomes_a_document(server: Any, cursor: Any) -> None:
+    """MariaDB and SQLite have documents as text. A mask's text is no document."""
+    cursor.execute("CREATE TABLE t (id int PRIMARY KEY, doc jsonb, masked jsonb)")
+    apply(PostgresTarget(server.dsn), change(Insert, {"id": 1}, doc='{"a": [1]}', masked="***"))
+    cursor.execute("SELECT doc, masked FROM t")
+    assert cursor.fetchall() == [({"a": [1]}, "***")]

@@ -23,3 +23,8 @@ def test_the_time_24_00_differs_from_00_00() -> None:
     assert read("24:00:00") == "24:00:00"
     assert read("23:59:59.5") == time(23, 59, 59, 500_000)
     assert decode_value(["24:00:00", "00:00:00"], "time") == ["24:00:00", time(0)]
+
+
+def test_a_document_that_is_nested_too_deeply_stays_text() -> None:
+    text = "[" * 200_000 + "]" * 200_000
+    assert decode_value(text, "json") == text

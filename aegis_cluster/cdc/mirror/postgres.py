@@ -280,8 +280,6 @@ def _for_postgres(value: Any, kind: str) -> Any:
         return str(value)
     if value is not None and kind in ("json", "jsonb"):
         return value if _is_document(value) else json.dumps(value, ensure_ascii=False)
-    if type(value) is int and kind == "boolean":  # MySQL's TINYINT(1) may be any small number
-        return bool(value) if value in (0, 1) else str(value)
     return value
 
 

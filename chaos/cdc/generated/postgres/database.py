@@ -31,7 +31,8 @@ SELECT c.oid, n.nspname, c.relname, c.relkind = 'r', c.relpersistence = 'u' OR c
         SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indimmediate AND CASE c.relreplident
             WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident END
         AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attnum = ANY (i.indkey)
-            AND attgenerated <> ''))
+            AND (attgenerated <> '' OR EXISTS (SELECT FROM pg_publication_rel
+                WHERE prrelid = c.oid AND attnum <> ALL (prattrs)))))
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
 WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
     AND c.relname <> '{MARKS}' ORDER BY 2, 3
