@@ -46,6 +46,9 @@ async def compared(it):
              "ALTER PUBLICATION {} SET (publish = 'insert, update, delete, truncate')"],
             ["ALTER TABLE t ALTER n TYPE int USING n * 2"],
             ["ALTER TABLE t ALTER id TYPE int USING id + 100"],
+            ["ALTER TABLE t ADD id2 int; UPDATE t SET id2 = id + 100",
+             "ALTER TABLE t DROP id; ALTER TABLE t RENAME id2 TO id;"
+             " ALTER TABLE t ADD PRIMARY KEY (id)"],
             ["ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'"],
             ["ALTER TYPE two ADD ATTRIBUTE c int"],
             ["ALTER TABLE t REPLICA IDENTITY NOTHING", INSERT,

@@ -77,8 +77,13 @@ class Basis(NamedTuple):
 
     def is_void(self, now: Basis) -> bool:
         """Whether the table was created again or has another key, so that the feed's rows are
-        void."""
-        return (self.oid, self.key) != (now.oid, now.key)
+        void. Another column may have taken the name of one in the key."""
+        moved = (
+            old != new
+            for old, new in zip(self.columns, now.columns, strict=False)
+            if old in self.key
+        )
+        return (self.oid, self.key) != (now.oid, now.key) or any(moved)
 
 
 OUTDATED: Final = Basis(0, ())
