@@ -4,8 +4,8 @@ Tools that alter a table without locking it (gh-ost, pt-online-schema-change, Al
 fill a copy under another name, and then swap the two. Settings go by names, so the copy would bring
 the hidden values into the feed. It is left out, and the table is read again after the swap.
 
-A copy has such a tool's name, or it is new and has all columns of the table. Tables that were there
-when the feed began are not new, however alike they are.
+A copy has such a tool's name, or it is new and has all columns that the table has, or had. Tables
+that were there when the feed began are not new, however alike they are.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ class Copies:
         """Digests of the tables that were there when the feed began."""
         self._copies: frozenset[int] = frozenset()
         """Digests of all tables that were found to be copies. Their originals may have changed."""
+        self._shapes: frozenset[int] = frozenset()
+        """Digests of the sets of columns that tables with hidden ones have had."""
 
     def __contains__(self, source: ChangeSource) -> bool:
         return _digest(source) in self._copies
@@ -61,6 +63,7 @@ class Copies:
         first = self._first = (
             frozenset(map(_digest, tables)) if self._first is None else self._first
         )
+        self._shapes |= {_digest(source, tables[source]) for source in hidden if source in tables}
         originals = {}
         for source in others:
             is_new, columns = _digest(source) not in first, tables[source]
@@ -68,7 +71,8 @@ class Copies:
                 if is_named_as_copy(source, original):
                     is_copy = is_new or not columns.isdisjoint(names)
                 else:
-                    is_copy = is_new and original in tables and tables[original] <= columns
+                    has_all = original in tables and tables[original] <= columns
+                    is_copy = is_new and (has_all or _digest(original, columns) in self._shapes)
                 if is_copy or (source in self and not columns.isdisjoint(names)):
                     originals[source] = original
         self._copies |= frozenset(map(_digest, originals))
@@ -78,13 +82,18 @@ class Copies:
         """Return what the next connector has to know; None: nothing."""
         if self._first is None:
             return None
-        return {"first": sorted(self._first), "copies": sorted(self._copies)}
+        return {
+            "first": sorted(self._first),
+            "copies": sorted(self._copies),
+            "shapes": sorted(self._shapes),
+        }
 
     def restore(self, stored: Mapping[str, Any]) -> None:
         """Continue with what `stored` has returned."""
         self._first = frozenset(stored["first"])
         self._copies |= frozenset(stored["copies"])
+        self._shapes |= frozenset(stored.get("shapes", ()))
 
 
-def _digest(source: ChangeSource) -> int:
-    return zlib.crc32(source.full_name.encode("utf-8", "replace"))
+def _digest(source: ChangeSource, columns: Iterable[str] = ()) -> int:
+    return zlib.crc32("\0".join([source.full_name, *sorted(columns)]).encode("utf-8", "replace"))

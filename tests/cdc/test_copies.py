@@ -59,7 +59,8 @@ def test_a_feed_follows_a_swap_and_knows_its_copies_after_a_restart(tmp_path, sh
         "CREATE TABLE saved AS SELECT * FROM users;"
         " CREATE TABLE _users_new (id INTEGER PRIMARY KEY, name, mail);"
         " INSERT INTO _users_new SELECT * FROM users",
-        "ALTER TABLE users RENAME TO _users_old; ALTER TABLE _users_new RENAME TO users;"
+        "CREATE TABLE later AS SELECT * FROM users;"
+        " ALTER TABLE users RENAME TO _users_old; ALTER TABLE _users_new RENAME TO users;"
         " ALTER TABLE users ADD more; INSERT INTO saved SELECT * FROM saved",
         "INSERT INTO users VALUES (5, 'Eve', 'eve@x', 0); UPDATE saved SET id = 0",
     ]
