@@ -146,3 +146,19 @@ def test_the_log_of_changes_is_trimmed_when_the_database_is_quiet(
         assert logged() == 0
 
     asyncio.run(work())
+
+
+def test_tables_may_swap_their_names(shop: Path, writer: sqlite3.Connection) -> None:
+    async def work() -> Any:
+        runner = Runner(lambda: SQLiteSource(shop), 1, random.Random(1), crashes=0)
+        await runner.drain()
+        writer.executescript(
+            "ALTER TABLE users RENAME TO spare; ALTER TABLE orders RENAME TO users;"
+            "ALTER TABLE spare RENAME TO orders; INSERT INTO users VALUES (7, 1, 2.5)"
+        )
+        await runner.drain()
+        await runner.die()
+        return folded(runner.feed.changes())
+
+    ids = {name: [row["id"][1] for row in rows] for name, rows in asyncio.run(work()).items()}
+    assert ids == {"orders": [1, 2], "users": [7]}

@@ -338,6 +338,9 @@ class _Database:
         known = self._known_tables()
         there = [describe(self._connection, name) for name in user_tables(self._connection)]
         self._report_tables(there, known)
+        for table in there:  # after a rename, another table may need the names of its triggers
+            triggers = triggers_on(self._connection, table.name)
+            self._create((), [name for name in triggers if first_name(name) != table.name])
         chosen = {table.name: table for table in there if self._is_wanted(table.name)}
         renumbered = self._renumbered(chosen.values())
         left_out = {
