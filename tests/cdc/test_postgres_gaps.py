@@ -49,6 +49,7 @@ async def compared(it):
             ["ALTER TABLE t ADD id2 int; UPDATE t SET id2 = id + 100",
              "ALTER TABLE t DROP id; ALTER TABLE t RENAME id2 TO id;"
              " ALTER TABLE t ADD PRIMARY KEY (id)"],
+            ["ALTER TABLE t ADD r float8 DEFAULT random(); ALTER TABLE t ALTER r DROP DEFAULT"],
             ["ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'"],
             ["ALTER TYPE two ADD ATTRIBUTE c int"],
             ["ALTER TABLE t REPLICA IDENTITY NOTHING", INSERT,
