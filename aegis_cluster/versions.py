@@ -256,7 +256,7 @@ CDC_TYPES: Final = Addition(
 )
 MYSQL_NOTES: Final = Addition(
     "marks of a MySQL feed",
-    "stale and skipped tables, a digest of the catalogue, and the GTIDs of each partition",
+    "its tables, those that are stale or skipped, a digest of them, and each partition's GTIDs",
     3,
     True,
 )

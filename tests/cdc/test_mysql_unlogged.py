@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from typing import TYPE_CHECKING
 
 import msgspec
 import pytest
 
 from aegis_cluster.cdc import Truncate
+from aegis_cluster.cdc.mysql import catalogue
+from aegis_cluster.cdc.mysql.connection import Address, connect
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.testing.mariadb_server import MariaDBServer, mariadb
 from tests.cdc.mysql_feed import Feed, told, without_waste  # noqa: F401 - a fixture
@@ -131,6 +134,60 @@ def test_merge_tables_and_their_parts_follow_each_other(server: MySQLServer) -> 
                 assert not feed.differences("t", "part", "whole")
 
     asyncio.run(play())
+
+
+def test_parts_are_read_again_if_their_merge_table_is_gone(server: MySQLServer) -> None:
+    async def play() -> None:
+        server.run(*table("part", end="ENGINE = MyISAM"))
+        async with Feed(server) as feed:
+            await feed.news()
+            await feed.crash()
+            server.run(
+                table("whole", end="ENGINE = MERGE UNION = (part) INSERT_METHOD = LAST")[0],
+                "INSERT INTO whole VALUES (3, 3)", "DROP TABLE whole",
+            )  # fmt: skip
+            await feed.news()
+            assert not feed.differences("t", "part")
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize("how", ["with its database", "in a lost log", "without the log"])
+def test_a_table_that_vanishes_while_no_connector_runs_is_emptied(
+    server: MySQLServer, how: str
+) -> None:
+    async def play() -> None:
+        async with Feed(server, on_lost_slot="snapshot") as feed:
+            await feed.news()
+            server.run(*table("gone"))
+            await feed.news()
+            await feed.crash()
+            server.run(*{
+                "with its database":
+                    ["DROP DATABASE shop", "CREATE DATABASE shop", "USE shop", *table("t")],
+                "in a lost log": ["DROP TABLE gone", forget(server)],
+                "without the log": ["SET sql_log_bin = 0", "DROP TABLE gone"],
+            }[how])  # fmt: skip
+            await feed.news()
+            assert not feed.differences("t")
+
+    asyncio.run(play())
+
+
+def test_a_table_that_is_altered_between_the_queries_of_a_look_is_read(
+    server: MySQLServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask, alterations = catalogue.ask, ["ALTER TABLE t RENAME COLUMN id TO number"]
+
+    def alter_first(connection, sql):
+        if "STATISTICS" in sql and alterations:
+            server.run(alterations.pop())
+        return ask(connection, sql)
+
+    monkeypatch.setattr(catalogue, "ask", alter_first)
+    with closing(connect(Address.parse(server.url))) as connection:
+        read = catalogue.tables_of(connection, "shop")["t"]
+    assert (read.names, read.key) == (("number", "v"), ("number",))
 
 
 @pytest.mark.parametrize("is_away", [False, True])

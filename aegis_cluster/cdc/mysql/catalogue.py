@@ -31,6 +31,8 @@ _REFUSALS: Final = {"BASE TABLE": "", "SEQUENCE": SEQUENCE,
 _INTEGER_BITS: Final = {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32, "bigint": 64}
 _TEXTS: Final = ("varchar", "tinytext", "text", "mediumtext", "longtext")
 _BYTES: Final = ("varbinary", "tinyblob", "blob", "mediumblob", "longblob")
+_BROKEN: Final = "has a definition that the server does not show whole"
+_ATTEMPTS: Final = 5
 _BUSY: Final = ("1205", "1684")
 """Warnings with which MariaDB leaves a locked table out of its catalogue."""
 
@@ -86,6 +88,11 @@ class Table:
         return {name: declared for name, declared in types if declared is not None}
 
     @property
+    def is_whole(self) -> bool:
+        """Whether it has columns, with those of its key, if it is to be read."""
+        return bool(self.refusal) or (bool(self.columns) and {*self.key} <= {*self.names})
+
+    @property
     def has_transactions(self) -> bool:
         """Whether the table's engine has transactions."""
         return self.engine.lower() in TRANSACTIONAL
@@ -93,7 +100,18 @@ class Table:
 
 def tables_of(connection: Any, database: str) -> dict[str, Table]:
     """Return all tables of a database that the user sees, by name."""
+    # The catalogue has no snapshot: a table may be created or altered between two of its queries.
+    for _ in range(_ATTEMPTS):
+        tables = _tables_of(connection, database)
+        if all(table.is_whole for table in tables.values()):
+            break
+    return {
+        name: table if table.is_whole else replace(table, refusal=_BROKEN)
+        for name, table in tables.items()
+    }
 
+
+def _tables_of(connection: Any, database: str) -> dict[str, Table]:
     def listed(view: str, columns: str, rest: str = "") -> list[Any]:
         where = f"TABLE_SCHEMA = {literal(database)}"
         rows = ask(

@@ -37,6 +37,8 @@ STEP: Final = 1 << 32
 GTIDS_MAX: Final = 1_000
 """The longest text of GTIDs that is kept if a mark is too large. Without GTIDs the feed cannot
 continue on another server."""
+NAMES_MAX: Final = 6_000
+"""The most characters of `Notes.tables`, which each frame carries."""
 FORM: Final = "mysql 1"
 """The first value of each mark. A mark of another kind of source has another one."""
 ALL_TABLES: Final = ""
@@ -86,6 +88,10 @@ class Notes(msgspec.Struct, omit_defaults=True):
     """A digest of the captured tables' definitions; 0: unknown."""
     cascades: bool = False
     """Whether there may be foreign keys that change rows."""
+    merges: bool = False
+    """Whether there may be MERGE tables."""
+    tables: list[str] | None = None
+    """The tables of which the feed may have rows; None: unknown, or too many for a mark."""
     skipped: list[str] = []
     """Wanted tables that cannot be captured."""
     is_partial: bool = False
@@ -154,6 +160,8 @@ class Progress:
         """Return the mark. Raises `SourceError` if it would not fit into a frame."""
         values = self._values()
         data = msgspec.msgpack.encode(values)
+        if len(data) > FEED_MARK_BYTES_MAX and self.notes.tables:
+            return replace(self, notes=msgspec.structs.replace(self.notes, tables=None)).mark()
         if len(data) > FEED_MARK_BYTES_MAX and len(self.gtids) > GTIDS_MAX:
             notes = msgspec.structs.replace(self.notes, tail=None)
             values = replace(self, gtids=UNKNOWN, notes=notes)._values()

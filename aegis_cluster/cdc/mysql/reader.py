@@ -193,7 +193,7 @@ class Reader:
                 if notes.replicated not in ("", applied_position(self._control)):
                     raise LostLog("The server has been a replica without log_slave_updates.")
         except LostLog as lost:
-            self._start_over(str(lost), progress.number)
+            self._start_over(str(lost), progress)
         else:
             self._resume_tables(progress)
 
@@ -302,17 +302,24 @@ class Reader:
         feed."""
         return max(0, self._output.position[0] // STEP + 1 - file)
 
-    def _start_over(self, why: str, number: int) -> None:
+    def _start_over(self, why: str, progress: Progress) -> None:
         """Truncate all tables in the feed, and read all rows again. Raises `SourceError` if the
-        source's settings do not allow this. number: the newest mark's number."""
+        source's settings do not allow this. progress: the newest one."""
         if not self._again_if_lost:
             raise SourceError(f"{why} So changes are missing. {READ_AGAIN}")
         check_server(self._control)  # otherwise the same would soon happen again
         log.warning("All rows of %s are read again: %s", self._scope.feed, why)
-        names = self._schema.known
+        notes = progress.notes
+        names = self._schema.known | {
+            *self._scope.wanted(filter(None, [*(notes.tables or ()), *notes.stale]))
+        }
+        if not self._is_live and notes.tables is None:
+            log.warning(
+                "Tables that were dropped meanwhile keep their rows in %s.", self._scope.feed
+            )
         self._snapshots.close()
         self._overlap = Overlap()
-        self._begin_now(number)
+        self._begin_now(progress.number)
         self._output.progress.notes.replicated = check_replication(self._control)
         self._snapshots.truncate(sorted(names | self._schema.captured.keys()))
         self._output.mark()
@@ -463,11 +470,11 @@ class Reader:
         stream, output, snapshots = self._stream, self._output, self._snapshots
         progress, self._is_live = output.progress, True
         if self._schema.needs.lost is not None:
-            self._start_over(self._schema.needs.lost, progress.number)
+            self._start_over(self._schema.needs.lost, progress)
             return
         self._schema.settle(stream.at)
         self._show_warnings()
-        is_news = snapshots.take_needs()
+        is_news = snapshots.take_needs() or self._schema.has_new_tables
         while self._requests and len(progress.asked) < ASKED_MAX:
             request = self._requests.popleft()
             progress.asked.append(request.table)

@@ -20,7 +20,7 @@ from aegis_cluster.cdc.mysql.catalogue import Table, keeps_values
 from aegis_cluster.cdc.mysql.connection import FORBIDDEN, error_of, quoted
 from aegis_cluster.cdc.mysql.links import KEY, Link, links_of, reached
 from aegis_cluster.cdc.mysql.programs import Programs
-from aegis_cluster.cdc.mysql.progress import Notes, Place
+from aegis_cluster.cdc.mysql.progress import NAMES_MAX, Notes, Place
 from aegis_cluster.cdc.mysql.settings import log_end
 from aegis_cluster.cdc.mysql.statements import ALL_COLUMNS
 from aegis_cluster.cdc.mysql.tokens import Name
@@ -83,6 +83,10 @@ class Schema:
         self._notes = Notes()
         self._touched: set[tuple[str, str]] = set()
         """Tables and columns that statements have defined anew since they were settled."""
+        self._fed: set[str] = set()
+        """The tables of which the feed may have rows, also if they are gone."""
+        self._noted: set[str] = set()
+        """Those that the last mark names."""
         self._renamed: dict[str, str] = {}
         self._links: set[Link] = set()
         self._links_by_parent: dict[Name, list[Link]] = {}
@@ -97,8 +101,13 @@ class Schema:
     @property
     def known(self) -> set[str]:
         """The tables of which the feed may have rows."""
-        settled = (name for name, table in self._settled.items() if not table.refusal)
-        return {*self.captured, *self.scope.wanted(settled)}
+        return {*self._fed, *self.needs.rebuilt}
+
+    @property
+    def has_new_tables(self) -> bool:
+        """Whether a mark has to name further tables. If the log is lost later, nothing else says
+        that the feed has rows of a table that was dropped."""
+        return not self._fed <= self._noted
 
     # ---- looking and comparing
 
@@ -107,9 +116,12 @@ class Schema:
         tables are about to be read."""
         self.needs, self._settled, self._is_whole = Needs(), {}, False
         self.doubted.clear()
+        self._noted = {*((notes and notes.tables) or ())}
+        self._fed = {*self.scope.wanted(self._noted)}
         self.look()
         self._notes = copy.copy(notes) if notes else Notes(skipped=self._skipped())
         self._notes.cascades |= bool(self._links)
+        self._notes.merges |= self._has_merges
         if self._notes.catalogue == self._digest():
             self._settled, self._is_whole = dict(self.tables), True
 
@@ -130,6 +142,7 @@ class Schema:
         self._until, self.is_settled = log_end(connection), False
         wanted = {name: self.tables[name] for name in scope.wanted(self.tables)}
         self.captured = {name: table for name, table in wanted.items() if not table.refusal}
+        self._fed.update(self.captured)
         self._checked.clear()
         self._note_links()
         self._check_rights(before)
@@ -146,6 +159,10 @@ class Schema:
     @property
     def _all_links(self) -> list[Link]:
         return [link for links in self._links_by_parent.values() for link in links]
+
+    @property
+    def _has_merges(self) -> bool:
+        return any(link.kind != KEY for link in self._links)
 
     def _check_rights(self, before: dict[str, Table]) -> None:
         """A table that the user may not read any more must not pass for a dropped one."""
@@ -237,8 +254,10 @@ class Schema:
         self.needs.rebuilt += sorted(self.doubted)
         self._settled, self._is_whole, self.is_settled = dict(self.tables), True, True
         self._notes = Notes(
-            self._digest(), bool(self._links), self._skipped(), bool(self._partly_seen)
-        )
+            catalogue=self._digest(), cascades=bool(self._links), merges=self._has_merges,
+            skipped=self._skipped(), is_partial=bool(self._partly_seen),
+        )  # fmt: skip
+        self._fed = {*self.captured}
         for pending in (self.doubted, self._touched, self._renamed, self._written):
             pending.clear()
         self._links_by_parent.clear()
@@ -258,6 +277,7 @@ class Schema:
 
     def _compare_with_notes(self) -> None:
         self.needs.rebuilt += self.scope.wanted({*self._notes.skipped} ^ {*self._skipped()})
+        self.needs.rebuilt += sorted(self._fed - self.captured.keys())  # dropped without the log
         if self._notes.catalogue:
             log.warning(
                 "All tables are read again: the catalogue differs from what the log has told."
@@ -272,6 +292,8 @@ class Schema:
         """Put what the next connector has to know about the catalogue into the notes of a mark."""
         notes.catalogue, notes.cascades = self._notes.catalogue, self._notes.cascades
         notes.skipped, notes.is_partial = self._notes.skipped, self._notes.is_partial
+        notes.merges, self._noted = self._notes.merges, {*self._fed}
+        notes.tables = sorted(self._fed) if sum(map(len, self._fed)) <= NAMES_MAX else None
 
     # ---- statements
 
@@ -280,6 +302,8 @@ class Schema:
         scope, was_ahead = self.scope, begin < self._until
         self._programs.forget()
         tables = {*effect.created, *effect.emptied, *effect.read, *effect.altered}
+        self._fed -= {*scope.captured(*effect.emptied)} - self.captured.keys()
+        self._fed.update(scope.captured(*effect.created, *(new for new, _ in effect.renamed)))
         linked = {table for link in self._all_links for table in (link.parent, link.child)}
         for new, old in effect.renamed:
             new_name, old_name = scope.name(new), scope.name(old)
@@ -373,6 +397,12 @@ class Schema:
         """was_ahead: whether no look has seen the links as they were before the statement."""
         plain = self.scope.plain
         self._notes.cascades |= effect.cascades
+        self._notes.merges |= effect.merges
+        if was_ahead and self._notes.merges and (effect.emptied or effect.engine):
+            # It may have been a MERGE table, whose parts the catalogue does not name any more.
+            self.needs.stale.update(
+                name for name, table in self.captured.items() if "myisam" in table.engine.lower()
+            )
         for table in (*effect.emptied, *effect.read):
             self.cause(link for link in self.links_from(table) if link.kind != KEY)
         if not (was_ahead and self._notes.cascades and self._written):

@@ -86,6 +86,8 @@ class Meaning:
     """Whether the altered table may have lost a foreign key."""
     cascades: bool = False
     """Whether a table may have got a foreign key that changes rows."""
+    merges: bool = False
+    """Whether a MERGE table may have got parts."""
     written: list[Name] = field(default_factory=list)
     """Tables and views whose rows were changed, and routines that have changed rows."""
     called: list[Name] = field(default_factory=list)
@@ -158,6 +160,7 @@ def _create(sql: Cursor) -> Meaning:
     table = sql.name()
     effect = Meaning(cascades=_cascades(sql))
     is_filled = _has_query(sql)
+    effect.merges = not is_filled and sql.has("UNION")
     if is_filled:
         effect.called = [name for name, is_called in sql.names() if is_called]
     if "TEMPORARY" not in before:
@@ -234,7 +237,7 @@ def _alter(sql: Cursor) -> Meaning:
     table = sql.name()
     if sql.take("WAIT", "NOWAIT") == "WAIT":
         sql.next()
-    effect = Meaning(altered=[table], cascades=_cascades(sql))
+    effect = Meaning(altered=[table], cascades=_cascades(sql), merges=sql.has("UNION"))
     keeps_rows = "IGNORE" not in before  # with it, rows that a new index refuses are deleted
     for clause in sql.parts():
         is_list = clause.peek(1).keyword == "PARTITION" or clause.peek().keyword == "ORDER"
