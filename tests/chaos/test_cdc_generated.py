@@ -14,6 +14,7 @@ from chaos.cdc.generated.comparison import differences
 from chaos.cdc.generated.servers import Servers
 from chaos.cdc.generated.story import Contents
 from chaos.cdc.generated.trial import Ending, run_seed
+from tests.chaos import cdc_mistakes as planted
 from tests.needs import needs_mariadb, needs_mysql, needs_postgres
 
 pytestmark = pytest.mark.timeout(300)
@@ -81,7 +82,7 @@ def servers():
 NEEDS = {
     "mariadb": needs_mariadb, "mysql": needs_mysql(), "postgres": needs_postgres(18), "sqlite": (),
 }  # fmt: skip
-RUNS = {"mariadb": (0, 3), "mysql": (), "postgres": (1, 3), "sqlite": (0,)}
+RUNS = {"mariadb": (0, 10), "mysql": (121, 124), "postgres": (1, 3), "sqlite": (0,)}
 
 
 @pytest.mark.parametrize(
@@ -92,3 +93,29 @@ def test_the_feed_equals_the_tables(servers, kind, seed):
     report = run_seed(servers[kind], seed)
     assert report.ending.is_right, report.describe()
     assert report.changes > 0
+
+
+MISTAKES = [
+    (planted.a_commit_in_one_phase_waits_for_a_second, "mysql", "xa", 0),
+    (planted.foreign_keys_are_not_followed, "mariadb", "cascades", 0),
+    (planted.only_statements_that_begin_plainly_are_read, "mariadb", "spelling", 0),
+    (planted.an_exchanged_partition_leaves_the_other_table_alone, "mariadb", "partitions", 1),
+    (planted.a_table_that_is_published_now_has_always_been, "postgres", "unpublished", 0),
+]
+"""Each with its server, the feature that meets it, and a seed that finds it. If the generator
+changes, the next seeds are tried."""
+
+
+@pytest.mark.parametrize(
+    ("mistake", "kind", "feature", "first"),
+    [pytest.param(*case, id=case[0].__name__, marks=NEEDS[case[1]]) for case in MISTAKES],
+)
+def test_a_planted_mistake_is_found(servers, mistake, kind, feature, first):
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        mistake(monkeypatch)
+        reports = (run_seed(servers[kind], seed, [feature]) for seed in range(first, first + 20))
+        wrong = next((report for report in reports if report.ending is Ending.DIFFERS), None)
+    assert wrong is not None, f"{mistake.__name__} survived 20 seeds"
+    assert any(": key " in problem for problem in wrong.problems)
+    right = run_seed(servers[kind], wrong.seed, [feature])
+    assert right.ending is Ending.EQUAL, right.describe()

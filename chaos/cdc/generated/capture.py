@@ -45,6 +45,8 @@ PAUSES: Final = Backoff(0.02, 0.2)
 def hurried() -> Iterator[None]:
     """Shorten the intervals and the pauses between attempts of all connectors that are imported."""
     with ExitStack() as patches:
+        # PyMySQL loads them for each connection, which takes longer than all else, and checks none.
+        patches.enter_context(patch("ssl.SSLContext.load_default_certs"))
         for name, module in list(sys.modules.items()):
             if name.startswith(_PACKAGE):
                 shorter = INTERVALS.get(name.removeprefix(_PACKAGE), {})

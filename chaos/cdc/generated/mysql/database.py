@@ -6,6 +6,7 @@ import json
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from ipaddress import IPv6Address
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
@@ -31,6 +32,7 @@ _SESSION: Final = (
 _READERS: Final[dict[str, Callable[[Any], Any]]] = {
     **dict.fromkeys(("tinyint", "smallint", "mediumint", "int", "bigint", "year"), int),
     "float": float, "double": float, "decimal": Decimal, "json": json.loads, "uuid": UUID,
+    "inet6": lambda text: str(IPv6Address(text)),
     "bit": int.from_bytes, "date": date.fromisoformat, "datetime": datetime.fromisoformat,
     "timestamp": lambda text: datetime.fromisoformat(text).replace(tzinfo=UTC),
 }  # fmt: skip
@@ -127,7 +129,9 @@ class MySQL:
                 column.name: _value(column, text)
                 for column, text in zip(table.columns, row, strict=True)
             }
-            for row in self._ask(f"SELECT {', '.join(map(quoted, names))} FROM {table.sql}")
+            for row in self._ask(
+                f"SELECT {', '.join(map(_selected, table.columns))} FROM {table.sql}"
+            )
         ]
         return Contents(names, rows, has_exact_columns=True)
 
@@ -159,6 +163,12 @@ class MySQL:
             self._ask(f"DROP DATABASE IF EXISTS {name}")
         self._ask("DROP USER cdc")
         self._reading.close()
+
+
+def _selected(column: Column) -> str:
+    """The driver takes a vector for text."""
+    name = quoted(column.name)
+    return f"CAST({name} AS BINARY)" if column.type == "vector" else name
 
 
 def _value(column: Column, text: Any) -> Any:
