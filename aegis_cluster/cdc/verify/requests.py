@@ -111,6 +111,8 @@ class ConnectorLink:
     _connector: Connector | None
     _digest: int
     _wait_s: float
+    _is_silent: bool = False
+    """Whether no connector has replied to the current request so far."""
 
     async def checkpoint(self) -> Checkpoint:
         """Return a point at which the feed has all that is committed now. Raises `Unanswered`, and
@@ -122,11 +124,11 @@ class ConnectorLink:
         except TimeoutError:
             if not waiting.expired():
                 raise
-            raise Unanswered(BEHIND) from None
+            raise Unanswered(_NO_CONNECTOR if self._is_silent else BEHIND) from None
 
     async def ask(self, request: Request) -> Any:
         """Return the result of a request. Raises the errors of `checkpoint`."""
-        pauses, connector = Pauses(_AGAIN), self._connector
+        pauses, connector, self._is_silent = Pauses(_AGAIN), self._connector, False
         until = time.monotonic() + SILENT_S
         while connector is not None and connector.state.role in ("running", "starting"):
             if connector.state.role == "running":
@@ -146,19 +148,18 @@ class ConnectorLink:
 
     async def _ask_elsewhere(self, request: Request) -> Any:
         engine, name = self._engine, f"{self._source.name}/{uuid.uuid4().hex[:12]}"
-        # Half of `wait` at most, so that a missing connector is not taken for a slow one.
-        silent_s = min(SILENT_S, self._wait_s / 2) if isinstance(request, Reach) else SILENT_S
+        self._is_silent = True
         async with engine.subscribe(TOPIC, await _from_now(engine)) as subscriber:
             heard_at, repeat_at = time.monotonic(), 0.0
-            while time.monotonic() < heard_at + silent_s:
+            while time.monotonic() < heard_at + SILENT_S:
                 if time.monotonic() >= repeat_at:
                     await _publish(engine, f"ask/{name}", request)
-                    repeat_at = time.monotonic() + min(REPEAT_S, silent_s / 3)
-                for message in await subscriber.poll(timeout=min(POLL_S, silent_s / 3)):
+                    repeat_at = time.monotonic() + REPEAT_S
+                for message in await subscriber.poll(timeout=POLL_S):
                     answer = message.payload
                     if message.key != f"answer/{name}" or not isinstance(answer, dict):
                         continue
-                    heard_at = time.monotonic()
+                    heard_at, self._is_silent = time.monotonic(), False
                     if answer.get("settings") != self._digest:
                         raise ConfigError(
                             "The connector that runs has other settings for tables (columns, masks,"
