@@ -107,7 +107,8 @@ class SourceThread(Generic[D]):
         def end() -> None:
             database, self._database = self._database, None
             if database is not None:
-                database.close()
+                with contextlib.suppress(Exception):  # the server may be gone
+                    database.close()
 
         try:
             with contextlib.suppress(Exception):  # the server may be gone
@@ -115,8 +116,7 @@ class SourceThread(Generic[D]):
         finally:  # the database is closed even if this call is cancelled
             ending = thread.submit(end)
             thread.shutdown(wait=False)
-        with contextlib.suppress(Exception):
-            await asyncio.shield(asyncio.wrap_future(ending))
+        await asyncio.shield(asyncio.wrap_future(ending))
 
     async def _interrupt(self) -> None:
         """Interrupt the thread's current call, if it may take long."""

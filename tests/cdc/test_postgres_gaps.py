@@ -8,6 +8,7 @@ import json
 import pytest
 
 from aegis_cluster.cdc import PostgresSource, SourceError, Truncate
+from aegis_cluster.cdc.postgres.publication import Publication
 from tests.cdc.test_postgres_tables import (  # noqa: F401 - two are fixtures
     _quick_looks,
     play,
@@ -209,5 +210,21 @@ def test_earlier_releases_read_a_comment_with_stamps(server):  # noqa: F811
         rows = json.loads(comment.removeprefix("aegis: "))
         tables = {(schema, table): key for schema, table, _, key, _ in rows}
         assert (len(rows), tables) == (2, {("public", "t"): ["id"]})
+
+    play(server, next(NAMES), work)
+
+
+def test_a_table_may_be_renamed_while_the_publication_is_created(server, monkeypatch):  # noqa: F811
+    create = Publication.create
+
+    async def work(it):
+        def rename_first(publication, tables):
+            it.execute("ALTER TABLE IF EXISTS t RENAME TO u")
+            create(publication, tables)
+
+        it.execute(TABLES)
+        monkeypatch.setattr(Publication, "create", rename_first)
+        await it.until(lambda: len(it.changes) == 9, "a snapshot")
+        assert {change.source.table for change in it.changes} == {"u"}
 
     play(server, next(NAMES), work)

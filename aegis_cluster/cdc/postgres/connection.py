@@ -20,6 +20,8 @@ s; the operating system's own limit is 15 minutes."""
 LOCK_MS: Final = 200
 """The connector's timeout for a lock, in ms. It is short because other sessions wait behind the
 connector."""
+_GONE: Final = ("42P01", "42703", "3F000")
+"""The codes for an unknown table, column and schema, whose names the catalogue had just before."""
 _PATIENT: Final = (
     "-c statement_timeout=0 -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0"
     " -c row_security=off -c synchronous_commit=local"
@@ -112,6 +114,8 @@ def explained(error: Any, slot: str) -> SourceError | SourceUnavailable:
         )
     if code == "55P03":
         return SourceUnavailable("A table is locked while it is altered; trying again.")
+    if code in _GONE:
+        return SourceUnavailable(f"A table was renamed, altered or dropped just now: {text}.")
     # The next start finds the reason.
     if code == UNDEFINED and ("publication" in text or slot in text):
         return SourceUnavailable(f"PostgreSQL cannot go on: {text}.")
