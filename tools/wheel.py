@@ -30,8 +30,6 @@ from zipfile import ZIP_DEFLATED, ZipFile
 
 from packaging.tags import sys_tags
 
-from tools.spell_out import spelled_out
-
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
@@ -43,7 +41,7 @@ COMPILED: Final = ROOT / "build" / "compiled"
 WORK: Final = ROOT / "build" / "mypyc"
 """The sources as mypyc reads them, the C files, and the object files."""
 SUFFIX: Final = sysconfig.get_config_var("EXT_SUFFIX")
-RECIPE: Final = ("pyproject.toml", "tools/spell_out.py", "tools/wheel.py")
+RECIPE: Final = ("pyproject.toml", "tools/wheel.py")
 DIRECT_CALLS: Final = ["-fvisibility=hidden", "-fno-plt"]
 """With these options, compiled functions call each other and Python without a detour."""
 COUNTING: Final = ("-fprofile-generate",)
@@ -83,7 +81,8 @@ def translate() -> list[Extension]:
     shutil.copytree(ROOT / PACKAGE, WORK / PACKAGE)
     os.chdir(WORK)  # tracebacks name files by their path from here
     for path in map(Path, hot_modules()):
-        path.write_text(spelled_out(path.read_text(), source_of))
+        # A compiled dataclass needs the types of its fields. Our modules never import in a circle.
+        path.write_text(path.read_text().replace("\nif TYPE_CHECKING:\n", "\nif True:\n"))
     return mypycify(
         ["--config-file", str(ROOT / "pyproject.toml"), *hot_modules()],
         group_name=PACKAGE,
@@ -92,12 +91,6 @@ def translate() -> list[Extension]:
         debug_level="0",
         target_dir="c",
     )
-
-
-def source_of(module: str) -> str:
-    """Return the source of one of our modules; "" for other modules and for packages."""
-    path = ROOT / f"{module.replace('.', '/')}.py"
-    return path.read_text() if path.exists() else ""
 
 
 def build(extensions: Iterable[Extension], profile: Sequence[str] = ()) -> set[Path]:
