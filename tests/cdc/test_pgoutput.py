@@ -207,6 +207,8 @@ def test_a_postgres_snapshot_knows_which_transactions_it_sees() -> None:
     ]  # fmt: skip
     assert seen.misses([3, 7])
     assert not seen.misses([3, 6])
+    assert Seen.parse("9:9:").misses([9]), "the newest commit waits for a standby"
+    assert not Seen.parse("9:9:").misses([8, 2**30])
     window = Window(1, seen, keyless=False)
     assert window.passes(b"a", 6, is_whole=False)
     assert not window.is_newer(b"a")

@@ -42,6 +42,7 @@ DONE: Final = "done"
 ASKED_MAX: Final = 50
 """The most tables that wait for snapshots, so that the mark fits into a frame."""
 _XID: Final = 1 << 32
+_AHEAD_MAX: Final = 1 << 20
 
 
 class Seen(NamedTuple):
@@ -73,8 +74,9 @@ class Seen(NamedTuple):
 
     def misses(self, given: Iterable[int]) -> bool:
         """Whether the snapshot does not see one of these committed transactions."""
-        running = {one % _XID for one in self.running}
-        return bool(running) and any(xid in running for xid in given)
+        running, xmax = {xid % _XID for xid in self.running}, self.xmax
+        # The newest ones are not listed as running. An id far ahead is an old one that has wrapped.
+        return any(xid in running or (xid - xmax) % _XID < _AHEAD_MAX for xid in given)
 
 
 def unseen(ask: Ask, transactions: Iterable[int]) -> str:
