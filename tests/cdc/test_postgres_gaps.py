@@ -51,6 +51,8 @@ async def compared(it):
              "ALTER TABLE t DROP id; ALTER TABLE t RENAME id2 TO id;"
              " ALTER TABLE t ADD PRIMARY KEY (id)"],
             ["ALTER TABLE t ADD r float8 DEFAULT random(); ALTER TABLE t ALTER r DROP DEFAULT"],
+            ["ALTER TABLE t ADD f int DEFAULT 5; ALTER TABLE t ALTER f DROP DEFAULT",
+             "VACUUM FULL t"],
             ["ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'"],
             ["ALTER TYPE two ADD ATTRIBUTE c int"],
             ["ALTER TABLE t REPLICA IDENTITY NOTHING", INSERT,

@@ -129,14 +129,15 @@ class Stamp:
         columns = zip(names, self.columns, before.columns, strict=False)
         altered = {name: (now, was) for name, now, was in columns if name and now != was}
         changed = {name for name, (now, was) in altered.items() if now.has_other_form(was)}
-        # A volatile default fills a new column by a rewrite, and may have been dropped since.
-        added = [name for name in names[len(before.columns) :] if name]
+        if self.file != before.file:
+            # A new column's default may have been dropped, and only the new file has its values.
+            changed |= {name for name in names[len(before.columns) :] if name}
         # A table that the publication names cannot become UNLOGGED.
-        may_differ = self.file != before.file and (altered or added or not self.is_listed)
+        may_differ = self.file != before.file and (altered or not self.is_listed)
         if may_differ and is_rewritten(before.horizon):
             if not self.is_listed:
                 return Gap("was rewritten, and may have been UNLOGGED")
-            changed = {*altered, *added}
+            changed |= {*altered}
         if not changed:
             return None
         return Gap(f"may have other values in {', '.join(sorted(changed))}", bool(changed & {*key}))
