@@ -71,14 +71,14 @@ async def run(engine: StreamingEngine, config: ConnectorConfig, skip: tuple[str,
     CONFIG is a TOML file:
       [cdc]
       source = "sqlite:shop.db"       # or "postgresql://user@host/shop",
-                                      # for MySQL and MariaDB "mysql://user@host/shop"
+                                      # MySQL, MariaDB: "mysql://user@host/shop"
       name = "shop"                   # of the feed; default: the database's name
       tables = ["users", "orders"]    # default: all
       exclude = ["tmp_*"]             # tables to leave out
       [[cdc.mirror]]                  # also keep a copy
       target = "sqlite:copy.db"
-      [[cdc.outbox]]                  # also publish the rows of the table `outbox`
-      [cdc.verify]                    # also verify the feed and its mirrors once a day
+      [[cdc.outbox]]                  # also route the table `outbox`
+      [cdc.verify]                    # also verify feed and mirrors once a day
       [cdc.debezium]                  # also publish in Debezium's format
 
     \b
