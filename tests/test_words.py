@@ -22,8 +22,9 @@ VAGUE = {"found", "one", "ones", "ASK_S", "RECORD_OVERHEAD_BYTES"}
 RELEASED = {
     "to_bury", "scouts", "questions_topic", "take_place_of",
     "client/message.py place", "client/publish/pending.py place", "client/read/buffer.py places",
+    "cdc/mirror/postgres.py place", "cdc/mirror/target.py place",
 }  # fmt: skip
-"""Programs of users may have these names, everywhere or as an argument in one file."""
+"""Programs of users may have these names, everywhere or in one file."""
 PLAIN_ENGLISH = {"in_place", "put_in_place", "kafka/single_batch.py ones"}
 
 _PROSE = re.compile(r'""".*?"""|"(?:\\.|[^"\\\n])*"|\'(?:\\.|[^\'\\\n])*\'|#[^\n]*', re.DOTALL)
@@ -41,9 +42,8 @@ def test_no_name_has_a_retired_word():
     wrong = set()
     for path in PACKAGE.rglob("*.py"):
         file = path.relative_to(PACKAGE).as_posix()
-        if not file.startswith(("cdc/", "cli/cdc_")):  # these still have such names
-            names = wrong_names(path.read_text(encoding="utf-8")) - RELEASED - PLAIN_ENGLISH
-            wrong |= {f"{file} {name}" for name in names}
+        names = wrong_names(path.read_text(encoding="utf-8")) - RELEASED - PLAIN_ENGLISH
+        wrong |= {f"{file} {name}" for name in names}
     assert not wrong - RELEASED - PLAIN_ENGLISH, f"Use the thing's own name, or: {RETIRED}"
 
 

@@ -44,14 +44,14 @@ class Tracker:
         same."""
         if self._is_idle or not batch.changes:
             return batch
-        found: list[Change] = []
+        tracked: list[Change] = []
         for change in batch.changes:
             kept = self._kept(change) if self.settings.concern(change.source) else change
             if kept is not None:
-                found.append(kept)
-            elif change.is_last and found:
-                found[-1] = found[-1].as_last()  # the transaction keeps a last change
-        return replace(batch, changes=found)
+                tracked.append(kept)
+            elif change.is_last and tracked:
+                tracked[-1] = tracked[-1].as_last()  # the transaction keeps a last change
+        return replace(batch, changes=tracked)
 
     def _kept(self, change: Change) -> Change | None:
         if self.settings.is_copy(change.source):
@@ -110,12 +110,12 @@ def _with_documents(seen: _Row, read: _Row, text: _Row) -> _Row:
     """Keep documents in the database's own text, except where a mask replaced them."""
     if seen is None or read is None or text is None:
         return seen
-    found = {}
+    documented = {}
     for name, value in seen.items():
         if value is read.get(name):
-            found[name] = text.get(name)
+            documented[name] = text.get(name)
         elif isinstance(value, (dict, list)) and isinstance(text.get(name), JsonText):
-            found[name] = JsonText(json.dumps(value, ensure_ascii=False, default=str))
+            documented[name] = JsonText(json.dumps(value, ensure_ascii=False, default=str))
         else:
-            found[name] = value
-    return found
+            documented[name] = value
+    return documented

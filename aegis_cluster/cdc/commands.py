@@ -49,12 +49,12 @@ STOP: Final = "stop"
 async def statuses(engine: StreamingEngine) -> dict[str, dict[str, Any]]:
     """Return the newest status of every feed, by the feed's name. `silent_s` is its age in
     seconds."""
-    found: dict[str, dict[str, Any]] = {}
+    by_feed: dict[str, dict[str, Any]] = {}
     for feed, message in (await newest(engine, "status")).items():
         sent = message.timestamp
         silent_s = 0.0 if sent is None else time.time() - sent.timestamp()
-        found[feed] = {**message.payload, "silent_s": round(max(0.0, silent_s), 1)}
-    return found
+        by_feed[feed] = {**message.payload, "silent_s": round(max(0.0, silent_s), 1)}
+    return by_feed
 
 
 async def tables_of(engine: StreamingEngine, feed: str) -> dict[ChangeSource, list[str]]:
@@ -190,8 +190,8 @@ class Control:
         if lag is None or self._connector.state.role != "running":
             return {}
         with contextlib.suppress(AegisError):
-            found = await lag()
-            return {f"lag_{name}": value for name, value in found._asdict().items()}
+            measured = await lag()
+            return {f"lag_{name}": value for name, value in measured._asdict().items()}
         return {}
 
     async def end(self) -> None:

@@ -62,7 +62,7 @@ SQLITE: Final = "sqlite:"
 POSTGRES: Final = ("postgresql://", "postgres://")
 MYSQL: Final = ("mysql://", "mariadb://")
 _SOURCE_OPTIONS: Final = ("tables", "exclude", "name", "on_lost_slot")
-_OPERATIONS: Final = {one.name.lower() for one in Operation}
+_OPERATIONS: Final = {operation.name.lower() for operation in Operation}
 
 
 def _is(kind: type[Any]) -> Callable[[Any], bool]:
@@ -78,7 +78,7 @@ def _is_count(value: Any) -> bool:
 
 
 def _are_texts(value: Any) -> bool:
-    return isinstance(value, list) and value != [] and all(isinstance(one, str) for one in value)
+    return isinstance(value, list) and value != [] and all(isinstance(item, str) for item in value)
 
 
 def _are_texts_or_none(value: Any) -> bool:
@@ -144,7 +144,7 @@ _VERIFY_KEYS: Final[_Keys] = {
 _TABLE_KEYS: Final[_Keys] = {
     "columns": (_are_texts, 'a list of columns: ["id", "name"]'),
     "masks": (
-        lambda value: isinstance(value, dict) and all(type(one) is str for one in value.values()),
+        lambda value: isinstance(value, dict) and all(type(item) is str for item in value.values()),
         'a text for each column: { mail = "***" }',
     ),
     "operations": (
@@ -198,7 +198,7 @@ def load_connector(file: Path) -> ConnectorConfig:
         topic = TopicConfig(
             partitions=values.get("partitions"), replication_factor=values.get("replication_factor")
         )
-        tables = {name: _table(name, found) for name, found in values.get("table", {}).items()}
+        tables = {name: _table(name, given) for name, given in values.get("table", {}).items()}
         debezium = values.get("debezium")
         if debezium is not None:
             debezium = DebeziumConfig(**_checked("cdc.debezium", debezium, _DEBEZIUM_KEYS))
@@ -222,15 +222,15 @@ def load_connector(file: Path) -> ConnectorConfig:
         raise ConfigError(f"{file}: {error}") from error
 
 
-def _checked(place: str, settings: Mapping[str, Any], keys: _Keys) -> dict[str, Any]:
+def _checked(section: str, settings: Mapping[str, Any], keys: _Keys) -> dict[str, Any]:
     """Return the settings in one section of the file. Raises `ConfigError` for an unknown key or a
     bad value."""
     for key, value in settings.items():
         if key not in keys:
-            raise ConfigError(f"`{place}.{key}` is unknown; allowed: {', '.join(keys)}.")
+            raise ConfigError(f"`{section}.{key}` is unknown; allowed: {', '.join(keys)}.")
         is_allowed, allowed = keys[key]
         if not is_allowed(value):
-            raise ConfigError(f"`{place}.{key}` is {value!r}; allowed: {allowed}.")
+            raise ConfigError(f"`{section}.{key}` is {value!r}; allowed: {allowed}.")
     return dict(settings)
 
 
@@ -281,10 +281,10 @@ def _table(name: str, settings: Any) -> CDCConfig:
     """Return the filter for one database table."""
     if not isinstance(settings, dict):
         raise ConfigError(f"`cdc.table.{name}` is {settings!r}; allowed: {_KEYS['table'][1]}.")
-    found = _checked(f"cdc.table.{name}", settings, _TABLE_KEYS)
-    if "old_values" in found:
-        found["include_old_values"] = found.pop("old_values")
-    return CDCConfig(**found)
+    checked = _checked(f"cdc.table.{name}", settings, _TABLE_KEYS)
+    if "old_values" in checked:
+        checked["include_old_values"] = checked.pop("old_values")
+    return CDCConfig(**checked)
 
 
 def _values(file: Path) -> dict[str, Any]:

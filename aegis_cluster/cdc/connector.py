@@ -217,8 +217,8 @@ class Connector:
         epoch = max(point.epoch for point in before) + 1
         if lease is not None:
             epoch = max(epoch, lease.token)
-        found = await feed.fence(epoch, uuid.uuid4().hex, self._engine.deadline(None))
-        points = [PartitionPoint(point.position, point.mark) for point in found]
+        fenced = await feed.fence(epoch, uuid.uuid4().hex, self._engine.deadline(None))
+        points = [PartitionPoint(point.position, point.mark) for point in fenced]
         identity = f"{origin_of(self._engine.cluster.metadata.cluster_id)}/{self._info.name}"
         await self._load_copies()
         try:

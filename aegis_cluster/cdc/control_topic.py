@@ -34,11 +34,11 @@ async def store(engine: StreamingEngine, kind: str, name: str, payload: dict[str
 
 async def newest(engine: StreamingEngine, kind: str) -> dict[str, Any]:
     """Return the newest messages of a kind, by their names, which begin with the feed's."""
-    found: dict[str, Any] = {}
+    by_key: dict[str, Any] = {}
     try:
         end = (await engine.offsets(CDC_TOPIC))[0].high_watermark
     except TopicNotFound:
-        return found
+        return by_key
     reading = SubscribeConfig(start=Offset.EARLIEST)
     async with engine.subscribe(CDC_TOPIC, reading) as subscriber:
         while end:
@@ -46,9 +46,9 @@ async def newest(engine: StreamingEngine, kind: str) -> dict[str, Any]:
             for message in messages:
                 of, _, name = str(message.key).partition("/")
                 if of == kind and isinstance(message.payload, dict):
-                    found[name] = message
+                    by_key[name] = message
                 elif of == kind:
-                    found.pop(name, None)
+                    by_key.pop(name, None)
             if not messages or messages[-1].offset >= end - 1:
                 break
-    return found
+    return by_key

@@ -97,8 +97,8 @@ class CDCEngine:
         self._captures = connector
         self._topic = topic or TopicConfig()
         self._tables = dict(arguments.instance(tables or {}, Mapping, "tables", _TABLES_HINT))
-        for one in self._tables.values():
-            arguments.instance(one, CDCConfig, "tables", _TABLES_HINT)
+        for table_config in self._tables.values():
+            arguments.instance(table_config, CDCConfig, "tables", _TABLES_HINT)
         self._connector: Connector | None = None
         self._running: asyncio.Task[None] | None = None
         self._control: Control | None = None
@@ -332,8 +332,8 @@ class CDCEngine:
             kind=FEED_KIND,
         )
         await self._engine.create_topic(self.feed, config, exist_ok=True)
-        found = await self._engine.describe_topic(self.feed)
-        if found.settings.kind != FEED_KIND:
+        described = await self._engine.describe_topic(self.feed)
+        if described.settings.kind != FEED_KIND:
             raise TopicExists(
                 f"The topic {self.feed!r} is not a change feed; give the source another name.",
                 topic=self.feed,

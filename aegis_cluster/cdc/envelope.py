@@ -255,10 +255,10 @@ def _half(
 ) -> dict[str, Any] | None:
     if row is None:
         return None
-    found: dict[str, str] = {}
-    encoded = encode_row(row, found)
-    if found:
-        types[name] = found
+    kinds: dict[str, str] = {}
+    encoded = encode_row(row, kinds)
+    if kinds:
+        types[name] = kinds
     return encoded
 
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 R = TypeVar("R", bound=Message)
 
-ASK_S: Final = 5.0
+TRY_S: Final = 5.0
 """The timeout of one attempt, in seconds."""
 
 
@@ -85,10 +85,10 @@ class FeedLog:
         cluster, name = self._cluster, self.info.name
 
         async def find() -> TopicInfo:
-            found = await cluster.topic(name, deadline)
-            if found.partitions[0].log_id != self.info.partitions[0].log_id:
+            topic = await cluster.topic(name, deadline)
+            if topic.partitions[0].log_id != self.info.partitions[0].log_id:
                 raise cluster.topic_gone(name)
-            return found
+            return topic
 
         return await ask_leader(
             cluster,
@@ -96,5 +96,5 @@ class FeedLog:
             partition,
             lambda leader, _, until: cluster.ask(leader.endpoint, request, until, parts=parts),
             deadline,
-            try_s=ASK_S,
+            try_s=TRY_S,
         )

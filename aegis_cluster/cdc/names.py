@@ -54,7 +54,7 @@ def is_table(source: ChangeSource, names: Iterable[str]) -> bool:
     table, full_name = spelled(source, source.table), spelled(source, source.full_name)
     return any(
         fnmatchcase(table, name) or fnmatchcase(full_name, name)
-        for name in (spelled(source, one) for one in names)
+        for name in (spelled(source, given) for given in names)
     )
 
 
@@ -66,8 +66,8 @@ def table_hint(name: str, there: Iterable[tuple[str, str]]) -> str:
 
 def like(name: str, there: Iterable[str]) -> list[str]:
     """Return existing names that are similar to a mistyped one, the most similar first."""
-    by_small = {one.lower(): one for one in sorted(there)}
-    return [by_small[one] for one in difflib.get_close_matches(name.lower(), by_small, n=3)]
+    by_small = {table.lower(): table for table in sorted(there)}
+    return [by_small[small] for small in difflib.get_close_matches(name.lower(), by_small, n=3)]
 
 
 def hint(name: str, there: Iterable[str]) -> str:

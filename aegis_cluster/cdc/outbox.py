@@ -108,15 +108,15 @@ class OutboxRouter(FeedPublisher):
     async def _prepare(self, messages: Sequence[ReceivedMessage]) -> Sequence[_Routed]:
         if self._earlier is None:
             self._earlier = _EarlierRows(self._engine, self._feed, self._config)
-        found = []
+        prepared = []
         for message in messages:
             change = change_from(message)
             routed = None if change is None else self._config.message(change)
             if change is None or routed is None:
                 continue
             if not change.is_snapshot or not await self._earlier.before(change):
-                found.append((change, *routed))
-        return found
+                prepared.append((change, *routed))
+        return prepared
 
     async def _release(self) -> None:
         earlier, self._earlier = self._earlier, None
@@ -134,9 +134,9 @@ class OutboxRouter(FeedPublisher):
             if dead_letter is None:
                 hint = " To go on without such rows, name a topic: OutboxConfig(dead_letter=…)."
                 raise self._refused(change, "The outbox's row", error, hint) from error
-            place = {"feed": self._feed, "partition": change.partition, "offset": change.offset}
+            origin = {"feed": self._feed, "partition": change.partition, "offset": change.offset}
             await self._make(dead_letter)
-            await tx.send(dead_letter, Message(payload=place | {"reason": str(error)[:500]}))
+            await tx.send(dead_letter, Message(payload=origin | {"reason": str(error)[:500]}))
             return False
         return True
 
@@ -166,9 +166,9 @@ class _EarlierRows:
         while self._next.get(change.partition, 0) <= change.offset:
             for message in await self._subscriber.poll(POLL_RECORDS, timeout=LOOK_S):
                 self._next[message.partition] = message.offset + 1
-                found = change_from(message)
-                if found is not None and self._config.is_of(found):
-                    self._note(found)
+                earlier = change_from(message)
+                if earlier is not None and self._config.is_of(earlier):
+                    self._note(earlier)
         return (change.partition, change.offset) in self._again
 
     def _note(self, change: ChangeEvent) -> None:

@@ -98,7 +98,7 @@ class FeedPublisher(FeedFollower):
                         continue
                     prepared = await self._prepare(messages)
                     async with producer.transaction(subscriber) as tx:
-                        sent = [await self._send(tx, one) for one in prepared]
+                        sent = [await self._send(tx, item) for item in prepared]
                         await tx.send_offsets(subscriber)
                     self.published += sum(sent)
                     self.on_progress()

@@ -136,11 +136,13 @@ class CDCConfig:
         if not self.masks:
             return row
         masks = {spelled(source, name): mask for name, mask in self.masks.items()}
-        found = {}
+        changed = {}
         for name, value in row.items():
             mask = masks.get(spelled(source, name))
-            found[name] = value if mask is None else mask if isinstance(mask, str) else mask(value)
-        return found
+            changed[name] = (
+                value if mask is None else mask if isinstance(mask, str) else mask(value)
+            )
+        return changed
 
 
 def _is_plain(value: object) -> bool:
@@ -152,4 +154,4 @@ def _are_names(value: object) -> bool:
     """Whether this is a collection of texts. A single text is a collection of letters."""
     if not isinstance(value, Collection) or isinstance(value, str):
         return False
-    return len(value) > 0 and all(isinstance(one, str) for one in value)
+    return len(value) > 0 and all(isinstance(name, str) for name in value)

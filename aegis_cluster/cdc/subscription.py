@@ -181,10 +181,10 @@ class ChangeSubscription:
         return None
 
     def _taken(self) -> ChangeTransaction:
-        found = ChangeTransaction(tuple(self._changes), tuple(self._messages))
+        transaction = ChangeTransaction(tuple(self._changes), tuple(self._messages))
         self._changes.clear()
         self._messages.clear()
-        return found
+        return transaction
 
     async def _check_transactions(self) -> None:
         if self._has_transactions:
@@ -221,7 +221,7 @@ class _Transactions:
         return self
 
     async def __anext__(self) -> ChangeTransaction:
-        found = await self._step()
-        if found is None:
+        transaction = await self._step()
+        if transaction is None:
             raise StopAsyncIteration
-        return found
+        return transaction

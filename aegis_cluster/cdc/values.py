@@ -84,13 +84,13 @@ def decode_value(value: Any, tag: str | None, *, json_as_text: bool = False) -> 
 
 def encode_row(row: Mapping[str, Any], types: dict[str, str]) -> dict[str, Any]:
     """Return a row's JSON form, and add the tags of its columns to `types`."""
-    found = {}
+    encoded_row = {}
     for name, value in row.items():
         encoded, tag = encode_value(value)
-        found[name] = encoded
+        encoded_row[name] = encoded
         if tag is not None:
             types[name] = tag
-    return found
+    return encoded_row
 
 
 def decode_row(

@@ -173,24 +173,24 @@ async def status(engine: StreamingEngine, feed: str | None) -> Output:
         raise _no_feed(feed, feeds)
     known = await statuses(engine)
     skipped = await skipped_changes(engine)
-    found = []
+    entries = []
     for name in feeds if feed is None else [feed]:
         offsets = await engine.offsets(name)
-        records = sum(one.high_watermark - one.log_start for one in offsets.values())
+        records = sum(bounds.high_watermark - bounds.log_start for bounds in offsets.values())
         state = known.get(name) or {"role": "unknown"}
-        found.append({**state, "feed": name, "partitions": len(offsets), "records": records})
-        found[-1]["skipped"] = [record for record in skipped if record["feed"] == name]
+        entries.append({**state, "feed": name, "partitions": len(offsets), "records": records})
+        entries[-1]["skipped"] = [record for record in skipped if record["feed"] == name]
 
     def show() -> None:
-        for one in found:
-            say(_described(one))
-            for record in one["skipped"][-SKIPPED_SHOWN:]:
+        for entry in entries:
+            say(_described(entry))
+            for record in entry["skipped"][-SKIPPED_SHOWN:]:
                 row = "" if record["key"] is None else f", row {record['key']}"
                 say(f"  the {record['by']} has skipped {record['id']}{row}: {record['reason']}")
-        if not found:
+        if not entries:
             note("There is no change feed; `aegis cdc run CONFIG` creates one.")
 
-    return found, show
+    return entries, show
 
 
 async def _feeds(engine: StreamingEngine) -> list[str]:
@@ -204,32 +204,34 @@ def _no_feed(feed: str, feeds: list[str]) -> CommandFailed:
     return CommandFailed(f"There is no change feed {feed!r}; {there}.")
 
 
-def _described(one: dict[str, Any]) -> str:
+def _described(entry: dict[str, Any]) -> str:
     """A line for a person."""
     from aegis_cluster.cdc.commands import SILENT_S
 
-    parts = [f"{counted(one['records'], 'record')} in {counted(one['partitions'], 'partition')}"]
-    role = one["role"]
+    parts = [
+        f"{counted(entry['records'], 'record')} in {counted(entry['partitions'], 'partition')}"
+    ]
+    role = entry["role"]
     if role == "unknown":
-        return f"{one['feed']}: no connector has run lately; {parts[0]}"
-    if one["silent_s"] > SILENT_S and role != "stopped":
-        parts.append(f"nothing heard for {seconds(round(one['silent_s'] * 1000))}")
+        return f"{entry['feed']}: no connector has run lately; {parts[0]}"
+    if entry["silent_s"] > SILENT_S and role != "stopped":
+        parts.append(f"nothing heard for {seconds(round(entry['silent_s'] * 1000))}")
     elif role == "running":
-        parts.append("current" if one["is_current"] else "behind")
-        if "lag_bytes" in one:
-            parts.append(f"{seconds(round(one['lag_seconds'] * 1000))} behind")
-            left = f"{size(one['lag_bytes'])} of the server's log"
-            has_slot = "lag_kept_seconds" not in one
+        parts.append("current" if entry["is_current"] else "behind")
+        if "lag_bytes" in entry:
+            parts.append(f"{seconds(round(entry['lag_seconds'] * 1000))} behind")
+            left = f"{size(entry['lag_bytes'])} of the server's log"
+            has_slot = "lag_kept_seconds" not in entry
             parts.append(f"its slot keeps {left}" if has_slot else f"{left} to read")
-        snapshot = one["snapshot"]
+        snapshot = entry["snapshot"]
         if snapshot is not None:
             of = "" if snapshot["estimate"] is None else f" of about {snapshot['estimate']:,}"
             parts.append(f"reading {snapshot['table']}: {snapshot['rows']:,}{of} rows")
-    if verified := one.get("verified"):
+    if verified := entry.get("verified"):
         age_ms = max(0, time.time_ns() // 1_000_000 - verified["time_ms"])
         parts.append(f"verified {seconds(age_ms)} ago: {verified['verdict']}")
-    parts += filter(None, (one["error"], one.get("warning")))
-    return f"{one['feed']}: {role} ({one['holder']}); {'; '.join(parts)}"
+    parts += filter(None, (entry["error"], entry.get("warning")))
+    return f"{entry['feed']}: {role} ({entry['holder']}); {'; '.join(parts)}"
 
 
 feed_option = click.option("--feed", help="The feed, if there are several.")

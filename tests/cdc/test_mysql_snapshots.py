@@ -16,7 +16,7 @@ from aegis_cluster.cdc.mysql.catalogue import Table
 from aegis_cluster.cdc.mysql.connection import LostLog
 from aegis_cluster.cdc.mysql.gtids import Domains, Ranges
 from aegis_cluster.cdc.mysql.output import Output
-from aegis_cluster.cdc.mysql.progress import Chunk, Place, Progress, Tail
+from aegis_cluster.cdc.mysql.progress import Chunk, LogPosition, Progress, Tail
 from aegis_cluster.cdc.mysql.schema import Schema
 from aegis_cluster.cdc.mysql.scope import Scope
 from aegis_cluster.cdc.mysql.snapshots import Snapshots
@@ -25,7 +25,7 @@ from aegis_cluster.cdc.mysql.takeover import Overlap, tail_of
 from aegis_cluster.cdc.source import PartitionPoint
 from aegis_cluster.cdc.table_choice import TableChoice
 
-AT = Place(1, 100)
+AT = LogPosition(1, 100)
 
 
 class Halfway:
@@ -64,7 +64,7 @@ class Halfway:
 
 
 def progress_in(mark: bytes) -> Progress:
-    return Progress.found([PartitionPoint((1, 1), mark)])[0]
+    return Progress.stored([PartitionPoint((1, 1), mark)])[0]
 
 
 def test_all_tables_are_read_again_even_if_rows_of_one_were_waiting() -> None:

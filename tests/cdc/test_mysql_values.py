@@ -10,7 +10,7 @@ import pytest
 
 from aegis_cluster.cdc.mysql.gtids import UNKNOWN, Domains, Ranges
 from aegis_cluster.cdc.mysql.json_documents import document
-from aegis_cluster.cdc.mysql.progress import Place, Progress
+from aegis_cluster.cdc.mysql.progress import LogPosition, Progress
 from aegis_cluster.cdc.mysql.values import single
 from aegis_cluster.cdc.source import PartitionPoint
 from aegis_cluster.errors import SourceError
@@ -94,18 +94,18 @@ def test_single_precision_numbers_have_the_fewest_digits() -> None:
 
 def test_a_gtid_set_that_is_too_large_is_left_out_of_the_mark() -> None:
     text = f"{UUID_1}:{':'.join(str(2 * number) for number in range(5_000))}"
-    progress = Progress("log", Place(1, 4), gtids=text)
-    found, _ = Progress.found([PartitionPoint((5, 0), progress.mark())])
+    progress = Progress("log", LogPosition(1, 4), gtids=text)
+    found, _ = Progress.stored([PartitionPoint((5, 0), progress.mark())])
     assert found is not None
     assert str(Ranges(found.gtids)) == found.gtids == UNKNOWN
 
 
 def test_a_feed_of_another_source_is_refused() -> None:
-    assert Progress.found([PartitionPoint((0, 0), b"")]) == (None, frozenset())
+    assert Progress.stored([PartitionPoint((0, 0), b"")]) == (None, frozenset())
     for point in (PartitionPoint((5, 0), b""), PartitionPoint((5, 0), b"\x94\x01\x02\x03\x04")):
         with pytest.raises(SourceError, match="another kind of database"):
-            Progress.found([point])
-    mark = Progress("log", Place(1, 4), number=1).mark()
-    found, _ = Progress.found([PartitionPoint((5, 0), mark), PartitionPoint((5, 0), b"")])
+            Progress.stored([point])
+    mark = Progress("log", LogPosition(1, 4), number=1).mark()
+    found, _ = Progress.stored([PartitionPoint((5, 0), mark), PartitionPoint((5, 0), b"")])
     assert found is not None
-    assert (found.identity, found.at, found.number) == ("log", Place(1, 4), 1)
+    assert (found.identity, found.at, found.number) == ("log", LogPosition(1, 4), 1)

@@ -327,7 +327,7 @@ def test_a_large_streamed_transaction_is_returned_in_small_parts() -> None:
 
 
 def test_large_rows_of_a_table_without_a_key_are_returned_in_small_parts() -> None:
-    lines = SimpleNamespace(found=[b"x" * 300_000] * 100, is_too_much=False)
+    lines = SimpleNamespace(rows=[b"x" * 300_000] * 100, is_too_much=False)
     reader: Any = TableReader.__new__(TableReader)
     reader._ask, reader._lines = (lambda *_: [(8192,)]), (lambda *_: lines)
     reader._rows_max, reader.rows_next = 2_000, 200

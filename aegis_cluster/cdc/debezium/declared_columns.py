@@ -80,13 +80,13 @@ class DeclaredColumns:
 
     def _read(self, tables: Collection[ChangeSource]) -> Tables:
         names = {(table.schema, table.table): table for table in tables}
-        found: Tables = {table: {} for table in tables}
+        declared: Tables = {table: {} for table in tables}
         try:
             if self._connection is None:
                 self._connection = self._connect()
             for schema, table, name, column in self._declared(self._connection, names):
                 if (schema, table) in names:  # MySQL may return a name that it treats as equal
-                    found[names[schema, table]][name] = column
+                    declared[names[schema, table]][name] = column
         except (self._error, OSError) as error:
             self._disconnect()
             raise SourceUnavailable(
@@ -94,7 +94,7 @@ class DeclaredColumns:
             ) from error
         if self._declared is _sqlite:
             self._disconnect()  # the file may be replaced by another one
-        return found
+        return declared
 
     def close(self) -> None:
         """Disconnect from the database; the next `read` connects again."""
@@ -112,13 +112,13 @@ class DeclaredColumns:
 
 def _sqlite(connection: sqlite3.Connection, names: Collection[Name]) -> Declared:
     for schema, table in names:
-        found = connection.execute("SELECT name, type FROM pragma_table_xinfo(?)", (table,))
-        yield from ((schema, table, name, Column(declared)) for name, declared in found)
+        columns = connection.execute("SELECT name, type FROM pragma_table_xinfo(?)", (table,))
+        yield from ((schema, table, name, Column(declared)) for name, declared in columns)
 
 
 def _postgres(connection: Any, names: Collection[Name]) -> Declared:
-    found = postgres.ask(connection, _POSTGRES, tuple(names))
-    for schema, table, name, is_required, declared, allowed in found:
+    rows = postgres.ask(connection, _POSTGRES, tuple(names))
+    for schema, table, name, is_required, declared, allowed in rows:
         yield schema, table, name, Column(declared, tuple(allowed), is_required)
 
 

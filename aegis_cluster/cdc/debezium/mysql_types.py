@@ -36,9 +36,9 @@ _GEOMETRY: Final = struct(
 def mysql_field(declared: str, decimals: str, *, is_required: bool) -> Field:
     """Return the field of a column. declared: its type, as `information_schema` has it.
     is_required: whether it is NOT NULL."""
-    found = _DECLARED.match(declared)
-    name, arguments, rest = found.groups() if found else (declared, None, "")
-    numbers = [int(one) for one in (arguments or "").split(",") if one.isdigit()]
+    match = _DECLARED.match(declared)
+    name, arguments, rest = match.groups() if match else (declared, None, "")
+    numbers = [int(argument) for argument in (arguments or "").split(",") if argument.isdigit()]
     precision = numbers[0] if numbers else 0
     if name == "bigint" and "unsigned" in rest:
         return Field(schema_of("int64"), _wrapped)

@@ -95,13 +95,13 @@ class DebeziumPublisher(FeedPublisher):
         self._partitions: dict[str, int] = {}
 
     async def _prepare(self, messages: Sequence[ReceivedMessage]) -> Sequence[_Record]:
-        found = []
+        prepared = []
         for message in messages:
             change = change_from(message, json_as_text=True)
             if change is not None and (self._config.truncates or not isinstance(change, Truncate)):
-                found.append((change, message))
-        tables = await self._records_of({change.source for change, _ in found})
-        return [(change, message, tables[change.source]) for change, message in found]
+                prepared.append((change, message))
+        tables = await self._records_of({change.source for change, _ in prepared})
+        return [(change, message, tables[change.source]) for change, message in prepared]
 
     async def _records_of(self, sources: set[ChangeSource]) -> Mapping[ChangeSource, TableRecords]:
         """Return the writers of these tables, for their current columns."""

@@ -90,10 +90,10 @@ class TableRecords:
         the feed. Raises `UnsupportedPayload` for a key that Debezium's form cannot hold. Other such
         values become null, as they do in Debezium."""
         key = self._key(change, envelope.get("declared"))
-        found = [Message(key=key, payload=self._value(change, envelope))]
+        messages = [Message(key=key, payload=self._value(change, envelope))]
         if isinstance(change, Delete) and key is not None and self._form.has_tombstones:
-            found.append(Message(key=key))
-        return found
+            messages.append(Message(key=key))
+        return messages
 
     def _key(self, change: ChangeEvent, declared: Declared) -> str | None:
         """Return the key as JSON, or None if the table has no key. The feed has SQLite's row
@@ -110,7 +110,10 @@ class TableRecords:
         if self._form.has_schemas:
             schema = struct(
                 f"{self.topic}.Key",
-                *(named(one, name, optional=values[name] is None) for name, one in fields.items()),
+                *(
+                    named(field, name, optional=values[name] is None)
+                    for name, field in fields.items()
+                ),
             ) | {"optional": False}
             key = {"schema": schema, "payload": values}
         return json.dumps(key, ensure_ascii=False, separators=(",", ":"))
@@ -259,9 +262,9 @@ def _source(form: Form, change: ChangeEvent, source: Mapping[str, Any]) -> dict[
     if where.connector == "mysql":
         return common | {"table": where.table, **_binlog(position, change.transaction_id)}
     # A feed has the commit's LSN, and a change's number in the transaction.
-    places = [str(position.lsn), str(position.lsn + position.sequence)]
+    lsns = [str(position.lsn), str(position.lsn + position.sequence)]
     return common | {
-        "sequence": json.dumps(places, separators=(",", ":")),
+        "sequence": json.dumps(lsns, separators=(",", ":")),
         "schema": where.schema,
         "table": where.table,
         "txId": None if change.transaction_id is None else int(change.transaction_id),

@@ -66,11 +66,11 @@ def natural_field(value: Any, decimals: str) -> Field:
     """Return the field of a value whose column was dropped or has another type."""
     depth, inner = "", value
     while isinstance(inner, list):
-        depth, inner = depth + "[]", next((one for one in inner if one is not None), None)
-    found = next((name for kind, name in _NATURAL if isinstance(inner, kind)), "text")
+        depth, inner = depth + "[]", next((item for item in inner if item is not None), None)
+    type_name = next((name for kind, name in _NATURAL if isinstance(inner, kind)), "text")
     if isinstance(inner, datetime) and inner.tzinfo is not None:
-        found = "timestamp with time zone"
-    return _postgres_field(Column(found + depth), decimals)
+        type_name = "timestamp with time zone"
+    return _postgres_field(Column(type_name + depth), decimals)
 
 
 _NATURAL: Final[tuple[tuple[type[Any], str], ...]] = (
@@ -109,13 +109,15 @@ _FIELDS: Final = {
 def _postgres_field(column: Column, decimals: str) -> Field:
     if column.allowed:
         return values.enum_field(column.allowed)
-    found = _DECLARED.fullmatch(column.type)
-    if found is None:
+    match = _DECLARED.fullmatch(column.type)
+    if match is None:
         return values.TEXT
-    name = (found[1] + found[3]).strip()
-    arguments = [int(one) for one in (found[2] or "").split(",") if one.strip().isdigit()]
+    name = (match[1] + match[3]).strip()
+    arguments = [
+        int(argument) for argument in (match[2] or "").split(",") if argument.strip().isdigit()
+    ]
     field = _plain_field(name.rpartition(".")[2], arguments, decimals)
-    return _list_of(field) if found[4] else field
+    return _list_of(field) if match[4] else field
 
 
 def _plain_field(name: str, arguments: list[int], decimals: str) -> Field:
@@ -148,8 +150,12 @@ def _list_of(item: Field) -> Field:
         if not isinstance(value, list):
             raise TypeError(value)
         return [
-            None if one is None else write(one) if isinstance(one, list) else item.write(one)
-            for one in value
+            None
+            if element is None
+            else write(element)
+            if isinstance(element, list)
+            else item.write(element)
+            for element in value
         ]
 
     return Field({"type": "array", "items": item.schema | {"optional": True}}, write)

@@ -62,12 +62,12 @@ class Field(NamedTuple):
 
 
 def schema_of(kind: str, name: str | None = None, **parameters: str) -> Schema:
-    found: Schema = {"type": kind}
+    schema: Schema = {"type": kind}
     if name is not None:
-        found |= {"name": name, "version": 1}
+        schema |= {"name": name, "version": 1}
     if parameters:
-        found["parameters"] = parameters
-    return found
+        schema["parameters"] = parameters
+    return schema
 
 
 def struct(name: str | None, *fields: Schema) -> Schema:
@@ -146,12 +146,12 @@ def _microseconds(value: datetime | str) -> int:
     """Return the microseconds from 1970 to a timestamp without a time zone."""
     if isinstance(value, datetime):
         return (value - datetime(1970, 1, 1)) // timedelta(microseconds=1)  # noqa: DTZ001 - it has none
-    found = _MOMENT.fullmatch(value)
-    if found is None:
+    match = _MOMENT.fullmatch(value)
+    if match is None:
         raise ValueError(value)
-    year, month, day, hour, minute, second, is_before = found.groups()
-    era, place = divmod(1 - int(year) if is_before else int(year), _ERA_YEARS)
-    days = date(2000 + place, int(month), int(day)).toordinal() - _EPOCH
+    year, month, day, hour, minute, second, is_before = match.groups()
+    era, year_of_era = divmod(1 - int(year) if is_before else int(year), _ERA_YEARS)
+    days = date(2000 + year_of_era, int(month), int(day)).toordinal() - _EPOCH
     days += (era - 2000 // _ERA_YEARS) * _ERA_DAYS
     return days * _DAY + _of_day(hour or 0, minute or 0, second or 0)
 
@@ -189,11 +189,11 @@ def zoned_timestamp(precision: int) -> Callable[[datetime | str], str]:
         if isinstance(value, datetime):
             year, rest = value.year, value.replace(tzinfo=None).isoformat()[4:]
         else:
-            found = _MOMENT.fullmatch(value)
-            if found is None:
+            match = _MOMENT.fullmatch(value)
+            if match is None:
                 return text(value)  # infinity
-            year = 1 - int(found[1]) if found[7] else int(found[1])
-            rest = f"-{found[2]}-{found[3]}T{found[4]}:{found[5]}:{found[6]}"
+            year = 1 - int(match[1]) if match[7] else int(match[1])
+            rest = f"-{match[2]}-{match[3]}T{match[4]}:{match[5]}:{match[6]}"
         sign = "-" if year < 0 else "+" if year > 9999 else ""
         whole, _, fraction = rest.partition(".")
         digits = f".{fraction[:precision]:0<{precision}}" if precision else ""
@@ -203,11 +203,11 @@ def zoned_timestamp(precision: int) -> Callable[[datetime | str], str]:
 
 
 def zoned_time(text: str) -> str:
-    found = _ZONED_TIME.fullmatch(text)
-    if found is None:
+    match = _ZONED_TIME.fullmatch(text)
+    if match is None:
         raise ValueError(text)
-    ahead = _of_day(found[5], found[6] or 0, found[7] or 0) * (-1 if found[4] == "-" else 1)
-    of_day = (_of_day(found[1], found[2], found[3]) - ahead) % _DAY
+    ahead = _of_day(match[5], match[6] or 0, match[7] or 0) * (-1 if match[4] == "-" else 1)
+    of_day = (_of_day(match[1], match[2], match[3]) - ahead) % _DAY
     moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=of_day)
     text = moment.time().isoformat()
     return (text.rstrip("0") if "." in text else text) + "Z"
@@ -235,8 +235,8 @@ def hstore(text: str) -> str:
     """Return an `hstore`, such as `"a"=>"1"`, as a JSON document."""
     from psycopg2.extras import HstoreAdapter  # an optional dependency
 
-    found = HstoreAdapter.parse(text, None)
-    return json.dumps(found, ensure_ascii=False, separators=(",", ":"))
+    pairs = HstoreAdapter.parse(text, None)
+    return json.dumps(pairs, ensure_ascii=False, separators=(",", ":"))
 
 
 def money(text: str) -> Decimal:

@@ -105,7 +105,7 @@ class Mirror(FeedFollower):
         """Wait until all current changes of the feed are applied. Raises the errors of
         `stopped`."""
         ends = await self._engine.offsets(self._feed)
-        while any(self._next.get(n, 0) < found.high_watermark for n, found in ends.items()):
+        while any(self._next.get(n, 0) < end.high_watermark for n, end in ends.items()):
             if self._running is None or self._running.done():
                 await self.stopped()
                 raise Misuse("This mirror has ended.")
@@ -150,8 +150,8 @@ class Mirror(FeedFollower):
     def _have(self) -> dict[tuple[str, int], int]:
         """Return the target's offsets, by the names in `tables` and partition."""
         start = len(self._feed) + 1
-        found = self._target.offsets(self._feed)
-        return {(key[start:] or "*", number): offset for (key, number), offset in found.items()}
+        applied = self._target.offsets(self._feed)
+        return {(key[start:] or "*", number): offset for (key, number), offset in applied.items()}
 
     async def _follow(self) -> None:
         try:
@@ -216,7 +216,11 @@ class Mirror(FeedFollower):
                     changes.append(change)
             emptied = self._emptied(changes, have)
             self._changes(
-                [one for one in changes if one.position > emptied.get(one.source.table, START)]
+                [
+                    change
+                    for change in changes
+                    if change.position > emptied.get(change.source.table, START)
+                ]
             )
             for name in self._tables:
                 for partition, offset in last.items():
@@ -266,14 +270,14 @@ class Mirror(FeedFollower):
     # ---- one change
 
     def _changes(self, changes: Sequence[ChangeEvent]) -> None:
-        place = 0
-        while place < len(changes):
-            change, *after = changes[place : place + 2]
+        index = 0
+        while index < len(changes):
+            change, *after = changes[index : index + 2]
             if after and self._move(change, after[0]):
-                place += 2
+                index += 2
             else:
                 self._change(change)
-                place += 1
+                index += 1
 
     def _move(self, old: ChangeEvent, new: ChangeEvent) -> bool:
         """Update a row whose key has changed, which the feed has as a delete and an insert. This

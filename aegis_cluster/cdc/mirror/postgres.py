@@ -199,11 +199,11 @@ class PostgresTarget(Target):
     def prepare(self, table: str, columns: Sequence[str], key: Sequence[str]) -> None:
         """See `Target`."""
         if table not in self._known:
-            found = self.ask(_COLUMNS, self.named(table), self.named(table))
+            rows = self.ask(_COLUMNS, self.named(table), self.named(table))
             self._known[table] = _Columns(
-                {name: kind for name, kind, _, _ in found},
-                frozenset(name for name, _, _, is_unique in found if is_unique),
-                frozenset(name for name, _, is_counted, _ in found if is_counted),
+                {name: kind for name, kind, _, _ in rows},
+                frozenset(name for name, _, _, is_unique in rows if is_unique),
+                frozenset(name for name, _, is_counted, _ in rows if is_counted),
             )
         names, unique, _ = self._known[table]
         missing = [column for column in (*columns, *key) if column not in names]
@@ -228,7 +228,7 @@ class PostgresTarget(Target):
         there = self.ask(
             f"SELECT n FROM unnest({HOLE}::text[]) n WHERE to_regclass(n) IS NOT NULL", names
         )
-        deletes = [f"_{place} AS (DELETE FROM {name})" for place, (name,) in enumerate(there)]
+        deletes = [f"_{index} AS (DELETE FROM {name})" for index, (name,) in enumerate(there)]
         if deletes:
             self.execute(f"WITH {', '.join(deletes)} SELECT 1", ())
 

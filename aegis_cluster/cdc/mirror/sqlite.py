@@ -35,12 +35,12 @@ class _Known(NamedTuple):
 
 
 class _Column(NamedTuple):
-    """A column. kind: its declared type, or empty. place_in_key: its place in the primary key, from
+    """A column. kind: its declared type, or empty. position_in_key: in the primary key, from
     1; 0: it is not in the key."""
 
     name: str
     kind: str
-    place_in_key: int
+    position_in_key: int
 
 
 class SQLiteTarget(Target):
@@ -126,13 +126,15 @@ class SQLiteTarget(Target):
 
     def _columns(self, table: str) -> list[_Column]:
         rows = self._connection.execute(f"PRAGMA table_info({quoted(table)})")
-        return [_Column(name, kind, place) for _, name, kind, _, _, place in rows]
+        return [_Column(name, kind, in_key) for _, name, kind, _, _, in_key in rows]
 
     def _keys(self, table: str) -> list[frozenset[str]]:
         """Return the primary key, which may be empty, and other unique constraints."""
-        primary = [column.name for column in self._columns(table) if column.place_in_key]
-        others = [[name for name, _ in one] for one in unique_constraints(self._connection, table)]
-        return [frozenset(map(without_case, one)) for one in (primary, *others)]
+        primary = [column.name for column in self._columns(table) if column.position_in_key]
+        others = [
+            [name for name, _ in unique] for unique in unique_constraints(self._connection, table)
+        ]
+        return [frozenset(map(without_case, key)) for key in (primary, *others)]
 
     def _create(self, table: str, columns: Sequence[str], key: Sequence[str]) -> None:
         listed = [quoted(column) for column in columns]

@@ -124,9 +124,9 @@ class Target(Protocol):
         where = " AND ".join(
             self.equal.format(quoted(name), hole) for name, hole in zip(row, holes, strict=True)
         )
-        name, place = self.named(table), self.place
+        name, row_id = self.named(table), self.place
         self.execute(
-            f"DELETE FROM {name} WHERE {place} IN (SELECT {place} FROM {name} WHERE {where}"
+            f"DELETE FROM {name} WHERE {row_id} IN (SELECT {row_id} FROM {name} WHERE {where}"
             " LIMIT 1)",
             values,
         )

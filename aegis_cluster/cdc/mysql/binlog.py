@@ -314,7 +314,7 @@ def rows_of(event: Event, table: TableMap) -> list[Sides] | None:
         at += width
     if is_compressed:
         body, at = _uncompressed(body[at:]), 0
-    found: list[Sides] = []
+    rows: list[Sides] = []
     while at < len(body):
         sides: list[dict[str, Any]] = []
         for columns in images:
@@ -322,12 +322,12 @@ def rows_of(event: Event, table: TableMap) -> list[Sides] | None:
             row, at = _row(body, at, columns, before)
             sides.append(row)
         if op == "u":
-            found.append((sides[0], sides[1]))
+            rows.append((sides[0], sides[1]))
         else:
-            found.append((None, sides[0]) if op == "c" else (sides[0], None))
+            rows.append((None, sides[0]) if op == "c" else (sides[0], None))
     if at > len(body):
         raise ValueError("it ends within a row")
-    return found
+    return rows
 
 
 def _row(
@@ -342,14 +342,14 @@ def _row(
             documents = [column.name for column in columns if column.is_json]
             width = (len(documents) + 7) // 8
             bits = int.from_bytes(body[at : at + width], "little")
-            partial = {name for place, name in enumerate(documents) if bits >> place & 1}
+            partial = {name for bit, name in enumerate(documents) if bits >> bit & 1}
             at += width
     width = (len(columns) + 7) // 8
     nulls = int.from_bytes(body[at : at + width], "little")
     at += width
     row: dict[str, Any] = {}
-    for place, (name, read, _, _) in enumerate(columns):
-        if nulls >> place & 1:
+    for index, (name, read, _, _) in enumerate(columns):
+        if nulls >> index & 1:
             row[name] = None
         elif before is not None and name in partial:
             end = at + 4 + int.from_bytes(body[at : at + 4], "little")
@@ -388,9 +388,9 @@ def _unpacked(event: Event) -> Iterator[Event]:
         while head := file.read(HEADER):
             if held is not None:
                 yield held
-            one = Event.parse(head)
-            held = one._replace(body=file.read(max(0, one.size - HEADER)), end=0)
-            if HEADER + len(held.body) != one.size:
+            inner = Event.parse(head)
+            held = inner._replace(body=file.read(max(0, inner.size - HEADER)), end=0)
+            if HEADER + len(held.body) != inner.size:
                 raise ValueError("a compressed transaction ends within an event")
         if held is not None:
             yield held._replace(end=event.end)
@@ -442,43 +442,43 @@ def table_map(
         _SET: _members(more.get(_SET_MEMBERS, b"")),
     }
     columns = []
-    for place, (column, (kind, meta)) in enumerate(zip(names, kinds, strict=True)):
-        decode = decoder(sets[place]) if place in sets else None
+    for index, (column, (kind, meta)) in enumerate(zip(names, kinds, strict=True)):
+        decode = decoder(sets[index]) if index in sets else None
         values = members[kind].pop(0) if kind in members else ()
-        described_kind = Kind(kind, meta, place in signs, decode, tuple(values))
+        described_kind = Kind(kind, meta, index in signs, decode, tuple(values))
         read = reader(described_kind, f"{database}.{name}.{column}")
         columns.append(Column(column, read, kind == _JSON, declared(described_kind)))
     key = numbers_in(more.get(_KEY, b"")) or numbers_in(more.get(_KEY_OF_PREFIXES, b""))[::2]
-    return TableMap(name, tuple(columns), tuple(names[place] for place in key))
+    return TableMap(name, tuple(columns), tuple(names[part] for part in key))
 
 
 def _kinds(types: Sequence[int], described: bytes) -> list[tuple[int, bytes]]:
     """Return each column's type, with the bytes that describe it."""
-    found, at = [], 0
+    kinds, at = [], 0
     for kind in types:
         width = _META_BYTES.get(kind, 0)
         meta = described[at : at + width]
         at += width
         if kind == _STRING and meta[0] in (_ENUM, _SET):
             kind = meta[0]
-        found.append((kind, meta))
-    return found
+        kinds.append((kind, meta))
+    return kinds
 
 
 def _optional(body: bytes, at: int) -> dict[int, bytes]:
-    found = {}
+    fields = {}
     while at < len(body):
         kind = body[at]
-        found[kind], at = text_at(body, at + 1)
-    return found
+        fields[kind], at = text_at(body, at + 1)
+    return fields
 
 
 def _signs(kinds: Sequence[tuple[int, bytes]], bits: bytes) -> set[int]:
     """Return the unsigned columns. There is one bit for each numeric column."""
-    numeric = [place for place, (kind, _) in enumerate(kinds) if kind in NUMERIC]
+    numeric = [index for index, (kind, _) in enumerate(kinds) if kind in NUMERIC]
     return {
-        place
-        for n, place in enumerate(numeric)
+        index
+        for n, index in enumerate(numeric)
         if n // 8 < len(bits) and bits[n // 8] & (0x80 >> n % 8)
     }
 
@@ -488,30 +488,32 @@ def _character_sets(
 ) -> dict[int, int]:
     """Return the collation of each column that has one. having: the types with a collation, except
     ENUM and SET, which the log lists separately."""
-    found: dict[int, int] = {}
-    textual = [place for place, (kind, _) in enumerate(kinds) if kind in having]
-    members = [place for place, (kind, _) in enumerate(kinds) if kind in (_ENUM, _SET)]
-    for places, default, each in (
+    by_column: dict[int, int] = {}
+    textual = [index for index, (kind, _) in enumerate(kinds) if kind in having]
+    members = [index for index, (kind, _) in enumerate(kinds) if kind in (_ENUM, _SET)]
+    for indexes, default, each in (
         (textual, _DEFAULT_SET, _SETS),
         (members, _DEFAULT_MEMBER_SET, _MEMBER_SETS),
     ):
         if each in more:
-            found.update(zip(places, numbers_in(more[each]), strict=True))
+            by_column.update(zip(indexes, numbers_in(more[each]), strict=True))
         elif default in more:
             first, *others = numbers_in(more[default])
-            found.update(dict.fromkeys(places, first))
-            found.update({places[n]: one for n, one in zip(others[::2], others[1::2], strict=True)})
-    return found
+            by_column.update(dict.fromkeys(indexes, first))
+            by_column.update(
+                {indexes[n]: charset for n, charset in zip(others[::2], others[1::2], strict=True)}
+            )
+    return by_column
 
 
 def _members(data: bytes) -> list[list[bytes]]:
     """Return the members of each ENUM, or of each SET."""
-    found, at = [], 0
+    lists, at = [], 0
     while at < len(data):
         count, at = number_at(data, at)
         names = []
         for _ in range(count):
             text, at = text_at(data, at)
             names.append(text)
-        found.append(names)
-    return found
+        lists.append(names)
+    return lists

@@ -24,7 +24,7 @@ class Domains:
     parses."""
 
     def __init__(self, text: str = "") -> None:
-        self._last = {one.partition("-")[0]: one for one in text.split(",") if one}
+        self._last = {gtid.partition("-")[0]: gtid for gtid in text.split(",") if gtid}
 
     def add(self, gtid: str) -> None:
         """Add a transaction."""
@@ -91,13 +91,13 @@ class Ranges:
         if before and before[-1][1] == number - 1:  # nearly always
             before[-1] = (before[-1][0], number)
             return
-        found: list[tuple[int, int]] = []
+        merged: list[tuple[int, int]] = []
         for first, last in sorted([*before, (number, number)]):
-            if found and first <= found[-1][1] + 1:
-                found[-1] = (found[-1][0], max(last, found[-1][1]))
+            if merged and first <= merged[-1][1] + 1:
+                merged[-1] = (merged[-1][0], max(last, merged[-1][1]))
             else:
-                found.append((first, last))
-        self._ranges[source] = found
+                merged.append((first, last))
+        self._ranges[source] = merged
 
     def __contains__(self, gtid: str) -> bool:
         """Whether the set contains a transaction."""

@@ -60,22 +60,22 @@ def _container(kind: int, data: bytes) -> str:
     at, names = 2 * width, []
     if kind in _OBJECTS:
         for _ in range(count):
-            (place,) = struct.unpack_from(number, data, at)
+            (position,) = struct.unpack_from(number, data, at)
             (length,) = struct.unpack_from("<H", data, at + width)
-            names.append(_quoted(data[place : place + length].decode()) + ": ")
+            names.append(_quoted(data[position : position + length].decode()) + ": ")
             at += width + 2
-    found, room = [], len(data) - at
+    items, room = [], len(data) - at
     for _ in range(count):
-        place = at + 1
+        position = at + 1
         if data[at] not in _IN_ENTRY[is_small]:
-            (place,) = struct.unpack_from(number, data, at + 1)
-        if data[at] in _CONTAINERS and (room := room - _size(data[at], data, place)) < 0:
+            (position,) = struct.unpack_from(number, data, at + 1)
+        if data[at] in _CONTAINERS and (room := room - _size(data[at], data, position)) < 0:
             raise ValueError("the values of a JSON document overlap")  # the work would have no end
-        found.append(_value(data[at], data, place))
+        items.append(_value(data[at], data, position))
         at += 1 + width
     if kind in _OBJECTS:
-        return f"{{{', '.join(map(str.__add__, names, found))}}}"
-    return f"[{', '.join(found)}]"
+        return f"{{{', '.join(map(str.__add__, names, items))}}}"
+    return f"[{', '.join(items)}]"
 
 
 def _sized(data: bytes, at: int) -> bytes:

@@ -28,11 +28,11 @@ def number_at(data: bytes, at: int) -> tuple[int, int]:
 
 def numbers_in(data: bytes) -> list[int]:
     """Return all numbers in the data."""
-    found, at = [], 0
+    numbers, at = [], 0
     while at < len(data):
-        one, at = number_at(data, at)
-        found.append(one)
-    return found
+        number, at = number_at(data, at)
+        numbers.append(number)
+    return numbers
 
 
 def text_at(data: bytes, at: int) -> tuple[bytes, int]:
@@ -65,11 +65,11 @@ def decimal_reader(precision: int, scale: int) -> Callable[[bytes, int], tuple[D
         if is_negative:
             raw = bytearray(byte ^ 0xFF for byte in raw)
         digits = [_digits(raw[: _DIGIT_BYTES[rest]], rest)]
-        place = _DIGIT_BYTES[rest]
+        position = _DIGIT_BYTES[rest]
         for _ in range(groups + groups_behind):
-            digits.append(_digits(raw[place : place + 4], 9))
-            place += 4
-        digits.append(_digits(raw[place:], rest_behind))
+            digits.append(_digits(raw[position : position + 4], 9))
+            position += 4
+        digits.append(_digits(raw[position:], rest_behind))
         text = "".join(digits)
         number = Decimal(f"{'-' if is_negative else ''}{text or 0}").scaleb(-scale, _EXACT)
         return number, at + width

@@ -13,7 +13,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from aegis_cluster.cdc.envelope import RowChange
-from aegis_cluster.cdc.mysql.progress import Place, Tail
+from aegis_cluster.cdc.mysql.progress import LogPosition, Tail
 from aegis_cluster.cdc.source import SourceBatch
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class Output:
         self.batches: deque[SourceBatch] = deque()
         self.position = (0, 0)
         """The highest position that was used, or that the feed has."""
-        self.marked, self.marked_at = Place(0, 0), -math.inf
+        self.marked, self.marked_at = LogPosition(0, 0), -math.inf
         self._complete = complete
         self._last: Progress | None = None
 

@@ -18,7 +18,7 @@ from aegis_cluster.cdc.mysql.connection import (
     literal,
 )
 from aegis_cluster.cdc.mysql.gtids import UNKNOWN
-from aegis_cluster.cdc.mysql.progress import Place
+from aegis_cluster.cdc.mysql.progress import LogPosition
 from aegis_cluster.cdc.mysql.reader import scope_of
 from aegis_cluster.cdc.mysql.schema import Schema
 from aegis_cluster.cdc.mysql.tables import TableReader
@@ -82,8 +82,8 @@ class MySQLProbe(Probe):
         if described is None:
             return True  # `pieces` reports it
         try:
-            with self._reader.snapshot(described) as place:
-                return place >= Place(*at)
+            with self._reader.snapshot(described) as position:
+                return position >= LogPosition(*at)
         except library().MySQLError as error:
             if error.args[0] not in BUSY | NO_SUCH_TABLE:
                 raise

@@ -57,7 +57,7 @@ class Chunk(NamedTuple):
     end: list[str]
 
 
-class Place(NamedTuple):
+class LogPosition(NamedTuple):
     """A place in the server's log. file: the file's number."""
 
     file: int
@@ -102,14 +102,14 @@ class Notes(msgspec.Struct, omit_defaults=True):
     """The captured databases, if names of tables have one."""
     replicated: str = ""
     """See `settings.check_replication`."""
-    read: Place | None = None
+    read: LogPosition | None = None
     """How far the log was read, if a prepared transaction holds the mark back."""
     tail: Tail | None = None
 
 
 _MARK: Final = msgspec.msgpack.Decoder(
     tuple[
-        Literal["mysql 1"], int, str, Place, int, str, tuple[int, int], str | None, list[str],
+        Literal["mysql 1"], int, str, LogPosition, int, str, tuple[int, int], str | None, list[str],
         list[str] | None, Chunk | None,
     ]
 )  # fmt: skip
@@ -128,7 +128,7 @@ class Progress:
     """
 
     identity: str
-    at: Place
+    at: LogPosition
     base: int = 0
     gtids: str = ""
     position: tuple[int, int] = (0, 0)
@@ -140,9 +140,9 @@ class Progress:
     notes: Notes = field(default_factory=Notes)
     is_old: bool = False
 
-    def first(self, place: Place) -> int:
+    def first(self, position: LogPosition) -> int:
         """Return the first number of a position."""
-        return (self.base + place.file) * STEP + place.offset
+        return (self.base + position.file) * STEP + position.offset
 
     def with_tail(self, tail: Tail) -> bytes:
         """Return the mark for a partition that has later changes."""
@@ -174,7 +174,7 @@ class Progress:
         return data
 
     @classmethod
-    def found(cls, points: Sequence[PartitionPoint]) -> tuple[Progress | None, frozenset[int]]:
+    def stored(cls, points: Sequence[PartitionPoint]) -> tuple[Progress | None, frozenset[int]]:
         """Return the progress in the newest mark, or None if there is no mark, and the partitions
         that lack its chunk."""
         marks = marks_of(points, _MARK)

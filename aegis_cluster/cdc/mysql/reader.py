@@ -34,7 +34,7 @@ from aegis_cluster.cdc.mysql.connection import (
 )
 from aegis_cluster.cdc.mysql.gtids import Domains, Ranges
 from aegis_cluster.cdc.mysql.output import Output
-from aegis_cluster.cdc.mysql.progress import ALL_TABLES, STEP, Place, Progress
+from aegis_cluster.cdc.mysql.progress import ALL_TABLES, STEP, LogPosition, Progress
 from aegis_cluster.cdc.mysql.retention import MySQLLag, bytes_behind, kept_seconds
 from aegis_cluster.cdc.mysql.schema import Schema
 from aegis_cluster.cdc.mysql.scope import Scope
@@ -138,7 +138,7 @@ class Reader:
         self._changed_at = self._later = 0.0
         self._watched_at = self._looked_at = time.monotonic()
         self._pauses = Pauses(LATER)
-        self._stuck: Place | None = None
+        self._stuck: LogPosition | None = None
         """Where the stream was when the server had nothing for it, though its log was longer."""
         self._read_at = 0.0
         """The Unix time of the last event; 0: there was none."""
@@ -162,7 +162,7 @@ class Reader:
         self._filter_warning = check_filters(self._control, self._scope)
         replicated = check_replication(self._control)
         self._output.position = max((point.position for point in points), default=(0, 0))
-        progress, self._snapshots.lacking = Progress.found(points)
+        progress, self._snapshots.lacking = Progress.stored(points)
         if progress is None:
             self._begin_now(0)
             self._snapshots.begin_empty(self._schema.captured)
@@ -237,7 +237,9 @@ class Reader:
         files = log_files(self._control)
         if progress.at.file not in files:
             raise LostLog(f"The server has no file {progress.at.file} of its log any more.")
-        highest = Place(*divmod(max(0, self._output.position[0] - progress.base * STEP), STEP))
+        highest = LogPosition(
+            *divmod(max(0, self._output.position[0] - progress.base * STEP), STEP)
+        )
         if ends_before(files, progress.at) or ends_before(files, max(highest, progress.at)):
             raise LostLog(
                 "The server's log ends before the feed's place: it has started a new one."
@@ -266,7 +268,7 @@ class Reader:
     def _continue_by_gtids(self, progress: Progress) -> None:
         """Read the log from the first transaction that the feed does not have. The server finds its
         place."""
-        progress.at = Place(0, 0)
+        progress.at = LogPosition(0, 0)
         self._open_log(progress, "")
         progress.base = self._base_above(self._stream.at.file)
         while (event := self._log.next()).type not in binlog.BEGINS:
@@ -324,7 +326,7 @@ class Reader:
         self._snapshots.truncate(sorted(names | self._schema.captured.keys()))
         self._output.mark()
 
-    def _prepared_earlier(self, transaction: str, commit: Place) -> set[Name] | None:
+    def _prepared_earlier(self, transaction: str, commit: LogPosition) -> set[Name] | None:
         """Search the log backwards, file by file, for the tables of a prepared transaction."""
         if commit < (self._output.progress.notes.read or commit):
             return set()  # an earlier connector has sent its changes
@@ -524,7 +526,7 @@ class Reader:
     def room_after(self, end: LogEnd, count: int) -> Room | None:
         """See `Database.room_after`."""
         stream, output, schema = self._stream, self._output, self._schema
-        if output.batches or stream.out or stream.at < end.place or not self._is_settled:
+        if output.batches or stream.out or stream.at < end.position or not self._is_settled:
             return None
         if not schema.is_settled or schema.needs.lost or not self._snapshots.has_read(end):
             return None
@@ -569,12 +571,12 @@ def scope_of(connection: Any, address: Address, name: str, tables: TableChoice) 
     return Scope(name, address.database, address.others, tables, ignores_case=case != "0")
 
 
-def ends_before(files: dict[int, tuple[str, int]], place: Place) -> bool:
+def ends_before(files: dict[int, tuple[str, int]], position: LogPosition) -> bool:
     """Whether a log with these files does not reach a place."""
-    return files.get(place.file, ("", 0))[1] < place.offset
+    return files.get(position.file, ("", 0))[1] < position.offset
 
 
-def has_lost_its_reader(end: Place, at: Place, stuck: Place | None) -> bool:
+def has_lost_its_reader(end: LogPosition, at: LogPosition, stuck: LogPosition | None) -> bool:
     """Whether the server writes another log than the one that it sends, as after RESET MASTER.
     stuck: where the stream has waited in vain since the last check."""
     return end < at or stuck == at
@@ -583,7 +585,7 @@ def has_lost_its_reader(end: Place, at: Place, stuck: Place | None) -> bool:
 def prepared_in(earlier: LogReader, transaction: str, end: int) -> set[Name] | None:
     """Return the tables of the last prepared transaction with this id before an offset of a file.
     None: there is none, or it has statements."""
-    found, tables, statements = None, set[Name](), 0
+    changed, tables, statements = None, set[Name](), 0
     while True:
         event = earlier.next()
         if event.type in binlog.BEGINS:
@@ -593,6 +595,6 @@ def prepared_in(earlier: LogReader, transaction: str, end: int) -> set[Name] | N
         elif event.type in binlog.QUERIES:
             statements += not binlog.query_of(event).sql.startswith((b"XA ", b"SAVEP", b"ROLLB"))
         elif event.type == binlog.XA_PREPARE and binlog.prepared_as(event) == transaction:
-            found = None if statements else tables
+            changed = None if statements else tables
         if event.end >= end or event.type in binlog.HEARTBEATS:
-            return found
+            return changed

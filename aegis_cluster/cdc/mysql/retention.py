@@ -12,7 +12,7 @@ from aegis_cluster.cdc.mysql.connection import variables
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from aegis_cluster.cdc.mysql.progress import Place
+    from aegis_cluster.cdc.mysql.progress import LogPosition
 
 TOLD_AT: Final = 0.5
 """The part of the log's retention time at which the connector warns."""
@@ -33,19 +33,19 @@ class MySQLLag(NamedTuple):
 
 def kept_seconds(connection: Any) -> float | None:
     """Return the age in seconds at which the server deletes its log, or None if it never does."""
-    found = variables(
+    settings = variables(
         connection,
         "binlog_expire_logs_seconds",
         "expire_logs_days",
         "binlog_expire_logs_auto_purge",
     )
-    if found.get("binlog_expire_logs_auto_purge") == "OFF":
+    if settings.get("binlog_expire_logs_auto_purge") == "OFF":
         return None
-    seconds = float(found.get("binlog_expire_logs_seconds", 0))
-    return seconds or _DAY_S * float(found.get("expire_logs_days", 0)) or None
+    seconds = float(settings.get("binlog_expire_logs_seconds", 0))
+    return seconds or _DAY_S * float(settings.get("expire_logs_days", 0)) or None
 
 
-def bytes_behind(sizes: Mapping[int, int], at: Place) -> int:
+def bytes_behind(sizes: Mapping[int, int], at: LogPosition) -> int:
     """Return the number of bytes after a place. sizes: the sizes of the log's files, by number."""
     return max(0, sum(size for file, size in sizes.items() if file >= at.file) - at.offset)
 

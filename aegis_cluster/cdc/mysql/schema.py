@@ -20,7 +20,7 @@ from aegis_cluster.cdc.mysql.catalogue import Table, keeps_values
 from aegis_cluster.cdc.mysql.connection import FORBIDDEN, error_of, quoted
 from aegis_cluster.cdc.mysql.links import KEY, Link, links_of, reached
 from aegis_cluster.cdc.mysql.programs import Programs
-from aegis_cluster.cdc.mysql.progress import NAMES_MAX, Notes, Place
+from aegis_cluster.cdc.mysql.progress import NAMES_MAX, LogPosition, Notes
 from aegis_cluster.cdc.mysql.settings import log_end
 from aegis_cluster.cdc.mysql.statements import ALL_COLUMNS
 from aegis_cluster.cdc.mysql.tokens import Name
@@ -75,7 +75,7 @@ class Schema:
         self.is_settled = False
         self._connection, self._on_tables = connection, on_tables
         self._programs = Programs(connection)
-        self._since = self._until = Place(0, 0)
+        self._since = self._until = LogPosition(0, 0)
         """The ends of the log before and after the last look."""
         self._settled: dict[str, Table] = {}
         self._is_whole = False
@@ -242,7 +242,7 @@ class Schema:
         ]
         return zlib.crc32(ascii(shapes).encode()) or 1
 
-    def settle(self, at: Place) -> None:
+    def settle(self, at: LogPosition) -> None:
         """Compare the catalogue with the settled one, if the stream has got as far."""
         if self.is_settled or at < self._until:
             return
@@ -297,7 +297,9 @@ class Schema:
 
     # ---- statements
 
-    def follow(self, effect: Meaning, begin: Place, end: Place, *, is_strict: bool) -> None:
+    def follow(
+        self, effect: Meaning, begin: LogPosition, end: LogPosition, *, is_strict: bool
+    ) -> None:
         """Follow a statement that defines something. begin, end: its places in the log."""
         scope, was_ahead = self.scope, begin < self._until
         self._programs.forget()
@@ -325,7 +327,7 @@ class Schema:
             self.doubted.discard(name)
             self._accept(name)
 
-    def _look_after(self, tables: set[Name], end: Place) -> None:
+    def _look_after(self, tables: set[Name], end: LogPosition) -> None:
         """Make sure that the last look has seen a statement which ends at a place."""
         self.is_settled = False
         if tables and not self._notes.is_partial:  # new rights may also explain another digest
@@ -447,7 +449,7 @@ class Schema:
             return None
         return name if self.scope.wanted([name]) else None
 
-    def mapped(self, name: str, table: TableMap, at: Place) -> TableMap:
+    def mapped(self, name: str, table: TableMap, at: LogPosition) -> TableMap:
         """Compare a table map with the catalogue, and return it with the catalogue's precise types
         and order of the key. Raises `SourceError` if the two differ for good."""
         now = self.tables.get(name)
@@ -471,7 +473,9 @@ class Schema:
         }
         return replace(table, columns=tuple(columns), key=key, hidden=hidden, declared=declared)
 
-    def _check(self, name: str, columns: tuple[str, ...], key: tuple[str, ...], at: Place) -> None:
+    def _check(
+        self, name: str, columns: tuple[str, ...], key: tuple[str, ...], at: LogPosition
+    ) -> None:
         now = self.tables.get(name)
         if now is not None and ({*now.names}, {*now.key}) == ({*columns}, {*key}):
             return

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc.mysql.connection import ask, is_mariadb, library, variables
-from aegis_cluster.cdc.mysql.progress import Place, file_number
+from aegis_cluster.cdc.mysql.progress import LogPosition, file_number
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
@@ -82,10 +82,10 @@ def check_filters(connection: Any, scope: Scope) -> str | None:
     )
 
 
-def log_end(connection: Any) -> Place:
+def log_end(connection: Any) -> LogPosition:
     """Return the place where the server's log ends."""
     name, offset, *_ = _status(connection)
-    return Place(file_number(name), int(offset))
+    return LogPosition(file_number(name), int(offset))
 
 
 def log_files(connection: Any) -> dict[int, tuple[str, int]]:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.cdc.mysql.catalogue import Table
     from aegis_cluster.cdc.mysql.output import Output
-    from aegis_cluster.cdc.mysql.progress import Place, Progress
+    from aegis_cluster.cdc.mysql.progress import LogPosition, Progress
     from aegis_cluster.cdc.mysql.schema import Schema
     from aegis_cluster.cdc.mysql.tables import TableReader
 
@@ -56,7 +56,7 @@ class _Piece:
 
     name: str
     table: Table
-    place: Place
+    position: LogPosition
     rows: list[dict[str, Any]] = field(default_factory=list)
     chunk: Chunk | None = None
     is_last: bool = True
@@ -71,7 +71,7 @@ class LogEnd:
     """Where the log ended when a checkpoint was requested. stale: the tables that were stale at
     `passed_at`, when the stream had got there; None: it has not."""
 
-    place: Place
+    position: LogPosition
     stale: set[str] | None = None
     passed_at: float = 0.0
 
@@ -98,9 +98,9 @@ class Snapshots:
         self._rows_next, self._done = min(ROWS_AT_FIRST, rows_max), 0
 
     @property
-    def stop(self) -> Place | None:
+    def stop(self) -> LogPosition | None:
         """The place in the log of the rows that wait."""
-        return None if self._piece is None else self._piece.place
+        return None if self._piece is None else self._piece.position
 
     @property
     def _unfinished(self) -> list[str]:
@@ -263,7 +263,7 @@ class Snapshots:
     def step(self) -> None:
         """Send the rows that wait if the stream has reached their place, or read the next ones."""
         if self._piece is not None:
-            if self._output.stream.at >= self._piece.place:
+            if self._output.stream.at >= self._piece.position:
                 self._arrive(self._piece)
             return
         name = self.turn()
@@ -339,7 +339,7 @@ class Snapshots:
                 size += sum(len(v) if isinstance(v, (str, bytes)) else 8 for v in row.values())
                 if upto is None and size > CHUNK_BYTES:
                     break
-            place = known or self._reader.end()
+            position = known or self._reader.end()
         is_last = upto is None and size <= CHUNK_BYTES and len(rows) < self._rows_next
         if rows:
             fit = CHUNK_BYTES * len(rows) // (size + 1)
@@ -347,16 +347,16 @@ class Snapshots:
         end = upto or end
         chunk = None if end is None else Chunk(name, [*table.key], after, end)
         only, changed = None if upto is None else self.lacking, None if known else set[Any]()
-        return _Piece(name, table, place, rows, chunk, is_last, only, changed)
+        return _Piece(name, table, position, rows, chunk, is_last, only, changed)
 
     def _read_whole(self, name: str, table: Table) -> Generator[None]:
         """Read all rows of a table without a key, as they were at one place in the log. They are
         stored in a file, so that the server's snapshot is short even if the feed is slow."""
-        with self._reader.snapshot(table) as place:
-            if place < self._output.stream.at:
+        with self._reader.snapshot(table) as position:
+            if position < self._output.stream.at:
                 return  # the snapshot does not see a transaction that the stream had
             file = tempfile.TemporaryFile()  # noqa: SIM115 - it belongs to the piece
-            self._piece = _Piece(name, table, place, file=file)
+            self._piece = _Piece(name, table, position, file=file)
             for number, (row, _) in enumerate(self._reader.rows(table), 1):
                 file.write(packed(row))
                 if number % self._rows_max == 0:

@@ -17,7 +17,7 @@ from aegis_cluster.cdc.envelope import Image, RowChange, changes_of_row, unreada
 from aegis_cluster.cdc.mysql import binlog, statements
 from aegis_cluster.cdc.mysql.held import Held, Rows, Target
 from aegis_cluster.cdc.mysql.links import KEY
-from aegis_cluster.cdc.mysql.progress import STEP, Place, file_number
+from aegis_cluster.cdc.mysql.progress import STEP, LogPosition, file_number
 from aegis_cluster.cdc.mysql.tokens import Dialect, Name
 from aegis_cluster.cdc.source import READ_AGAIN
 from aegis_cluster.errors import SourceError
@@ -43,7 +43,7 @@ class Prepared(NamedTuple):
     """A prepared transaction. at: the place where it begins. gtids: the transactions before it.
     seconds: its Unix time."""
 
-    at: Place
+    at: LogPosition
     gtids: str
     seconds: int
     held: Held
@@ -54,15 +54,15 @@ class ChangeStream:
     """Collects changes from events."""
 
     _schema: Schema
-    at: Place
+    at: LogPosition
     """The place after the last event."""
     gtids: Gtids
     """All transactions that were read."""
-    _first: Callable[[Place], int]
+    _first: Callable[[LogPosition], int]
     """Returns the first number of positions at a place."""
     _decoder: Callable[[int], Callable[[bytes], Any]]
     """See `binlog.table_map`."""
-    _prepared_earlier: Callable[[str, Place], set[Name] | None]
+    _prepared_earlier: Callable[[str, LogPosition], set[Name] | None]
     """Returns the tables of a transaction that was prepared before the stream began and commits at
     a place, or None if they are unknown."""
     _again_if_lost: bool = False
@@ -89,13 +89,13 @@ class ChangeStream:
     _is_mariadb: bool = False
     _is_single: bool | None = None
     """Whether the transaction is a single statement; None: its first statement is not read yet."""
-    _begun: Place = Place(0, 0)  # noqa: RUF009 - it never changes
+    _begun: LogPosition = LogPosition(0, 0)  # noqa: RUF009 - it never changes
     """The place where the transaction begins."""
     _held: Held = field(default_factory=Held)
     _prepared: dict[str, Prepared] = field(default_factory=dict)
 
     @property
-    def needed(self) -> Place:
+    def needed(self) -> LogPosition:
         """The place from which the log has to be read again after a crash."""
         return self._oldest.at if self._prepared else self.at
 
@@ -118,7 +118,7 @@ class ChangeStream:
         if event.type == binlog.ROTATE:
             name, offset = binlog.rotated_to(event)
             if file_number(name) != self.at.file:
-                self.at, self._targets = Place(file_number(name), offset), {}
+                self.at, self._targets = LogPosition(file_number(name), offset), {}
             return
         self._ts_ms = event.seconds * 1000
         if event.type == binlog.FORMAT:
@@ -143,13 +143,13 @@ class ChangeStream:
 
     def come_to(self, event: Event) -> None:
         """Move to the place where an event begins."""
-        self.at = Place(self.at.file, self._end_of(event).offset - event.size)
+        self.at = LogPosition(self.at.file, self._end_of(event).offset - event.size)
 
-    def _end_of(self, event: Event) -> Place:
+    def _end_of(self, event: Event) -> LogPosition:
         """Return the place of the next event. The server sends the low 32 bits of its offset."""
         offset = self.at.offset
         end = event.end + offset - offset % _WRAP
-        return Place(self.at.file, end + _WRAP if offset - end > _WRAP // 2 else end)
+        return LogPosition(self.at.file, end + _WRAP if offset - end > _WRAP // 2 else end)
 
     def close(self) -> None:
         """Delete the files of open transactions."""
@@ -263,7 +263,7 @@ class ChangeStream:
             sql = sql.decode("utf-8", "surrogateescape")
         return statements.meaning(sql, query.database, Dialect(self._is_mariadb, query.sql_mode))
 
-    def _statement(self, effect: Meaning, query: Query, end: Place) -> None:
+    def _statement(self, effect: Meaning, query: Query, end: LogPosition) -> None:
         schema, scope = self._schema, self._schema.scope
         self.has_news = True
         if effect.is_unknown:

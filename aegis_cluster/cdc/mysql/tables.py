@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc.mysql.connection import ask, is_mariadb, library, literal, quoted
 from aegis_cluster.cdc.mysql.gtids import UNKNOWN
-from aegis_cluster.cdc.mysql.progress import Place, file_number
+from aegis_cluster.cdc.mysql.progress import LogPosition, file_number
 from aegis_cluster.cdc.mysql.settings import log_end
 from aegis_cluster.cdc.mysql.values import selected, written
 
@@ -44,7 +44,7 @@ class TableReader:
         self._must_lock = not is_mariadb(reading)
 
     @contextmanager
-    def piece(self, table: Table, gtids: str) -> Iterator[tuple[Place | None, str]]:
+    def piece(self, table: Table, gtids: str) -> Iterator[tuple[LogPosition | None, str]]:
         """Prepare to read some rows of a table. Yields a place in the log and the end for the
         query.
 
@@ -53,8 +53,8 @@ class TableReader:
         that the stream has read.
         """
         if not self._must_lock or not table.has_transactions or _computed(table):
-            with self.snapshot(table) as place:
-                yield place, ""
+            with self.snapshot(table) as position:
+                yield position, ""
             return
         ((is_seen,),) = ask(
             self._reading,
@@ -70,29 +70,29 @@ class TableReader:
             if self._reading.open:
                 self._reading.rollback()
 
-    def end(self) -> Place:
+    def end(self) -> LogPosition:
         """Return the place where the log ends."""
         return log_end(self._locking)
 
     @contextmanager
-    def snapshot(self, table: Table) -> Iterator[Place]:
+    def snapshot(self, table: Table) -> Iterator[LogPosition]:
         """Begin a consistent snapshot for reading a table. Yields its place in the log."""
         is_locked = False
         try:
             if self._must_lock or not table.has_transactions:
                 ask(self._locking, f"LOCK TABLES {table.sql} READ")
                 is_locked = True
-                place = log_end(self._locking)
+                position = log_end(self._locking)
                 ask(self._reading, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
             else:
                 ask(self._reading, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
                 status = dict(ask(self._reading, "SHOW STATUS LIKE 'binlog_snapshot_%'"))
                 file, offset = status["Binlog_snapshot_file"], status["Binlog_snapshot_position"]
-                place = Place(file_number(file), int(offset))
+                position = LogPosition(file_number(file), int(offset))
             if is_locked and table.has_transactions:
                 ask(self._locking, "UNLOCK TABLES")
                 is_locked = False
-            yield place
+            yield position
         finally:
             if is_locked:
                 ask(self._locking, "UNLOCK TABLES")
@@ -113,13 +113,15 @@ class TableReader:
         kinds = dict(table.columns)
         keys = [_sorted_by(name, kinds[name]) for name in table.key]
         asked = [selected(quoted(name), kind) for name, kind in table.columns]
-        places = [_key_in_sql(key, table, name) for key, name in zip(keys, table.key, strict=True)]
+        key_texts = [
+            _key_in_sql(key, table, name) for key, name in zip(keys, table.key, strict=True)
+        ]
         where = []
         if after is not None:
             where.append(_behind(keys, after))
         if upto is not None:
             where.append(f"NOT {_behind(keys, upto)}")
-        sql = f"SELECT {', '.join([*asked, *places])} FROM {table.sql}"
+        sql = f"SELECT {', '.join([*asked, *key_texts])} FROM {table.sql}"
         if where:
             sql += f" WHERE {' AND '.join(where)}"
         if keys:
@@ -137,11 +139,11 @@ class TableReader:
                     name: value if value is None or read is None else read(value)
                     for name, value, read in zip(names, values, readers, strict=False)
                 }
-                place = [
+                last_key = [
                     value if is_literal else literal(value)
                     for value, is_literal in zip(values[width:], literals, strict=True)
                 ]
-                yield row, place
+                yield row, last_key
 
 
 def _computed(table: Table) -> bool:
@@ -174,10 +176,10 @@ def _key_in_sql(key: str, table: Table, name: str) -> str:
     return f"CONCAT('_{charset} X\"', HEX({key}), '\"')".replace('"', "''") if charset else key
 
 
-def _behind(keys: Sequence[str], place: Sequence[str]) -> str:
+def _behind(keys: Sequence[str], last_key: Sequence[str]) -> str:
     """Return the SQL condition for rows after this key."""
     parts = []
-    for number, (key, value) in enumerate(zip(keys, place, strict=True)):
-        same = [f"{keys[n]} = {place[n]}" for n in range(number)]
+    for number, (key, value) in enumerate(zip(keys, last_key, strict=True)):
+        same = [f"{keys[n]} = {last_key[n]}" for n in range(number)]
         parts.append(" AND ".join([*same, f"{key} > {value}"]))
-    return f"({keys[0]} >= {place[0]} AND ({' OR '.join(parts)}))"
+    return f"({keys[0]} >= {last_key[0]} AND ({' OR '.join(parts)}))"

@@ -293,8 +293,8 @@ moment = or_text(datetime.fromisoformat)
 
 def instant(text: str) -> datetime | str:
     """Parse a TIMESTAMP, which is in UTC; return the text if it is outside of Python's range."""
-    found = moment(text)
-    return found if isinstance(found, str) else found.replace(tzinfo=UTC)
+    parsed = moment(text)
+    return parsed if isinstance(parsed, str) else parsed.replace(tzinfo=UTC)
 
 
 _WRITTEN: Final[dict[str, Callable[[Any], Any]]] = {

@@ -70,7 +70,7 @@ class Basis(NamedTuple):
         column was renamed meanwhile. Columns get rising numbers. So when a column existed, all
         earlier ones that exist now did too."""
         both = zip_longest(now._present(), self._present())
-        known = [(one or other, one is not None) for one, other in both]
+        known = [(first or other, first is not None) for first, other in both]
         while known and known[-1][0] not in columns:
             known.pop()
         return [name for name, is_there in known if is_there or name in columns] == [*columns]
@@ -107,8 +107,8 @@ class Table(NamedTuple):
         known, now = len(have.columns), self.basis.columns
         past = have.past
         return not (have.is_void(self.basis) or have.is_unsure) and not any(
-            name not in (None, have.columns[place])
-            if place < known
-            else name in self.filled or name in past or (name and None in now[known:place])
-            for place, name in enumerate(now)
+            name not in (None, have.columns[index])
+            if index < known
+            else name in self.filled or name in past or (name and None in now[known:index])
+            for index, name in enumerate(now)
         )

@@ -94,10 +94,10 @@ class Snapshots:
         """See `LogReader.ask_for`."""
         published = self._publication.tables
         names = {f"{schema}.{name}": (schema, name) for schema, name in published}
-        found = names.get(table) or names.get(f"public.{table}")
-        if found is None:
+        meant = names.get(table) or names.get(f"public.{table}")
+        if meant is None:
             raise not_captured(self._catalogue.database, table, table_hint(table, published))
-        asked = Asked(*found, READ, number=-1)
+        asked = Asked(*meant, READ, number=-1)
         self._requests.append(asked)
         return asked
 
@@ -110,7 +110,7 @@ class Snapshots:
         progress = self._output.progress
         while self._requests and len(progress.asked) < ASKED_MAX:
             request = self._requests.popleft()
-            if any(one.name == request.name for one in progress.asked[1:]):
+            if any(waiting.name == request.name for waiting in progress.asked[1:]):
                 request.number = progress.number
             else:
                 self._output.ask_for(request)
@@ -126,7 +126,11 @@ class Snapshots:
         name = chunk and chunk[:2] if self._target is None else self._target.name
         is_torn = name is not None and self._publication.tables.get(name) in self._stream.partial
         self._stream.partial.clear()
-        if name is None or not is_torn or any(one.name == name for one in progress.asked[1:]):
+        if (
+            name is None
+            or not is_torn
+            or any(waiting.name == name for waiting in progress.asked[1:])
+        ):
             return None
         progress.asked.append(Asked(*name, READ, number=progress.number + 1))
         return progress.mark()
@@ -152,7 +156,7 @@ class Snapshots:
             self._announce(Chunk(None, None))
         elif progress.stage == READING:  # the first snapshot takes the tables by name
             after = progress.reached or ("", "")
-            name = min((one for one in self._publication.tables if one > after), default=None)
+            name = min((table for table in self._publication.tables if table > after), default=None)
             if name is None:
                 progress.stage, progress.chunk, self._target = DONE, None, None
                 self._output.mark()
@@ -187,12 +191,12 @@ class Snapshots:
         it."""
         if time.monotonic() < self._alter_at:
             return True
-        found = self._ask(
+        rows = self._ask(
             "SELECT virtualtransaction FROM pg_locks WHERE mode = 'RowExclusiveLock' AND relation ="
             " %s AND database = (SELECT oid FROM pg_database WHERE datname = current_database())",
             oid,
         )
-        open_now = {one for (one,) in found}
+        open_now = {xid for (xid,) in rows}
         self._writers = open_now if self._writers is None else self._writers & open_now
         if self._writers:
             self._alter_at = time.monotonic() + IN_USE.pause_s(0)

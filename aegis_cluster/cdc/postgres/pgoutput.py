@@ -96,18 +96,18 @@ def _values(data: bytes, at: int) -> tuple[Values, int]:
     it makes no call for each value."""
     (count,) = _SHORT(data, at)
     at += 2
-    found: Values = []
+    values: Values = []
     for _ in range(count):
         if data[at] == 116:  # text
             start = at + 5
             at = start + _INT(data, at + 1)[0]
-            found.append(data[start:at])
+            values.append(data[start:at])
         else:
-            found.append(_absent(data[at]))
+            values.append(_absent(data[at]))
             at += 1
     if at > len(data):
         raise ValueError("a value ends beyond its message")
-    return found, at
+    return values, at
 
 
 def _absent(kind: int) -> Unchanged | None:
@@ -145,12 +145,12 @@ def _text(data: bytes, at: int) -> tuple[str, int]:
 def _relation(data: bytes) -> tuple[Relation]:
     schema, at = _text(data, 5)
     table, at = _text(data, at)
-    columns, place = [], at + 3
+    columns, position = [], at + 3
     for _ in range(_SHORT(data, at + 1)[0]):
-        name, end = _text(data, place + 1)
+        name, end = _text(data, position + 1)
         type_oid, modifier = _COLUMN(data, end)
-        columns.append(Column(name, type_oid, bool(data[place] & 1), modifier))
-        place = end + 8
+        columns.append(Column(name, type_oid, bool(data[position] & 1), modifier))
+        position = end + 8
     oid, identity = _INT(data, 1)[0], chr(data[at])
     return (Relation(oid, schema or "pg_catalog", table, identity, tuple(columns)),)
 

@@ -85,8 +85,8 @@ class Publication:
     def number(self) -> int | None:
         """Return the publication's id, which changes if it is dropped and created again, or None if
         there is none."""
-        found = self._ask("SELECT oid FROM pg_publication WHERE pubname = %s", self.slot)
-        return int(found[0][0]) if found else None
+        rows = self._ask("SELECT oid FROM pg_publication WHERE pubname = %s", self.slot)
+        return int(rows[0][0]) if rows else None
 
     def create(self, tables: Iterable[Table]) -> None:
         """Create the publication with these tables."""
@@ -173,11 +173,11 @@ class Publication:
     def load(self) -> bool:
         """Read the comment into `saved`. Returns False if the feed was not filled by this
         publication."""
-        found = self._ask(
+        comments = self._ask(
             "SELECT obj_description(oid, 'pg_publication') FROM pg_publication WHERE pubname = %s",
             self.slot,
         )
-        text = (found[0][0] if found else None) or ""
+        text = (comments[0][0] if comments else None) or ""
         is_ours = text.startswith(_MARK)
         rows = msgspec.json.decode(text.removeprefix(_MARK), type=_SAVED) if is_ours else []
         stamps = {

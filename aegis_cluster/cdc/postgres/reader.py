@@ -130,21 +130,21 @@ class Reader:
         output, slot = self._output, self._slot
         ((server,),) = self._ask("SELECT system_identifier::text FROM pg_control_system()")
         output.position = max((point.position for point in points), default=(0, 0))
-        progress, self._snapshots.lacking = Progress.found(points, server)
+        progress, self._snapshots.lacking = Progress.stored(points, server)
         ((end,),) = self._ask("SELECT pg_current_wal_lsn()::text")
         if lsn_of(end) < output.position[0]:
             raise SourceError(
                 f"The server is an older copy: its log is at {end}, behind what the feed has."
                 f" {NEW_FEED}"
             )
-        found = self._ask(
+        rows = self._ask(
             "SELECT active_pid, wal_status, confirmed_flush_lsn::text FROM pg_replication_slots"
             " WHERE slot_name = %s",
             slot,
         )
-        pid, status, confirmed = found[0] if found else (None, "lost", "")
-        self._has_slot = bool(found)
-        if found and progress is None:
+        pid, status, confirmed = rows[0] if rows else (None, "lost", "")
+        self._has_slot = bool(rows)
+        if rows and progress is None:
             raise SourceError(
                 f"The slot {slot} exists, and may be another feed's. Give the source another name"
                 f" or slot, or drop it: SELECT pg_drop_replication_slot('{slot}')."

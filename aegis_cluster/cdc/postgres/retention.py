@@ -57,14 +57,14 @@ class Kept(NamedTuple):
 
 def kept(ask: Callable[..., list[Any]], slot: str) -> Kept | None:
     """Return the log that a slot keeps, or None if there is no such slot or it is lost."""
-    found = ask(
+    rows = ask(
         "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::int8,"
         " pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn)::int8, safe_wal_size, active,"
         " EXISTS (SELECT FROM pg_stat_replication WHERE pid = active_pid AND sync_state <> 'async')"
         " FROM pg_replication_slots WHERE slot_name = %s AND restart_lsn IS NOT NULL",
         slot,
     )
-    return Kept(*found[0]) if found else None
+    return Kept(*rows[0]) if rows else None
 
 
 def concern(slot: str, have: Kept, own_max: int | None) -> str | None:

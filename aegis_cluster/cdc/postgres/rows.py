@@ -118,29 +118,31 @@ class _Form:
     """Writes some columns of a row as one JSON object."""
 
     def __init__(
-        self, names: Sequence[str], places: Sequence[int], writers: Sequence[_Writer]
+        self, names: Sequence[str], indexes: Sequence[int], writers: Sequence[_Writer]
     ) -> None:
         """places: the indexes of the columns in a row. writers: the writers of all columns."""
-        heads = (_text(names[place].encode()).replace(b"%", b"%%") for place in places)
+        heads = (_text(names[index].encode()).replace(b"%", b"%%") for index in indexes)
         self._form = b"{" + b",".join(head + b":%b" for head in heads) + b"}"
-        self._places = places
-        self._is_whole = list(places) == list(range(len(names)))
+        self._indexes = indexes
+        self._is_whole = list(indexes) == list(range(len(names)))
         self._writers = [
-            (at, writers[place]) for at, place in enumerate(places) if writers[place] is not _as_is
+            (at, writers[index]) for at, index in enumerate(indexes) if writers[index] is not _as_is
         ]
 
     def filled(self, values: Raw) -> bytes | None:
         """Return the row in JSON, or None if a writer cannot write a value."""
-        found: list[Any] = [*values] if self._is_whole else [values[one] for one in self._places]
+        chosen: list[Any] = (
+            [*values] if self._is_whole else [values[index] for index in self._indexes]
+        )
         for at, write in self._writers:
-            value = found[at]
+            value = chosen[at]
             if value is not None:
-                found[at] = written = None if value is UNCHANGED else write(value)
+                chosen[at] = written = None if value is UNCHANGED else write(value)
                 if written is None:
                     return None
-        while None in found:
-            found[found.index(None)] = b"null"
-        return self._form % tuple(found)
+        while None in chosen:
+            chosen[chosen.index(None)] = b"null"
+        return self._form % tuple(chosen)
 
 
 def _cannot_write(_: bytes) -> None:
@@ -176,11 +178,11 @@ class TableRows:
         known = [_WRITERS.get(oid, other) for (_, oid), other in zip(columns, others, strict=True)]
         writers = [writer for writer, _ in known]
         tags = {n: tag for n, (_, tag) in zip(self.names, known, strict=True) if tag is not None}
-        places = {name: place for place, name in enumerate(self.names)}
+        indexes = {name: index for index, name in enumerate(self.names)}
         self._key_form = None
-        if all(columns[places[name]][1] in _KEY_TYPES for name in self.key):
-            self._key_form = _Form(self.names, [places[name] for name in self.key], writers)
-        sent = [place for place, name in enumerate(self.names) if name in identity]
+        if all(columns[indexes[name]][1] in _KEY_TYPES for name in self.key):
+            self._key_form = _Form(self.names, [indexes[name] for name in self.key], writers)
+        sent = [index for index, name in enumerate(self.names) if name in identity]
         self._identity_form = _Form(self.names, sent, writers)
         self._row_form = _Form(self.names, range(len(self.names)), writers)
         where = {

@@ -55,7 +55,7 @@ class Seen(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Seen:
         xmin, xmax, running = text.split(":")
-        numbers = frozenset(int(one) for one in running.split(",") if one)
+        numbers = frozenset(int(xid) for xid in running.split(",") if xid)
         return cls(int(xmin), int(xmax), numbers)
 
     def sees(self, xid: int) -> bool:
@@ -169,7 +169,7 @@ class Progress:
     def mark(self) -> bytes:
         """Return the next mark. Raises `SourceError` if it would not fit into a frame."""
         self.number += 1
-        asked = [[one.schema, one.table, one.step] for one in self.asked]
+        asked = [[entry.schema, entry.table, entry.step] for entry in self.asked]
         values = [self.stage, self.server, self.number, self.reached, asked, self.chunk]
         data = msgspec.msgpack.encode(values)
         if len(data) > FEED_MARK_BYTES_MAX and self.chunk is not None:
@@ -180,7 +180,7 @@ class Progress:
         return data
 
     @classmethod
-    def found(
+    def stored(
         cls, points: Sequence[PartitionPoint], server: str
     ) -> tuple[Progress | None, frozenset[int]]:
         """Return the progress in the newest mark, or None if there is no mark, and the partitions
@@ -192,7 +192,7 @@ class Progress:
         stage, of, number, reached, asked, chunk = newest
         if of != server:
             raise SourceError(f"The feed was filled from another server ({of}). {NEW_FEED}")
-        waiting = [Asked(*one) for one in asked]
+        waiting = [Asked(*entry) for entry in asked]
         progress = cls(server, stage, number, reached, waiting, chunk)
         lacking = frozenset(n for n in range(len(points)) if marks.get(n) != newest)
         return progress, frozenset() if chunk is None else lacking

@@ -122,9 +122,9 @@ class PostgresSource(LogSource[Reader]):
 
     def _tend_alone(self) -> str | None:
         psycopg2 = library()
-        with contextlib.suppress(psycopg2.Error), contextlib.closing(connect(self._dsn)) as one:
-            one.autocommit = True
-            ask = asking(one)
+        with contextlib.suppress(psycopg2.Error), contextlib.closing(connect(self._dsn)) as session:
+            session.autocommit = True
+            ask = asking(session)
             have = kept(ask, self._slot)
             if have is None or have.is_read:  # another connector checks it
                 return None

@@ -100,7 +100,7 @@ class ChangeStream:
         self._tables: dict[int, TableRows] = {}
         self._begin: _Begin | None = None
         self._moment = Moment(0, 0, None)
-        self._place = 0
+        self._sequence = 0
         self._message: bytes | None = None
         self._open: dict[int, _Spool] = {}
         self._piece: int | None = None
@@ -173,7 +173,7 @@ class ChangeStream:
         self.passes(lsn)
         if lsn == self.awaited:
             self.awaited = 0
-        self._place, self._message = 0, None
+        self._sequence, self._message = 0, None
         self._begin = begin = _Begin(lsn, pgoutput.EPOCH_MS + time_us // 1000, xid)
         self._moment = Moment(lsn, begin.time_ms, str(xid))
 
@@ -241,9 +241,9 @@ class ChangeStream:
     ) -> None:
         table, begin = self._table(oid)
         self.returned.add(oid)
-        position = begin.lsn, self._place
+        position = begin.lsn, self._sequence
         # Skipped changes count too, so that positions never depend on the settings.
-        self._place += 1
+        self._sequence += 1
         if oid in self.unwanted:
             return
         change = table.change(op, position, self._moment, before, after, key_only=key_only, key=key)
@@ -266,9 +266,9 @@ class ChangeStream:
         if old is None or new is None:
             self._add(op, oid, old, new, key_only)
             return
-        for place, value in enumerate(new):
-            if value is UNCHANGED and old[place] is not None:
-                new[place] = old[place]
+        for index, value in enumerate(new):
+            if value is UNCHANGED and old[index] is not None:
+                new[index] = old[index]
         table, _ = self._table(oid)
         before, after = table.record_key(old), table.record_key(new)
         if before != after:
@@ -278,13 +278,13 @@ class ChangeStream:
             self._add("c", oid, None, new, key=after)
         else:
             self._add("u", oid, None if key_only else old, new, key=after)
-            self._place += 1  # counts as two, since the key may differ at the next start
+            self._sequence += 1  # counts as two, since the key may differ at the next start
 
     def _truncate(self, *oids: int) -> None:
         for oid in oids:
             table, begin = self._table(oid)
-            change = table.truncate((begin.lsn, self._place), self._moment)
-            self._place += 1
+            change = table.truncate((begin.lsn, self._sequence), self._moment)
+            self._sequence += 1
             window = self.window if self.window is not None and self.window.oid == oid else None
             is_kept = oid not in self.unwanted
             if is_kept and (window is None or window.is_truncated(begin.xid)):

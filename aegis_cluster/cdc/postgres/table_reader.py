@@ -49,9 +49,9 @@ class TableReader:
 
     def target(self, oid: int, name: Name, after: list[str] | None) -> Target:
         """Return a table to read. after: the key of the last row that was read."""
-        found = self._ask("SELECT reltuples::int8 FROM pg_class WHERE oid = %s", oid)
+        statistics = self._ask("SELECT reltuples::int8 FROM pg_class WHERE oid = %s", oid)
         self.rows_next = min(ROWS_AT_FIRST, self._rows_max)
-        estimate = int(found[0][0]) if found else -1
+        estimate = int(statistics[0][0]) if statistics else -1
         target = Target(oid, *name, self._catalogue.rows(name), estimate, after)
         self._describe(target)
         return target
@@ -127,7 +127,7 @@ class TableReader:
         if lines.is_too_much:
             self.rows_next = max(1, self.rows_next // 10)
             return None
-        return lines.found
+        return lines.rows
 
     def _literals(self, values: Sequence[str], key: Sequence[tuple[str, str]]) -> str:
         with self._connection.cursor() as cursor:
@@ -154,12 +154,12 @@ class TableReader:
                 step = max(1, step // 4)
                 continue
             if lines.is_too_much:
-                skipped += len(lines.found)  # the page has more rows
+                skipped += len(lines.rows)  # the page has more rows
             else:
                 at, skipped = at + step, 0
-            self.adapt(lines.found)
-            for place in range(0, len(lines.found), self.rows_next):
-                yield lines.found[place : place + self.rows_next]
+            self.adapt(lines.rows)
+            for start in range(0, len(lines.rows), self.rows_next):
+                yield lines.rows[start : start + self.rows_next]
 
     def _lines(self, target: Target, rest: str, bytes_max: float) -> _Lines:
         """Read rows. rest: the end of the query, after a first condition. bytes_max: see
@@ -177,15 +177,15 @@ class TableReader:
 def key_of(target: Target, line: bytes) -> list[str]:
     """Return the key of a row, as texts."""
     values = copied(line)
-    places = [target.rows.names.index(column) for column, _ in target.key]
-    return [(values[place] or b"").decode() for place in places]
+    indexes = [target.rows.names.index(column) for column, _ in target.key]
+    return [(values[index] or b"").decode() for index in indexes]
 
 
 class _Lines:
     """A file for COPY, which keeps lines up to a size limit, but at least one."""
 
     def __init__(self, bytes_max: float) -> None:
-        self.found: list[bytes] = []
+        self.rows: list[bytes] = []
         self._size, self._bytes_max = 0, bytes_max
         self.is_too_much = False
         """Whether some lines were not kept."""
@@ -193,8 +193,8 @@ class _Lines:
     def write(self, line: bytes) -> None:
         """Store a line. psycopg2 calls this once for each row."""
         self._size += len(line)
-        if self._size <= self._bytes_max or not self.found:
-            self.found.append(line[:-1])
+        if self._size <= self._bytes_max or not self.rows:
+            self.rows.append(line[:-1])
         else:
             self.is_too_much = True
 

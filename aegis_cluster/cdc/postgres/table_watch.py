@@ -108,8 +108,8 @@ class TableWatch:
     def _save(self, basis: Mapping[Name, Basis]) -> None:
         self._publication.save(
             {
-                name: one if self._covers(name, one, one) else one.unsure()
-                for name, one in basis.items()
+                name: table if self._covers(name, table, table) else table.unsure()
+                for name, table in basis.items()
             }
         )
 
@@ -161,7 +161,7 @@ class TableWatch:
             if have is not None:
                 self.basis[name] = OUTDATED  # the table exists, but is no longer captured
             return True
-        steps = [one.step for one in asked if one.name == name]
+        steps = [waiting.step for waiting in asked if waiting.name == name]
         waits = steps[-1:] not in ([], [FORGET])
         if table is not None and waits and have is None:
             self.basis[name] = table.basis  # an earlier connector has requested its snapshot

@@ -98,8 +98,8 @@ def _array_of(convert: Callable[[str], Any]) -> Callable[[str], Any]:
 
     def converted(items: list[Any]) -> list[Any]:
         return [
-            None if one is None else converted(one) if isinstance(one, list) else convert(one)
-            for one in items
+            None if item is None else converted(item) if isinstance(item, list) else convert(item)
+            for item in items
         ]
 
     def read(text: str) -> list[Any]:

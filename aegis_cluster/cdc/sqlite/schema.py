@@ -63,8 +63,8 @@ def text(value: str) -> str:
 def holes(values: Iterable[Any], hole: str = "?") -> tuple[list[str], list[Any]]:
     """Return the placeholders for values in a statement, and the values. Text that is not UTF-8,
     which SQLite allows, is passed as bytes."""
-    found = [(hole, value) if _is_sound(value) else _as_bytes(hole, value) for value in values]
-    return [one for one, _ in found], [value for _, value in found]
+    pairs = [(hole, value) if _is_sound(value) else _as_bytes(hole, value) for value in values]
+    return [mark for mark, _ in pairs], [value for _, value in pairs]
 
 
 def _is_sound(value: Any) -> bool:
@@ -136,12 +136,11 @@ def rows_sql(table: Table, condition: str = "") -> str:
     """Return a query for the rows of a table in order, with the rowid and all columns."""
     rowid = "NULL" if table.rowid is None else table.rowid
     columns = ", ".join([rowid, *map(quoted, table.columns)])
-    return (
-        f"SELECT {columns} FROM {quoted(table.name)}{condition} ORDER BY {', '.join(places(table))}"
-    )
+    order = ", ".join(row_order(table))
+    return f"SELECT {columns} FROM {quoted(table.name)}{condition} ORDER BY {order}"
 
 
-def places(table: Table) -> list[str]:
+def row_order(table: Table) -> list[str]:
     """Return the columns that define this order."""
     return [table.rowid] if table.rowid is not None else [quoted(column) for column in table.key]
 
@@ -224,21 +223,21 @@ def trigger_sql(table: Table, schema: int) -> dict[str, str]:
 
 def _logged(table: Table, letter: str, row: str) -> tuple[list[str], list[str]]:
     """Return the log's columns for one side of a change, and the row's values for them."""
-    places = [f"{letter}{number}" for number in range(len(table.columns))]
+    slots = [f"{letter}{number}" for number in range(len(table.columns))]
     values = [f"{row}.{quoted(column)}" for column in table.columns]
     if table.rowid is not None:
-        return [*places, f"{letter}_rowid"], [*values, f"{row}.{table.rowid}"]
-    return places, values
+        return [*slots, f"{letter}_rowid"], [*values, f"{row}.{table.rowid}"]
+    return slots, values
 
 
 def _note(table: Table, schema: int, op: str) -> str:
     """Return the statement that logs a change."""
-    places, values = ["schema", "op", "ts_ms"], [str(schema), text(op), _NOW_MS]
+    slots, values = ["schema", "op", "ts_ms"], [str(schema), text(op), _NOW_MS]
     for letter, row in (("o", "OLD"), ("n", "NEW")):
         if (op, letter) not in (("c", "o"), ("d", "n")):
             more, known = _logged(table, letter, row)
-            places, values = places + more, values + known
-    return f"INSERT INTO {LOG} ({', '.join(places)}) VALUES ({', '.join(values)})"
+            slots, values = slots + more, values + known
+    return f"INSERT INTO {LOG} ({', '.join(slots)}) VALUES ({', '.join(values)})"
 
 
 def _forget(schema: int) -> str:
@@ -254,12 +253,12 @@ def _candidates(table: Table, schema: int, *, update: bool) -> str:
     ]
     if table.rowid is not None:
         unique.append(f"t.{table.rowid} = NEW.{table.rowid}")
-    where = " OR ".join(f"({one})" for one in unique)
+    where = " OR ".join(f"({condition})" for condition in unique)
     if update:
         where = f"({where}) AND NOT ({_same(_key_of(table, 't'), 'IS', _key_of(table, 'OLD'))})"
-    places, values = _logged(table, "o", "t")
+    slots, values = _logged(table, "o", "t")
     return (
-        f"INSERT INTO {LOG} (schema, op, ts_ms, {', '.join(places)}) SELECT {schema}, 'x',"
+        f"INSERT INTO {LOG} (schema, op, ts_ms, {', '.join(slots)}) SELECT {schema}, 'x',"
         f" {_NOW_MS}, {', '.join(values)} FROM {target} AS t WHERE {where}"
     )
 
@@ -298,7 +297,7 @@ def _same(left: Iterable[str], sign: str, right: Iterable[str]) -> str:
 
 
 def _key_of(table: Table, row: str) -> list[str]:
-    return [f"{row}.{place}" for place in places(table)]
+    return [f"{row}.{column}" for column in row_order(table)]
 
 
 def _logged_key(table: Table, row: str) -> list[str]:

@@ -315,19 +315,19 @@ class _Database:
 
     def _find_chunk(self, points: Sequence[PartitionPoint]) -> None:
         """Find the last chunk in the feed's marks."""
-        found = {
-            place: msgpack.unpackb(point.mark, unicode_errors="surrogateescape")
-            for place, point in enumerate(points)
+        marks = {
+            partition: msgpack.unpackb(point.mark, unicode_errors="surrogateescape")
+            for partition, point in enumerate(points)
             if point.mark
         }
-        if not found:
+        if not marks:
             return
-        newest = max(found.values(), key=lambda values: values[:2])
+        newest = max(marks.values(), key=lambda values: values[:2])
         if not self._is_open(newest[0]):
             return  # that snapshot is complete, or belongs to another file
         self._chunk = _Chunk(*newest)
         self._lacking = frozenset(
-            place for place in range(len(points)) if found.get(place) != newest
+            partition for partition in range(len(points)) if marks.get(partition) != newest
         )
 
     # ---- the tables and their triggers
@@ -518,12 +518,12 @@ class _Database:
         )  # fmt: skip
 
     def _schema(self, number: int) -> Table:
-        found = self._schemas.get(number)
-        if found is None:
+        table = self._schemas.get(number)
+        if table is None:
             select = f"SELECT name, body FROM {SCHEMAS} WHERE id = ?"
             name, body = self._run(select, number).fetchone()
-            found = self._schemas[number] = Table.from_body(name, body)
-        return found
+            table = self._schemas[number] = Table.from_body(name, body)
+        return table
 
     # ---- reading
 
@@ -570,15 +570,15 @@ class _Database:
             " ORDER BY id LIMIT ?",
             self._seen, self._group_end or _ID_MAX, self._rows_max,
         )  # fmt: skip
-        found, size = [], 0
+        logged, size = [], 0
         with contextlib.closing(cursor):
             for row in cursor:
-                found.append(row)
+                logged.append(row)
                 size += size_of(row)
                 if size > CHUNK_BYTES:
                     break
         self._untrimmed_bytes += size
-        return found, size <= CHUNK_BYTES and len(found) < self._rows_max
+        return logged, size <= CHUNK_BYTES and len(logged) < self._rows_max
 
     def _changes(self, rows: Sequence[Any]) -> Iterator[RowChange]:
         for row in rows:
@@ -633,7 +633,7 @@ class _Database:
                 return SourceBatch()
             try:
                 end, most = chunk.end if again else None, min(self._rows_max, CHUNK_ROWS_MAX)
-                found, more = rows_between(self._connection, table, chunk.after, end, most)
+                selected, more = rows_between(self._connection, table, chunk.after, end, most)
             except sqlite3.DatabaseError as error:
                 if isinstance(error, sqlite3.OperationalError):
                     raise
@@ -641,10 +641,10 @@ class _Database:
                     f"SQLite cannot read table {table.name!r} of {self._name}: {error}. Mend it, or"
                     " leave it out (exclude=[…])."
                 ) from error
-        rows = [image_of(table, columns, number) for number, *columns in found]
+        rows = [image_of(table, columns, number) for number, *columns in selected]
         self._lacking = frozenset()
         if rows and not again:
-            chunk.end = order_of(table, found[-1])
+            chunk.end = order_of(table, selected[-1])
         done = None if more or again else snapshot
         if done is not None:
             self._pending.pop(0)
@@ -693,8 +693,8 @@ class _Database:
     def read_again(self, name: str) -> None:
         """See `Source.snapshot`."""
         known = self._known_tables()
-        found = {without_case(one): schema for one, schema in known.items()}
-        schema = found.get(without_case(name))
+        by_name = {without_case(name): schema for name, schema in known.items()}
+        schema = by_name.get(without_case(name))
         if schema is None:
             raise not_captured(self._name, name, hint(name, known))
         with self._transaction():
@@ -794,8 +794,8 @@ class _Database:
 
     def _one(self, sql: str, *values: Any) -> Any:
         """Return the first value of a query, or None if it has no row."""
-        found = self._run(sql, *values).fetchone()
-        return None if found is None else found[0]
+        row = self._run(sql, *values).fetchone()
+        return None if row is None else row[0]
 
     def _pragma(self, name: str) -> int:
         return int(self._one(f"PRAGMA {name}"))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.cdc.envelope import Image
 from aegis_cluster.cdc.names import quoted
 from aegis_cluster.cdc.source import CHUNK_BYTES
-from aegis_cluster.cdc.sqlite.schema import holes, places, rows_sql
+from aegis_cluster.cdc.sqlite.schema import holes, row_order, rows_sql
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -31,7 +31,7 @@ def rows_between(
 ) -> tuple[list[Any], bool]:
     """Return the rows after one key, each with its rowid first, and whether more may follow. end:
     the last key; None: as many rows as fit."""
-    order = f"({', '.join(places(table))})"
+    order = f"({', '.join(row_order(table))})"
     where, values = [], []
     for sign, key in ((">", after), ("<=", end)):
         if key is not None:
