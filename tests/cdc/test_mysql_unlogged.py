@@ -10,8 +10,9 @@ import msgspec
 import pytest
 
 from aegis_cluster.cdc import Truncate
-from aegis_cluster.cdc.mysql import catalogue
+from aegis_cluster.cdc.mysql import binlog, catalogue
 from aegis_cluster.cdc.mysql.connection import Address, connect
+from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.testing.mariadb_server import MariaDBServer, mariadb
 from tests.cdc.mysql_feed import Feed, told, without_waste  # noqa: F401 - a fixture
@@ -132,6 +133,35 @@ def test_merge_tables_and_their_parts_follow_each_other(server: MySQLServer) -> 
                 server.run(sql)
                 await feed.news()
                 assert not feed.differences("t", "part", "whole")
+
+    asyncio.run(play())
+
+
+def test_a_mark_names_the_file_that_it_points_into(
+    server: MySQLServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A prepared transaction keeps the mark in an older file, which began at another time."""
+    take = ChangeStream.take
+
+    def take_with_other_times(stream, event):
+        is_first = event.type == binlog.FORMAT
+        take(stream, event._replace(seconds=stream.at.file) if is_first else event)
+
+    monkeypatch.setattr(ChangeStream, "take", take_with_other_times)
+    monkeypatch.setattr("aegis_cluster.cdc.mysql.reader.QUIET_S", 0.0)
+
+    async def play() -> None:
+        async with Feed(server) as feed:
+            await feed.news()
+            with closing(server.connect()) as session:
+                for sql in (*xa("x", "INSERT INTO t VALUES (3, 3)"), "XA PREPARE 'x'"):
+                    session.query(sql)
+                server.run("FLUSH BINARY LOGS", *table("u"))
+                await feed.news()
+                await feed.crash()
+                session.query("XA COMMIT 'x'")
+            await feed.news()
+            assert not feed.differences("t", "u")
 
     asyncio.run(play())
 

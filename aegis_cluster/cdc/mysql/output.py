@@ -90,6 +90,7 @@ class Output:
         progress, stream = self.progress, self.stream
         progress.number += 1
         progress.at, progress.gtids = stream.needed, stream.gtids_needed
+        progress.identity = stream.identities.get(progress.at.file, progress.identity)
         self.marked, self.marked_at = progress.at, time.monotonic()
         self._last = last = copy.copy(progress)
         last.asked, last.notes = [*last.asked], copy.copy(last.notes)

@@ -365,7 +365,8 @@ class Reader:
         follow."""
         output, stream = self._output, self._stream
         is_past = output.progress.first(stream.at) >= output.position[0]
-        return stream.is_between and is_past and not self._overlap
+        is_named = stream.at.file in stream.identities  # otherwise a new file has just begun
+        return stream.is_between and is_past and is_named and not self._overlap
 
     def _step(self) -> None:
         snapshots = self._snapshots
@@ -436,8 +437,6 @@ class Reader:
     def _take(self, event: binlog.Event) -> None:
         self._stream.take(event)
         self._read_at = event.seconds or time.time()
-        if event.type == binlog.FORMAT:
-            self._output.progress.identity = self._stream.identity
 
     def _has_work(self) -> bool:
         """Whether the reader should not wait for the next transaction."""

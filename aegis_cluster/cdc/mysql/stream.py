@@ -70,6 +70,8 @@ class ChangeStream:
     """Whether no transaction is partly read."""
     identity: str = ""
     """Identifies this server's log."""
+    identities: dict[int, str] = field(default_factory=dict)
+    """`identity` is another one in each file. These are those of the files that are `needed`."""
     gtid: str = ""
     """The last transaction's GTID."""
     has_news: bool = False
@@ -123,6 +125,10 @@ class ChangeStream:
         self._ts_ms = event.seconds * 1000
         if event.type == binlog.FORMAT:
             self.identity = f"{event.seconds}-{event.server}"
+            kept = {
+                file: text for file, text in self.identities.items() if file >= self.needed.file
+            }
+            self.identities = kept | {self.at.file: self.identity}
         if event.type in binlog.BEGINS:
             self._begin(event)
         elif event.type == binlog.TABLE_MAP:

@@ -63,6 +63,8 @@ class MySQL:
         for name in self._captured:
             self._ask(f"GRANT SELECT, LOCK TABLES ON {name}.* TO cdc")
         self._ask("GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
+        if "statement-format" in features:  # as the connector's warning asks
+            self._ask("GRANT SELECT, TRIGGER, SHOW VIEW ON *.* TO cdc")
         self._writing.select_db(OURS)
 
     def _ask(self, statement: str) -> list[Any]:

@@ -442,7 +442,8 @@ def alter_partitions(story: Story) -> Statements:
 
 @MOVES.of("databases")
 def drop_database(story: Story) -> Statements:
-    database = story.one_of(OTHER, OTHER, OURS)
+    # The manual says that views and triggers must outlast the statements that have used them.
+    database = OURS if "statement-format" in story.features else story.one_of(OTHER, OTHER, OURS)
     if database == OURS or "both-databases" in story.features:
         story.causes.append("the database was dropped")
     yield f"DROP {story.one_of('DATABASE', 'SCHEMA IF EXISTS')} {database}"
