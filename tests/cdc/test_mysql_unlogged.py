@@ -166,6 +166,34 @@ def test_a_mark_names_the_file_that_it_points_into(
     asyncio.run(play())
 
 
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_dropped_foreign_key_is_followed_across_crashes(
+    server: MySQLServer, is_new: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The connector dies after a mark between the cascade and the end of its key."""
+    monkeypatch.setattr("aegis_cluster.cdc.mysql.reader.QUIET_S", 0.0)
+    add = "ALTER TABLE c ADD CONSTRAINT f FOREIGN KEY (v) REFERENCES t (id) ON DELETE CASCADE"
+
+    async def play() -> None:
+        server.run(*table("c", "id INT PRIMARY KEY, v INT"), "DO 0" if is_new else add)
+        async with Feed(server) as feed:
+            await feed.news()
+            await feed.crash()
+            server.run(
+                add if is_new else "DO 0", "DELETE FROM t WHERE id = 1", "CREATE TABLE u (id INT)",
+                "ALTER TABLE c DROP FOREIGN KEY f",
+            )  # fmt: skip
+            while len(feed.rows("t")) == 2:
+                await feed.runner.step()
+            while not (await feed.runner.step()).mark:
+                pass
+            await feed.crash()
+            await feed.news()
+            assert not feed.differences("t", "c")
+
+    asyncio.run(play())
+
+
 def test_parts_are_read_again_if_their_merge_table_is_gone(server: MySQLServer) -> None:
     async def play() -> None:
         server.run(*table("part", end="ENGINE = MyISAM"))

@@ -88,6 +88,8 @@ class Notes(msgspec.Struct, omit_defaults=True):
     """A digest of the captured tables' definitions; 0: unknown."""
     cascades: bool = False
     """Whether there may be foreign keys that change rows."""
+    has_written: bool = False
+    """Whether rows were changed that may have had such keys, which no look has seen."""
     merges: bool = False
     """Whether there may be MERGE tables."""
     tables: list[str] | None = None

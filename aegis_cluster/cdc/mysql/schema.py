@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.cdc.mysql import catalogue
 from aegis_cluster.cdc.mysql.catalogue import Table, keeps_values
 from aegis_cluster.cdc.mysql.connection import FORBIDDEN, error_of, quoted
-from aegis_cluster.cdc.mysql.links import KEY, Link, links_of, reached
+from aegis_cluster.cdc.mysql.links import KEY, Link, links_of, logs_cascades, reached
 from aegis_cluster.cdc.mysql.programs import Programs
 from aegis_cluster.cdc.mysql.progress import NAMES_MAX, LogPosition, Notes
 from aegis_cluster.cdc.mysql.settings import log_end
@@ -122,6 +122,7 @@ class Schema:
         self._notes = copy.copy(notes) if notes else Notes(skipped=self._skipped())
         self._notes.cascades |= bool(self._links)
         self._notes.merges |= self._has_merges
+        self._written = {Name("", "")} if self._notes.has_written else set()
         if self._notes.catalogue == self._digest():
             self._settled, self._is_whole = dict(self.tables), True
 
@@ -292,6 +293,7 @@ class Schema:
         """Put what the next connector has to know about the catalogue into the notes of a mark."""
         notes.catalogue, notes.cascades = self._notes.catalogue, self._notes.cascades
         notes.skipped, notes.is_partial = self._notes.skipped, self._notes.is_partial
+        notes.has_written = self._notes.cascades and bool(self._written)
         notes.merges, self._noted = self._notes.merges, {*self._fed}
         notes.tables = sorted(self._fed) if sum(map(len, self._fed)) <= NAMES_MAX else None
 
@@ -399,6 +401,9 @@ class Schema:
         """was_ahead: whether no look has seen the links as they were before the statement."""
         plain = self.scope.plain
         self._notes.cascades |= effect.cascades
+        if effect.cascades and not logs_cascades(self._connection):
+            # A new key that the catalogue does not have is gone again, after any number of changes.
+            self.needs.stale |= {*self.scope.captured(*effect.altered)} - self.children
         self._notes.merges |= effect.merges
         if was_ahead and self._notes.merges and (effect.emptied or effect.engine):
             # It may have been a MERGE table, whose parts the catalogue does not name any more.
