@@ -18,6 +18,8 @@ from aegis_cluster import StreamingEngine, TopicConfig, sync
 from aegis_cluster.cdc import CDCConfig, CDCEngine, SQLiteSource, SQLiteTarget, VerifyConfig
 from aegis_cluster.cdc.configuration import load_connector
 from aegis_cluster.cdc.connector import Connector
+from aegis_cluster.cdc.events import ChangeSource
+from aegis_cluster.cdc.mirror.owners import WRITTEN, schema_number
 from aegis_cluster.cdc.sqlite import source as sqlite_source
 from aegis_cluster.cdc.verify import comparison, probe, repair, requests, schedule
 from aegis_cluster.cdc.verify.checkpoints import Checkpoints
@@ -407,3 +409,25 @@ def test_pieces_keep_to_the_rate(monkeypatch):
     monkeypatch.setattr(probe.asyncio, "sleep", pause)
     asyncio.run(work())
     assert [100 - PATIENCE_S < seconds <= 100 for seconds in pauses] == [True] * 3
+
+
+def test_rows_that_a_mirror_has_of_a_table_with_the_same_name_are_not_extra(tmp_path, shop):
+    async def work(engine):
+        copy = tmp_path / "copy.db"
+        async with (
+            CDCEngine(engine, SQLiteSource(shop)) as cdc,
+            cdc.apply_to(SQLiteTarget(copy)) as mirror,
+        ):
+            assert (await cdc.verify(mirrors=mirror)).verdict == "equal"
+            with closing(sqlite3.connect(copy, isolation_level=None)) as target:
+                # This is what a mirror writes for the table `orders` of another schema.
+                target.execute("CREATE TABLE orders (id PRIMARY KEY, user, amount)")
+                target.execute("INSERT INTO orders VALUES (1, 1, 1)")
+                owner = schema_number(ChangeSource("shop", "billing", "orders", "mysql"))
+                target.execute(
+                    "INSERT INTO aegis_cdc_offsets VALUES ('shop/orders', ?, ?)", (WRITTEN, owner)
+                )
+                assert (await cdc.verify(mirrors=mirror, repair=True)).verdict == "equal"
+                assert target.execute("SELECT * FROM orders").fetchall() == [(1, 1, 1)]
+
+    run(tmp_path, work)

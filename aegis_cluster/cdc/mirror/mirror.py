@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import zlib
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -23,10 +22,11 @@ from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Position, Truncate, Update
 from aegis_cluster.cdc.feed_follower import LOOK_S, FeedFollower
+from aegis_cluster.cdc.mirror.owners import NOBODY, WRITTEN, other_owner, schema_number
 from aegis_cluster.cdc.mirror.postgres import PostgresTarget
 from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
 from aegis_cluster.cdc.mirror.target import HOLE, OFFSETS, Target
-from aegis_cluster.cdc.names import is_table, quoted, spelled
+from aegis_cluster.cdc.names import is_table, quoted
 from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES
 from aegis_cluster.cdc.values import UNCHANGED
 from aegis_cluster.client.message import Offset
@@ -49,10 +49,6 @@ EMPTIED_LSN, EMPTIED_SEQUENCE = -1, -2
 position at which a table was last emptied."""
 FEED_NUMBER: Final = -3
 """This number stores the id of the feed, which distinguishes feeds of one name."""
-WRITTEN: Final = -4
-"""This number stores the CRC-32 of the schema whose table of this name has rows in the target."""
-NOBODY: Final = -1
-"""Replaces that schema once the table was emptied."""
 START: Final = Position(0, 0)
 
 
@@ -256,7 +252,7 @@ class Mirror(FeedFollower):
         for change in changes:
             table = change.source.table
             if isinstance(change, Truncate) and change.position > known.get(table, START):
-                if self._owner(change.source) not in (None, (table, _schema_number(change.source))):
+                if other_owner(self._target, self._feed, change.source) is not None:
                     continue  # the target has none of its rows
                 self._target.move_offset(self._key(table), WRITTEN, NOBODY)
                 self._written.discard(change.source)
@@ -294,29 +290,18 @@ class Mirror(FeedFollower):
         self._delete(table, new.key)
         return self._update(table, new.new_row, old.key)
 
-    def _owner(self, source: ChangeSource) -> tuple[str, int] | None:
-        """Return the source's table, with its schema's number, whose rows are in the target's
-        table."""
-        same = self._target.spelled if spelled(source, "A") == "A" else str
-        for (table, number), schema in self._have().items():
-            if number == WRITTEN and schema != NOBODY and same(table) == same(source.table):
-                return table, schema
-        return None
-
     def _check_name(self, source: ChangeSource) -> None:
         """Refuse to write two tables of the source into one table of the target."""
         if source in self._written:
             return
-        owner = self._owner(source)
-        if owner is None:
-            self._target.move_offset(self._key(source.table), WRITTEN, _schema_number(source))
-        elif owner != (source.table, _schema_number(source)):
+        if (taken := other_owner(self._target, self._feed, source)) is not None:
             raise SourceError(
-                f"The target's table {owner[0]} already has the rows of another source table."
+                f"The target's table {taken} already has the rows of another source table."
                 f" Mirror each by itself: '{source.full_name}', into another schema or file. If it"
                 " was renamed, empty the target's table, and run there: DELETE FROM"
                 f" {OFFSETS} WHERE partition = {WRITTEN}."
             )
+        self._target.move_offset(self._key(source.table), WRITTEN, schema_number(source))
         self._written.add(source)
 
     def _change(self, change: ChangeEvent) -> None:
@@ -420,10 +405,6 @@ class Mirror(FeedFollower):
         self._target.write(sql, values)
         if key and counted:
             self._check_counted(table, {name: known[name] for name in key}, counted)
-
-
-def _schema_number(source: ChangeSource) -> int:
-    return zlib.crc32(source.schema.encode())
 
 
 def _may_part(messages: Sequence[ReceivedMessage], at: int) -> bool:

@@ -15,6 +15,7 @@ import msgpack
 
 from aegis_cluster.cdc.envelope import encode_row_key, event_from
 from aegis_cluster.cdc.events import halves
+from aegis_cluster.cdc.mirror.owners import other_owner
 from aegis_cluster.cdc.names import is_table, quoted
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.cdc.verify.report import CHANGED, EXTRA, FEED, MISSING
@@ -88,6 +89,8 @@ class MirrorRows:
         """Add the mirror's rows, and yield them piece by piece."""
         present = self._present[table.number]
         with self.target.reading():
+            if other_owner(self.target, self._feed, table.live.source) is not None:
+                return  # the mirror has no row of this table
             for piece in (
                 self.target.pieces(table.live.name[1], present, rows_max) if present else ()
             ):
@@ -179,6 +182,8 @@ class MirrorRows:
         name = table.live.name[1]
         if table.number in self.emptied or not target.present(name, table.live.key):
             return
+        if other_owner(target, self._feed, table.live.source) is not None:
+            return  # it has become another table's since it was read
         for packed, *_ in self._differing(table, " AND live IS NULL"):
             # A target takes `JsonText` as it is, whatever the column's type.
             values = (JsonText(v) if isinstance(v, str) else v for v in _unpacked(packed))

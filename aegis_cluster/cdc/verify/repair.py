@@ -57,7 +57,7 @@ async def repair(
             if not result.wrong and after.wrong:
                 results[number][results[number].index(result)] = after
             elif after.wrong:
-                result.reason = f"After the repair, {after.wrong:,} rows still differ."
+                result.reason = f"Rows that still differ after the repair: {after.wrong:,}."
             elif result.wrong:
                 is_equal = after.verdict == report.EQUAL
                 result.verdict = report.REPAIRED if is_equal else report.UNKNOWN

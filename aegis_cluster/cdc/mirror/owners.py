@@ -1,0 +1,37 @@
+"""Says whose rows a table of the target has.
+
+A target names a table without its schema, so two tables of the source may lead to one of its own.
+The first that has rows owns it, until it is emptied.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.cdc.names import spelled
+
+if TYPE_CHECKING:
+    from aegis_cluster.cdc.events import ChangeSource
+    from aegis_cluster.cdc.mirror.target import Target
+
+WRITTEN: Final = -4
+"""This number replaces a partition's number in the table of offsets. It stores the CRC-32 of the
+schema whose table of this name has rows in the target."""
+NOBODY: Final = -1
+"""Replaces that schema once the table was emptied."""
+
+
+def schema_number(source: ChangeSource) -> int:
+    """Return the number that is stored for a table's schema."""
+    return zlib.crc32(source.schema.encode())
+
+
+def other_owner(target: Target, feed: str, source: ChangeSource) -> str | None:
+    """Return the name of the target's table for `source`, if it has the rows of another table."""
+    same = target.spelled if spelled(source, "A") == "A" else str
+    for (key, number), schema in target.offsets(feed).items():
+        table = key[len(feed) + 1 :] or "*"
+        if number == WRITTEN and schema != NOBODY and same(table) == same(source.table):
+            return None if (table, schema) == (source.table, schema_number(source)) else table
+    return None
