@@ -53,7 +53,8 @@ def is_table(source: ChangeSource, names: Iterable[str]) -> bool:
     """Whether a table matches one of these names or patterns, with or without the schema."""
     table, full_name = spelled(source, source.table), spelled(source, source.full_name)
     return any(
-        fnmatchcase(table, name) or fnmatchcase(full_name, name)
+        # As a pattern, a name with brackets does not match itself.
+        name in (table, full_name) or fnmatchcase(table, name) or fnmatchcase(full_name, name)
         for name in (spelled(source, given) for given in names)
     )
 

@@ -54,7 +54,9 @@ def changes(feed: str, *tables: str) -> SpecialTopic:
 
 def _names(tables: tuple[str, ...], source: Any) -> bool:
     return any(
-        fnmatchcase(source.table, name) or fnmatchcase(source.full_name, name) for name in tables
+        own == name or fnmatchcase(own, name)
+        for name in tables
+        for own in (source.table, source.full_name)
     )
 
 

@@ -431,3 +431,16 @@ def test_rows_that_a_mirror_has_of_a_table_with_the_same_name_are_not_extra(tmp_
                 assert target.execute("SELECT * FROM orders").fetchall() == [(1, 1, 1)]
 
     run(tmp_path, work)
+
+
+def test_names_with_brackets_mean_their_tables(tmp_path, shop, connection):
+    for name in ("kept[1]", "secret[1]"):
+        connection.execute(f'CREATE TABLE "{name}" AS SELECT 1 AS id')
+
+    async def work(engine):
+        async with CDCEngine(engine, SQLiteSource(shop, exclude="secret[1]")) as cdc:
+            tables = [table.table for table in (await cdc.verify()).tables]
+            assert tables == ["kept[1]", "orders", "users"]
+            assert [table.rows for table in (await cdc.verify("kept[1]")).tables] == [1]
+
+    run(tmp_path, work)
