@@ -548,6 +548,16 @@ def test_a_reset_log_is_noticed_in_its_first_file(server: MySQLServer) -> None:
     asyncio.run(play())
 
 
+def test_a_mistyped_database_is_a_warning(server: MySQLServer) -> None:
+    async def play() -> None:
+        async with Feed(server, url=server.url, databases=["other", "ohter"]) as feed:
+            await feed.news()
+            assert "no database 'ohter'" in feed.warnings
+            assert "'other'" not in feed.warnings
+
+    asyncio.run(play())
+
+
 def test_one_feed_has_several_databases(server: MySQLServer) -> None:
     async def play() -> None:
         server.run(*table("other.t"), *table("other.tmp"))

@@ -207,6 +207,12 @@ class Schema:
                 f"The user may not read all tables of {', '.join(self._partly_seen)}; the others"
                 " are not captured. GRANT SELECT on the database, or name the tables."
             )
+        for name in self.scope.databases[1:]:  # it may be created later, so this is no error
+            if error_of(self._connection, f"SHOW TABLES FROM {quoted(name)} LIKE ''"):
+                self.warnings[f"database {name}"] = (
+                    f"The server has no database {name!r} that the user may read; correct"
+                    " `databases`, or GRANT SELECT on it."
+                )
         if hidden:
             self.warnings["parents"] = (
                 f"The user may not read {', '.join(sorted(map(str, hidden)))}. If foreign keys"
