@@ -45,17 +45,20 @@ from aegis_cluster.cdc.debezium.values import DECIMALS
 from aegis_cluster.cdc.events import Operation
 from aegis_cluster.cdc.mirror.mirror import PostgresTarget, SQLiteTarget, Target
 from aegis_cluster.cdc.mysql.source import MySQLSource
+from aegis_cluster.cdc.names import is_table, table_hint
 from aegis_cluster.cdc.outbox import OutboxConfig
 from aegis_cluster.cdc.postgres.source import PostgresSource
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.sqlite.source import SQLiteSource
+from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.cdc.verify.config import VerifyConfig
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import ConfigError, Misuse
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
+    from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.source import Source
 
 SQLITE: Final = "sqlite:"
@@ -188,6 +191,25 @@ class ConnectorConfig(NamedTuple):
     mirrors: Sequence[MirrorConfig] = ()
     outboxes: Sequence[OutboxConfig] = ()
     verify: VerifyConfig | None = None
+    choice: TableChoice = TableChoice()
+
+    def unmatched(self, tables: Collection[ChangeSource]) -> str | None:
+        """Return a warning if mirrors or outboxes name tables of which they will get nothing.
+        tables: those of the database."""
+        named = [("mirror", name) for mirror in self.mirrors for name in mirror.tables]
+        named += [("outbox", outbox.table) for outbox in self.outboxes]
+        warnings = []
+        for section, name in dict.fromkeys(named):
+            matching = [table for table in tables if is_table(table, [name])]
+            if not matching:
+                tip = table_hint(name, (table[1:3] for table in tables))
+                warnings.append(f"`cdc.{section}` names {name!r}, which is no table now; {tip}")
+            elif not any(map(self.choice.may_have, matching)):
+                warnings.append(
+                    f"`cdc.{section}` names {name!r}, which `cdc.tables` or `cdc.exclude` leaves"
+                    " out."
+                )
+        return " ".join(warnings) or None
 
 
 def load_connector(file: Path) -> ConnectorConfig:
@@ -217,6 +239,7 @@ def load_connector(file: Path) -> ConnectorConfig:
             ],
             outboxes=_outboxes(_sections(values, "outbox", _OUTBOX_KEYS)),
             verify=verify,
+            choice=TableChoice.of(values.get("tables"), values.get("exclude", ())),
         )
     except (ConfigError, Misuse) as error:
         raise ConfigError(f"{file}: {error}") from error

@@ -78,7 +78,8 @@ class OutboxConfig:
         except KeyError as error:
             raise CorruptRecord(
                 f"The row at offset {change.offset} of the feed has no column {error.args[0]!r};"
-                f" {self.table} has {', '.join(row)}. Name its columns in OutboxConfig.",
+                f" {change.source.full_name} has {', '.join(row)}. Name its columns in"
+                " OutboxConfig.",
                 offset=change.offset,
             ) from error
         return topic, Message(key=_key(key), payload=payload, headers=headers)

@@ -50,6 +50,12 @@ class TableChoice(NamedTuple):
             for name in self.tables
         )
 
+    def may_have(self, source: ChangeSource) -> bool:
+        """Like `has`, without knowing the usual schema and whether the server ignores case."""
+        folded = source._replace(schema=source.schema.lower(), table=source.table.lower())
+        is_wanted = is_table(folded, (name.lower() for name in self.tables or ["*"]))
+        return is_wanted and not is_table(source, self.exclude)
+
     def stored(self) -> list[str] | None:
         """Return the choice as one list, for a mark; None: all tables."""
         if self.tables is None and not self.exclude:

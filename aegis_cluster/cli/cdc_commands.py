@@ -104,6 +104,7 @@ def _followers(
     capture: CDCEngine, config: ConnectorConfig, skip: Sequence[str]
 ) -> Iterator[Coroutine[Any, Any, None]]:
     """The mirrors and publishers that the file asks for."""
+    yield _check_names(capture, config)
     for name, target, tables, own in config.mirrors:
         mirror = partial(capture.apply_to, target, tables, skip=[*own, *skip])
         yield _follow(capture, f"the mirror in {name}", mirror)
@@ -112,6 +113,17 @@ def _followers(
     if config.debezium is not None:
         form = replace(config.debezium, skip=[*config.debezium.skip, *skip])
         yield _follow(capture, "publishing for Debezium", partial(capture.debezium, form))
+
+
+async def _check_names(capture: CDCEngine, config: ConnectorConfig) -> None:
+    """Warn while a mirror or an outbox names a table that is not captured; it may come later."""
+    checked = None
+    while True:
+        tables = capture._connector.tables if capture._connector else None
+        if tables and tables is not checked:
+            checked = tables
+            capture._warn("names", config.unmatched(tables))
+        await asyncio.sleep(LOOK_S)
 
 
 async def _follow(capture: CDCEngine, what: str, make: Callable[[], FeedFollower]) -> None:

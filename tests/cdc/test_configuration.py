@@ -8,6 +8,7 @@ import pytest
 
 from aegis_cluster.cdc import DebeziumConfig, Operation, PostgresSource, SQLiteSource
 from aegis_cluster.cdc.configuration import load_connector
+from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -113,3 +114,21 @@ def test_a_connector_file_has_mirrors_and_outboxes(tmp_path: Path) -> None:
     assert mirrors == [("sqlite:copy.db", ["users"]), ("x/copy", ["*"])]
     assert [outbox.topic for outbox in config.outboxes] == ["events.{type}"]
     assert config.skip == ["t:1"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "warning"),
+    [
+        ('[[cdc.outbox]]\ntable = "outbx"', "no table now; did you mean 'outbox'?"),
+        ('[[cdc.mirror]]\ntarget = "sqlite:a"\ntables = ["usres"]', "did you mean 'users'?"),
+        ('tables = ["users"]\n[[cdc.outbox]]', "`cdc.outbox` names 'outbox', which `cdc.tables`"),
+        ('exclude = ["out*"]\n[[cdc.outbox]]', "leaves out"),
+        ('tables = ["OUTBOX"]\n[[cdc.outbox]]\n[[cdc.mirror]]\ntarget = "sqlite:a"', None),
+    ],
+)
+def test_a_mirror_or_outbox_that_would_get_nothing_is_a_warning(tmp_path, settings, warning):
+    file = tmp_path / "shop.toml"
+    file.write_text(f'[cdc]\nsource = "sqlite:shop.db"\n{settings}')
+    tables = [ChangeSource("shop", "", name, "sqlite") for name in ("users", "outbox")]
+    said = load_connector(file).unmatched(tables)
+    assert said is None if warning is None else warning in said
