@@ -225,8 +225,11 @@ class CDCEngine:
             engine, source, self._connector, digest_of(self._tables), config.wait_s
         )
         comparison = Comparison(engine, source, tracker, link, config, on_progress)
-        distinct = [*{target.name: target for target in targets}.values()]
-        return await verification.verify(comparison, tracker.settings, names, distinct)
+        copied: dict[str, tuple[Target, list[str]]] = {}
+        for mirror, target in zip(listed, targets, strict=True):
+            _, patterns = copied.setdefault(target.name, (target, []))
+            patterns += getattr(mirror, "tables", ["*"])
+        return await verification.verify(comparison, tracker.settings, names, [*copied.values()])
 
     def _verifying(self, connector: Connector) -> Iterator[Coroutine[Any, Any, None]]:
         """Yield what a connector does for verifications."""

@@ -357,15 +357,16 @@ async def verify(
 
     if mirror and not config.mirrors and not targets:
         raise click.UsageError("CONFIG has no [[cdc.mirror]]; name a mirror by --target ADDRESS.")
-    mirrors = [*(own.target for own in config.mirrors if mirror), *map(target_at, targets)]
+    others = [*map(target_at, targets)]
     chosen = {name: value for name, value in options.items() if value is not None}
     settings = replace(config.verify or VerifyConfig(), **chosen)
     await _one_feed(engine, config.source.name)
     reader = CDCEngine(engine, config.source, connector=False, tables=config.tables)
+    mirrors = [reader.apply_to(own.target, own.tables) for own in config.mirrors if mirror]
     with Bars("rows") as bars:
         steps = Steps(bars)
         report = await reader.verify(
-            tables or None, settings, mirrors=mirrors, on_progress=steps.show
+            tables or None, settings, mirrors=[*mirrors, *others], on_progress=steps.show
         )
     if as_json:
         write_json(as_data(report))

@@ -444,3 +444,18 @@ def test_names_with_brackets_mean_their_tables(tmp_path, shop, connection):
             assert [table.rows for table in (await cdc.verify("kept[1]")).tables] == [1]
 
     run(tmp_path, work)
+
+
+def test_a_table_that_a_mirror_has_ceased_to_copy_is_not_waited_for(tmp_path, shop, connection):
+    async def work(engine):
+        copy = tmp_path / "copy.db"
+        async with CDCEngine(engine, SQLiteSource(shop)) as cdc:
+            async with cdc.apply_to(SQLiteTarget(copy)) as mirror:
+                assert (await cdc.verify(mirrors=mirror)).verdict == "equal"
+            connection.execute("INSERT INTO orders VALUES (1, 1, 1)")
+            async with cdc.apply_to(SQLiteTarget(copy), "users") as mirror:
+                report = await cdc.verify(mirrors=mirror)
+        assert report.verdict == "equal"
+        assert [table.table for table in report.tables if table.copy != "feed"] == ["users"]
+
+    run(tmp_path, work)

@@ -85,6 +85,11 @@ class Mirror(FeedFollower):
         return self._target
 
     @property
+    def tables(self) -> Sequence[str]:
+        """The names and patterns of the tables that it copies."""
+        return self._tables
+
+    @property
     def is_entered(self) -> bool:
         """Whether its `async with` block runs."""
         return self._thread is not None

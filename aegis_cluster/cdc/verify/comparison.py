@@ -72,7 +72,9 @@ class Comparison:
         self._unanswered: str | None = None
         """Why a checkpoint is missing. No difference is certain then."""
 
-    async def open(self, tables: Sequence[Compared], targets: Sequence[Target]) -> None:
+    async def open(
+        self, tables: Sequence[Compared], targets: Sequence[tuple[Target, Sequence[str]]]
+    ) -> None:
         """Open the temporary file and the mirrors. Closing `worker` closes them."""
         offsets = await self._engine.offsets(self.feed)
         self._next = [offsets[partition].log_start for partition in sorted(offsets)]
@@ -82,10 +84,10 @@ class Comparison:
             file = enter(contextlib.closing(spill.open_spill()))
             cut = [partition for partition, offset in enumerate(self._next) if offset]
             self.feed_rows = FeedRows(file, tables, cut)
-            for number, target in enumerate(targets):
+            for number, (target, copied) in enumerate(targets):
                 twin = enter(contextlib.closing(target.twin()))
                 twin.open()
-                self.mirrors.append(MirrorRows(file, number, twin, self.feed))
+                self.mirrors.append(MirrorRows(file, number, twin, self.feed, copied))
 
         await self.worker.run(open_all)
 

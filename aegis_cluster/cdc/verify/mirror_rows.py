@@ -33,8 +33,16 @@ if TYPE_CHECKING:
 class MirrorRows:
     """The rows of one mirror and of its tables. Only one thread uses it."""
 
-    def __init__(self, spill: sqlite3.Connection, number: int, target: Target, feed: str) -> None:
-        """target: is open. number: distinguishes the mirrors in the file."""
+    def __init__(
+        self,
+        spill: sqlite3.Connection,
+        number: int,
+        target: Target,
+        feed: str,
+        copied: Sequence[str],
+    ) -> None:
+        """target: is open. number: distinguishes the mirrors in the file. copied: names and
+        patterns of the tables that it may copy."""
         self.name = f"./{FEED}" if target.name == FEED else target.name
         self.target = target
         self.tables: dict[tuple[str, str], Compared] = {}
@@ -43,7 +51,7 @@ class MirrorRows:
         """Those that the feed has truncated meanwhile."""
         self.behind, self.moved_at = 0, 0.0
         """The number of records that the mirror lacked at the last look, and since when."""
-        self._spill, self._feed = spill, feed
+        self._spill, self._feed, self._copied = spill, feed, copied
         self._rows, self._wrong, self._moved = (f"{n}{number}" for n in ("rows", "wrong", "moved"))
         self._present: dict[int, list[str]] = {}
         """The compared columns that each table has in the target."""
@@ -57,6 +65,8 @@ class MirrorRows:
     def offsets(self, table: Compared) -> dict[int, int] | None:
         """Return the next offset that is applied to a table, by partition. None: the target has
         only other tables of the feed. The caller has a transaction."""
+        if not is_table(table.live.source, self._copied):
+            return None  # the target keeps the offsets of tables that it has copied once
         offsets: dict[int, int] = {}
         has_others = False
         for (key, partition), offset in self.target.offsets(self._feed).items():
