@@ -36,9 +36,11 @@ Paths are relative to the file. An unknown key or a bad value is an error that n
 
 from __future__ import annotations
 
+import os
 import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import parse_qsl
 
 from aegis_cluster.cdc.debezium.publisher import DebeziumConfig
 from aegis_cluster.cdc.debezium.values import DECIMALS
@@ -276,10 +278,21 @@ def _mirror(directory: Path, settings: dict[str, Any], source: str) -> MirrorCon
         raise ConfigError(f"`cdc.mirror.{min(options)}` is for PostgreSQL.")
     else:
         target = SQLiteTarget(_path(directory, address))
-    if address == source and "schema" not in options:
+    if "schema" not in options and _database(directory, address) == _database(directory, source):
         raise ConfigError("`cdc.mirror.target` is the source, so its changes would have no end.")
     name = address if address.startswith(SQLITE) else address.rpartition("@")[2].partition("?")[0]
     return MirrorConfig(name, target, settings.get("tables", ["*"]), settings.get("skip", ()))
+
+
+def _database(directory: Path, address: str) -> object:
+    """Return a value that is equal for the usual spellings of one database's address."""
+    if address.startswith(SQLITE):
+        return os.path.realpath(_path(directory, address))
+    rest, _, query = address.partition("://")[2].partition("?")
+    server, _, name = rest.rpartition("@")[2].partition("/")
+    chosen = {key: value for key, value in parse_qsl(query) if key in ("host", "port", "dbname")}
+    # Without a name, the database is that of the user.
+    return address.startswith(POSTGRES), server.removesuffix(":5432"), name or rest, chosen
 
 
 def target_at(address: str) -> Target:

@@ -84,6 +84,8 @@ def test_options_that_error_messages_suggest_can_be_set_in_the_file(tmp_path: Pa
         ('source = "sqlite:x"\n[cdc.table.u]\ncolumns = [1]', "a list of columns"),
         ('source = "sqlite:x"\n[[cdc.mirror]]', "`cdc.mirror.target` is missing"),
         ('source = "sqlite:x"\nmirror.target = "sqlite:x"', "is the source"),
+        ('source = "sqlite:x"\nmirror.target = "sqlite:y/../x"', "is the source"),
+        ('source = "postgres://a@h/d"\nmirror.target = "postgresql://b@h:5432/d"', "is the source"),
         ('source = "sqlite:x"\nmirror = { target = "sqlite:y", schema = "s" }', "for PostgreSQL"),
         ('source = "sqlite:x"\n[[cdc.outbox]]\n[[cdc.outbox]]', "have one table"),
         ('source = "sqlite:x"\ndebezium = true', "`cdc.debezium` is True; allowed: a table"),
