@@ -194,6 +194,19 @@ def test_a_dropped_foreign_key_is_followed_across_crashes(
     asyncio.run(play())
 
 
+def test_a_new_sequence_has_no_rows_in_the_feed(server: MySQLServer) -> None:
+    if not isinstance(server, MariaDBServer):
+        does_not_apply("MySQL has no sequences")
+
+    async def play() -> None:
+        async with Feed(server) as feed:
+            await feed.news()
+            server.run("CREATE SEQUENCE s CACHE 2", "DO NEXTVAL(s), NEXTVAL(s), NEXTVAL(s)")
+            assert await feed.news() == []
+
+    asyncio.run(play())
+
+
 def test_parts_are_read_again_if_their_merge_table_is_gone(server: MySQLServer) -> None:
     async def play() -> None:
         server.run(*table("part", end="ENGINE = MyISAM"))
