@@ -45,7 +45,7 @@ def _after(patch, kind, name, also):
 def a_reader_gives_up_after_an_hour(patch):
     since = {}
 
-    def give_up(self, cursor):
+    def give_up(self, cursor, error=None):
         now = asyncio.get_running_loop().time()
         if cursor.failures == 1:
             since[cursor] = now
