@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 import struct
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
+from aegis_cluster.cdc.mysql.catalogue import Table
 from aegis_cluster.cdc.mysql.gtids import UNKNOWN, Domains, Ranges
 from aegis_cluster.cdc.mysql.json_documents import document
 from aegis_cluster.cdc.mysql.progress import LogPosition, Progress
-from aegis_cluster.cdc.mysql.values import single
+from aegis_cluster.cdc.mysql.tables import OtherType, TableReader
+from aegis_cluster.cdc.mysql.values import named, single
 from aegis_cluster.cdc.source import PartitionPoint
 from aegis_cluster.errors import SourceError
 
@@ -109,3 +112,18 @@ def test_a_feed_of_another_source_is_refused() -> None:
     found, _ = Progress.stored([PartitionPoint((5, 0), mark), PartitionPoint((5, 0), b"")])
     assert found is not None
     assert (found.identity, found.at, found.number) == ("log", LogPosition(1, 4), 1)
+
+
+@pytest.mark.parametrize(
+    ("logged", "value"), [(b"\x01\x02\x03\x04", "1.2.3.4"), (7, 7), ("ab", "ab"), (b"ab", b"ab")]
+)
+def test_a_value_from_before_its_column_had_todays_type_stays_as_it_is(logged, value) -> None:
+    assert named(lambda *_: (logged, 4), "inet4")(b"", 0) == (value, 4)
+
+
+@pytest.mark.parametrize("kind", ["inet4", "int", "decimal", "uuid"])
+def test_a_snapshot_tells_that_a_column_has_got_another_type(kind) -> None:
+    server = MagicMock()
+    server.cursor().__iter__.return_value = [("1.2x",)]
+    with pytest.raises(OtherType, match="A value in the table t does not fit"):
+        list(TableReader(server, server).rows(Table("t", "InnoDB", 1, (("x", kind),), ())))

@@ -21,7 +21,7 @@ from aegis_cluster.cdc.mysql.gtids import UNKNOWN
 from aegis_cluster.cdc.mysql.progress import LogPosition
 from aegis_cluster.cdc.mysql.reader import scope_of
 from aegis_cluster.cdc.mysql.schema import Schema
-from aegis_cluster.cdc.mysql.tables import TableReader
+from aegis_cluster.cdc.mysql.tables import OtherType, TableReader
 from aegis_cluster.cdc.source import CHUNK_BYTES
 from aegis_cluster.cdc.verify.probe import ALTERED, LiveTable, Probe, Unreadable
 
@@ -101,6 +101,8 @@ class MySQLProbe(Probe):
                         yield piece
                     return
                 rows = list(self._reader.rows(described, after=after, limit=limit))
+            except OtherType:
+                break
             except library().MySQLError as error:
                 if error.args[0] not in BUSY | NO_SUCH_TABLE:
                     raise

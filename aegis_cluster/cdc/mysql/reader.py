@@ -48,7 +48,7 @@ from aegis_cluster.cdc.mysql.settings import (
 )
 from aegis_cluster.cdc.mysql.snapshots import ASKED_MAX, LogEnd, Snapshots
 from aegis_cluster.cdc.mysql.stream import ChangeStream
-from aegis_cluster.cdc.mysql.tables import TableReader
+from aegis_cluster.cdc.mysql.tables import OtherType, TableReader
 from aegis_cluster.cdc.mysql.takeover import Overlap
 from aegis_cluster.cdc.mysql.tokens import Name
 from aegis_cluster.cdc.mysql.upgrade import wrong_tables
@@ -217,7 +217,10 @@ class Reader:
         mark's number."""
         at, is_on = log_end(self._control), False
         if is_mariadb(self._control):
-            name = literal(log_files(self._control)[at.file][0])
+            files = log_files(self._control)
+            if at.file not in files:
+                raise SourceUnavailable("The server's log has just been reset or purged.")
+            name = literal(files[at.file][0])
             ((gtids,),) = ask(self._control, f"SELECT BINLOG_GTID_POS({name}, {at.offset})")
         else:
             sql = "SELECT @@GLOBAL.gtid_executed, @@GLOBAL.gtid_mode = 'ON'"
@@ -388,10 +391,17 @@ class Reader:
         except library().MySQLError as error:
             if error.args[0] not in BUSY | NO_SUCH_TABLE:
                 raise
-            self._snapshots.work = None
-            self._snapshots.drop_piece()
-            self._later = time.monotonic() + self._pauses.next_s()
-            self._schema.look()
+            self._read_later()
+        except OtherType as error:
+            self._read_later()
+            if error.table in self._schema.captured.values():
+                raise
+
+    def _read_later(self) -> None:
+        self._snapshots.work = None
+        self._snapshots.drop_piece()
+        self._later = time.monotonic() + self._pauses.next_s()
+        self._schema.look()
 
     def _send(self, changes: list[RowChange]) -> None:
         stream, needs = self._stream, self._schema.needs

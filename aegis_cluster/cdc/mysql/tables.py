@@ -22,6 +22,7 @@ from aegis_cluster.cdc.mysql.gtids import UNKNOWN
 from aegis_cluster.cdc.mysql.progress import LogPosition, file_number
 from aegis_cluster.cdc.mysql.settings import log_end
 from aegis_cluster.cdc.mysql.values import selected, written
+from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -34,6 +35,17 @@ _NUMBERS: Final = frozenset({
 })  # fmt: skip
 _BY_NUMBER: Final = ("enum", "set", "bit")
 """Types that are sorted as numbers, but compared as texts unless they are converted."""
+
+
+class OtherType(SourceError):
+    """A value does not fit its column's type in `table`, which was probably altered since."""
+
+    def __init__(self, table: Table, error: Exception) -> None:
+        super().__init__(
+            f"A value in the table {table.name} does not fit its column's type: {error}. Correct"
+            " it, or exclude the table."
+        )
+        self.table = table
 
 
 class TableReader:
@@ -109,7 +121,7 @@ class TableReader:
         ending: str = "",
     ) -> Iterator[tuple[dict[str, Any], list[str]]]:
         """Yield rows in the order of the key, each with its key in SQL. after, upto: limits for the
-        key. ending: the end of the query."""
+        key. ending: the end of the query. Raises `OtherType`."""
         kinds = dict(table.columns)
         keys = [_sorted_by(name, kinds[name]) for name in table.key]
         asked = [selected(quoted(name), kind) for name, kind in table.columns]
@@ -135,10 +147,13 @@ class TableReader:
         with closing(self._reading.cursor(library().cursors.SSCursor)) as cursor:
             cursor.execute(sql)
             for values in cursor:
-                row = {
-                    name: value if value is None or read is None else read(value)
-                    for name, value, read in zip(names, values, readers, strict=False)
-                }
+                try:
+                    row = {
+                        name: value if value is None or read is None else read(value)
+                        for name, value, read in zip(names, values, readers, strict=False)
+                    }
+                except (ValueError, TypeError, ArithmeticError) as error:
+                    raise OtherType(table, error) from error
                 last_key = [
                     value if is_literal else literal(value)
                     for value, is_literal in zip(values[width:], literals, strict=True)

@@ -303,12 +303,12 @@ _WRITTEN: Final[dict[str, Callable[[Any], Any]]] = {
     "date": day, "datetime": moment, "timestamp": instant, "uuid": UUID, "json": JsonText,
     "inet4": lambda text: str(IPv4Address(text)), "inet6": lambda text: str(IPv6Address(text)),
 }  # fmt: skip
-_NAMED: Final[dict[str, Callable[[bytes], Any]]] = {
-    "uuid": lambda data: UUID(bytes=data),
-    "inet4": lambda data: str(IPv4Address(data)),
-    "inet6": lambda data: str(IPv6Address(data)),
+_NAMED: Final[dict[str, tuple[int, Callable[[bytes], Any]]]] = {
+    "uuid": (16, lambda data: UUID(bytes=data)),
+    "inet4": (4, lambda data: str(IPv4Address(data))),
+    "inet6": (16, lambda data: str(IPv6Address(data))),
 }
-"""Types that the log has as plain bytes."""
+"""Types that the log has as plain bytes, with their sizes."""
 
 
 def written(data_type: str) -> Callable[[Any], Any] | None:
@@ -320,13 +320,14 @@ def written(data_type: str) -> Callable[[Any], Any] | None:
 def named(read: Read, data_type: str) -> Read:
     """Return a reader that also converts types of `information_schema` which the log does not
     distinguish."""
-    convert = _NAMED.get(data_type)
-    if convert is None:
+    if data_type not in _NAMED:
         return read
+    size, convert = _NAMED[data_type]
 
     def converted(data: bytes, at: int) -> tuple[Any, int]:
         value, end = read(data, at)
-        return convert(value), end
+        # The catalogue is today's: when the row was logged, its column may have had another type.
+        return convert(value) if type(value) is bytes and len(value) == size else value, end
 
     return converted
 
