@@ -230,3 +230,19 @@ def test_a_table_may_be_renamed_while_the_publication_is_created(server, monkeyp
         assert {change.source.table for change in it.changes} == {"u"}
 
     play(server, next(NAMES), work)
+
+
+def test_a_row_that_moves_to_another_partition_gets_its_large_value(server):  # noqa: F811
+    async def work(it):
+        it.execute(
+            "CREATE TABLE t (id int PRIMARY KEY, large text);"
+            " INSERT INTO t SELECT 1, string_agg(md5(n::text), '') FROM generate_series(1, 300) n"
+        )
+        await it.until_same()
+        ((large,),) = it.execute("UPDATE t SET id = 2 RETURNING large")
+        whole = {"id": 2, "large": large}
+        await it.until(
+            lambda: any(getattr(change, "new_row", None) == whole for change in it.changes), "whole"
+        )
+
+    play(server, next(NAMES), work, partitions=3)

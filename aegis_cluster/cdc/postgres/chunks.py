@@ -61,6 +61,7 @@ class Snapshots:
     """Is called with a table that was added to the publication."""
     is_first: bool = False
     """Whether the feed contains only what this connector has read."""
+    partitions: int = 1
     lacking: frozenset[int] = frozenset()
     """Partitions that lack the last chunk of the previous connector."""
     _reader: TableReader = field(init=False)
@@ -116,24 +117,32 @@ class Snapshots:
                 self._output.ask_for(request)
 
     def read_torn(self) -> bytes | None:
-        """Request a table again if the stream sent only a part of a row that got another key. The
-        row may have moved from the unread part of the table to the part that was already read.
+        """Request a table again if the stream sent only a part of a row that got another key, and
+        the feed may lack the rest: the row may have moved from the unread part of the table to the
+        part that was already read, or to another partition.
 
         Returns the mark that records the request; the feed has to store it together with the row.
         """
-        progress = self._output.progress
-        chunk = progress.chunk  # perhaps one that an earlier connector has read
-        name = chunk and chunk[:2] if self._target is None else self._target.name
-        is_torn = name is not None and self._publication.tables.get(name) in self._stream.partial
-        self._stream.partial.clear()
-        if (
-            name is None
-            or not is_torn
-            or any(waiting.name == name for waiting in progress.asked[1:])
-        ):
+        progress, torn = self._output.progress, self._stream.partial
+        if not torn:
             return None
-        progress.asked.append(Asked(*name, READ, number=progress.number + 1))
-        return progress.mark()
+        chunk = progress.chunk  # perhaps one that an earlier connector has read
+        reading = chunk and chunk[:2] if self._target is None else self._target.name
+        waiting = {request.name for request in progress.asked[1:]}
+        names = [
+            name
+            for name, oid in self._publication.tables.items()
+            if oid in torn and name not in waiting and (name == reading or self.partitions > 1)
+        ]
+        torn.clear()
+        for name in names:
+            progress.asked.append(Asked(*name, READ, number=progress.number + 1))
+            log.warning(
+                "Table %s.%s is read again: a row has changed its key, and its large values were"
+                " not sent. REPLICA IDENTITY FULL avoids that.",
+                *name,
+            )
+        return progress.mark() if names else None
 
     # ---- the next table
 

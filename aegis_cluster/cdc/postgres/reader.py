@@ -131,6 +131,7 @@ class Reader:
         ((server,),) = self._ask("SELECT system_identifier::text FROM pg_control_system()")
         output.position = max((point.position for point in points), default=(0, 0))
         progress, self._snapshots.lacking = Progress.stored(points, server)
+        self._snapshots.partitions = len(points)
         ((end,),) = self._ask("SELECT pg_current_wal_lsn()::text")
         if lsn_of(end) < output.position[0]:
             raise SourceError(
