@@ -25,7 +25,7 @@ def test_a_run_without_faults_exercises_every_checked_operation() -> None:
     """The run has commits, aborts, polls, takeovers, repeated requests and compacted segments to
     check."""
     load = {"repeated": 0.1, "repeated_us": 5_000_000, "balance_bytes": 1_000}
-    simulation = Simulation(5, transactional(5, {}, **load))
+    simulation = Simulation(7, transactional(7, {}, **load))
     report = simulation.run()
     assert report.verdict is Verdict.OK, describe(report)
     run = simulation.transactions
