@@ -18,7 +18,12 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import Misuse, StorageFailed, invariant
 from aegis_cluster.ids import LogId, LogIndex
-from aegis_cluster.storage.files.manifest import PARTITIONS_DIR, partition_dir, write_manifests
+from aegis_cluster.storage.files.manifest import (
+    PARTITIONS_DIR,
+    partition_dir,
+    write_manifest,
+    write_manifests,
+)
 from aegis_cluster.storage.files.marker import Marker, write_marker
 from aegis_cluster.storage.files.reserve import NO_ROOM
 from aegis_cluster.storage.files.shard_disk import ShardDisk
@@ -212,10 +217,20 @@ class ShardStore:
         stored = self.logs.get(log_id)
         with self.health.guard(f"remove log {log_id}"):
             stored.log.forget()  # first, so that readers know why the files are missing
+            self._mark_manifest(stored.entry)
             move_to_removed(self.disk, self._node_dir, stored.entry)
         self.logs.drop(log_id)
         self.logs.removed.append(stored.entry)
         self.rounds.removed(log_id)
+
+    def _mark_manifest(self, entry: ManifestEntry) -> None:
+        """Tell release 0.2 of a removal, if there is room. A node may go back to it after a crash,
+        and it cannot start with a log that has an unmarked manifest and no directory."""
+        try:
+            write_manifest(self.disk, self._node_dir, entry._replace(removing=True))
+        except OSError as error:
+            if error.errno not in NO_ROOM:
+                raise
 
     # ---- staging
 

@@ -224,7 +224,7 @@ def removed_dir(node_dir: str, entry: ManifestEntry) -> str:
 
 def finish_removal(disk: Disk, node_dir: str, entry: ManifestEntry) -> None:
     """Delete a removed log's files, then its manifest, and last the directory that marks it."""
-    if disk.exists(partition_dir(node_dir, entry)):  # older releases mark the manifest first
+    if disk.exists(partition_dir(node_dir, entry)):  # the manifest is marked first
         move_to_removed(disk, node_dir, entry)
     target = removed_dir(node_dir, entry)
     if disk.exists(target):
