@@ -12,7 +12,8 @@ import msgspec
 import pytest
 
 from aegis_cluster.cdc.mysql import binlog
-from aegis_cluster.cdc.mysql.catalogue import Table
+from aegis_cluster.cdc.mysql.binlog import TableMap
+from aegis_cluster.cdc.mysql.catalogue import SEQUENCE, Table
 from aegis_cluster.cdc.mysql.connection import LostLog
 from aegis_cluster.cdc.mysql.gtids import Domains, Ranges
 from aegis_cluster.cdc.mysql.output import Output
@@ -22,6 +23,7 @@ from aegis_cluster.cdc.mysql.scope import Scope
 from aegis_cluster.cdc.mysql.snapshots import Snapshots
 from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.cdc.mysql.takeover import Overlap, tail_of
+from aegis_cluster.cdc.mysql.tokens import Name
 from aegis_cluster.cdc.source import PartitionPoint
 from aegis_cluster.cdc.table_choice import TableChoice
 
@@ -169,3 +171,11 @@ def test_an_incident_or_an_unknown_event_is_a_gap(kind: int, said: str) -> None:
     (change,) = stops.stream.out
     assert said in change.failure
     assert said in reads_again.schema.needs.lost
+
+
+def test_a_sequence_that_was_created_during_a_look_stays_out_of_the_feed() -> None:
+    schema = Halfway([], []).schema
+    schema._since, schema._until = LogPosition(1, 50), LogPosition(1, 150)
+    schema.look = lambda: schema.tables.update(s=Table("s", "InnoDB", 1, (), (), refusal=SEQUENCE))
+    schema.mapped("s", TableMap("s", (), ()), AT)
+    assert schema.name_of(Name("shop", "s")) is None

@@ -490,7 +490,9 @@ class Schema:
         now = self.tables.get(name)
         if now is not None and ({*now.names}, {*now.key}) == ({*columns}, {*key}):
             return
-        if at >= self._until:  # the table was altered without the log, or the catalogue is wrong
+        # The table was altered without the log, or the catalogue is wrong. A table that the last
+        # look lacks may also have been created while that look went on.
+        if at >= (self._since if now is None else self._until):
             self.look()
             if now is not None and self.tables.get(name) == now:
                 raise SourceError(
