@@ -542,6 +542,20 @@ def test_rolled_back_rows_are_never_delivered(
     asyncio.run(play())
 
 
+def test_two_resets_in_a_row_are_told_apart(server: MySQLServer) -> None:
+    async def play() -> None:
+        server.run(forget(server), "INSERT INTO t VALUES (3, 3)")
+        async with Feed(server) as feed:
+            await feed.runner.step()
+            await feed.runner.step()
+            await feed.crash()
+            server.run(forget(server), *(f"INSERT INTO t VALUES ({n}, {n})" for n in (4, 5)))
+            with pytest.raises(SourceError, match="has started a new one"):
+                await feed.news()
+
+    asyncio.run(play())
+
+
 def test_a_reset_log_is_noticed_in_its_first_file(server: MySQLServer) -> None:
     async def read_on(feed: Feed) -> None:
         while True:

@@ -284,6 +284,15 @@ class Reader:
         progress.identity = self._stream.identity
 
     def _open_log(self, progress: Progress, file: str) -> None:
+        ((now,),) = ask(self._control, "SELECT UNIX_TIMESTAMP()")
+        self._open_file(progress, file)
+        # A log is known by the second in which it began, so a reset within that second would go
+        # unnoticed. Nothing is read before it is over.
+        if self._stream.identity.startswith(f"{now}-") and len(log_files(self._control)) == 1:
+            ask(self._control, f"SELECT SLEEP(GREATEST(0, {now} + 1.01 - UNIX_TIMESTAMP(NOW(6))))")
+            self._open_file(progress, file)
+
+    def _open_file(self, progress: Progress, file: str) -> None:
         self._close_log()
         gtids = (Domains if is_mariadb(self._control) else Ranges)(progress.gtids)
         offset = progress.at.offset if file else FIRST_OFFSET
