@@ -41,6 +41,9 @@ WRITERS: Final = 3
 RACERS: Final = 3
 STEPS: Final = 16
 """The changes of its own subjects that each writer makes, during the faults or after them."""
+CALM_US: Final = 15 * SECOND
+"""No step begins later than this after the faults. The steps make about a hundred changes, one at
+a time, and on the slowest disks each takes half a second: more than a workload has for its end."""
 SEGMENT_BYTES: Final = 2_048
 NEVER: Final = 1 << 62
 
@@ -73,9 +76,14 @@ class Schemas(GatewayWorkload):
         self._shared: dict[str, dict[str, int | None]] = {}
         """By shared subject, the version that each schema has got; None if it was refused."""
         self._steps = [0] * WRITERS
+        self._last_step_us = NEVER
         self._has_doors = all(find_spec(name) for name in HTTP_LIBRARIES)
         for number in range(WRITERS if self._has_doors else 0):
             self.keep_running(f"writer-{number}", partial(self._write, number))
+
+    def calm(self) -> None:
+        super().calm()
+        self._last_step_us = self.now_us + CALM_US
 
     async def _ask(self, method: str, path: str, body: Any = None) -> Any:
         """The answer of any node, or its refusal. A read is repeated until it has one."""
@@ -104,7 +112,9 @@ class Schemas(GatewayWorkload):
     async def _write(self, writer: int) -> None:
         name = f"own-{next(self._numbers)}"
         self._possible[name] = [Subject()]
-        while self._steps[writer] < STEPS and not self.problems:
+        while (
+            self._steps[writer] < STEPS and self.now_us < self._last_step_us and not self.problems
+        ):
             self._steps[writer] += 1
             if self.rng.random() < 0.15:
                 await asyncio.gather(*(self._race() for _ in range(RACERS)))
