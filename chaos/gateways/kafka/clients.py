@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, errors
+from aiokafka.producer.message_accumulator import MessageBatch
 
 from aegis_cluster.basics.tasks import Tasks, meanwhile
 from aegis_cluster.errors import AegisError
@@ -23,6 +24,12 @@ METADATA_MS: Final = 2_000
 """After a leader has moved, a gateway refuses commits until a client asks it for the topic."""
 EVERYTHING: Final = 100_000
 """More messages than any workload writes."""
+
+
+def is_retried_batch(error: BaseException | None) -> bool:
+    """Whether this is the `KeyError` of aiokafka's producer that fails while a batch waits for its
+    retry: it forgets the batch twice. The batch's senders hear of the failure."""
+    return isinstance(error, KeyError) and [*map(type, error.args)] == [MessageBatch]
 
 
 class KafkaWorkload(GatewayWorkload):
@@ -43,6 +50,10 @@ class KafkaWorkload(GatewayWorkload):
         super().__init__(*arguments)
         self._clients: list[Any] = []
         """All that were made. A failed one is left open, and would warn if it were collected."""
+
+    def _failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        if not is_retried_batch(context.get("exception")):
+            super()._failed(loop, context)
 
     def producer(self, **options: Any) -> AbstractAsyncContextManager[Any]:
         return self._open(AIOKafkaProducer, options)
