@@ -495,6 +495,8 @@ class NodeConfig:
     """The partitions of a topic that such a client creates without giving a number."""
     kafka_listeners: tuple[KafkaListener, ...] = setting(LISTENERS, default=())
     """More addresses for these clients, beside `kafka`."""
+    rack: str | None = setting(NODE_NAME, default=None)
+    """What may fail together with it, such as a rack or a zone. Replicas spread over racks."""
 
     @property
     def address(self) -> NodeAddress:

@@ -235,6 +235,14 @@ BROKER_ADDRESSES: Final = Addition(
     "the addresses at which Kafka's clients reach a node",
     3,
 )
+RACKS: Final = Addition(
+    "nodes in `__cluster`, its snapshots, requests and replies", "the rack of a node", 3
+)
+MOVES: Final = Addition(
+    "`__cluster` and its snapshots",
+    "nodes that join, are drained, leave or were removed; moves of replicas, and their limit",
+    3,
+)
 GAPS: Final = Addition(
     "frames of a log, and its segments",
     "`GAP` frames in the place of what compaction has removed; segments that it has joined",

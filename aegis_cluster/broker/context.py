@@ -44,6 +44,7 @@ class ShardContext:
     embedded: bool = False
     finalized: int = versions.FIRST
     listeners: tuple[Listener, ...] = ()
+    rack: str = ""
 
     @property
     def hello(self) -> Hello:
@@ -69,4 +70,5 @@ class ShardContext:
             self.shards,
             self.boot_id,
             self.listeners,
+            self.rack,
         )

@@ -29,6 +29,7 @@ from aegis_cluster.errors import (
     NotReady,
     TopicExists,
     TopicNotFound,
+    WrongCluster,
 )
 from aegis_cluster.ids import INTERNAL_TOPICS, SCHEMAS_TOPIC
 from aegis_cluster.limits import (
@@ -66,7 +67,11 @@ def register_node(
     table: MetadataTable, info: NodeInfo, noted: int = versions.FIRST
 ) -> RegisterNode | ReplaceMember | None:
     """Return the command that registers a node, or None if the table already has the same data.
-    noted: as in `create_topic`."""
+    noted: as in `create_topic`. Raises `WrongCluster` for a node that was removed."""
+    if info.node in table.removed:
+        raise was_removed(table.removed[info.node])
+    if not versions.may_write(versions.RACKS, max(table.release, noted)):
+        info = replace(info, rack="")
     if not versions.may_write(versions.BROKER_ADDRESSES, max(table.release, noted)):
         info = replace(info, listeners=None)
     known = table.nodes.get(info.node)
@@ -75,6 +80,15 @@ def register_node(
     if known is not None and known.incarnation != info.incarnation:
         return ReplaceMember(info, known.member)
     return RegisterNode(info)
+
+
+def was_removed(info: NodeInfo) -> WrongCluster:
+    """The refusal of a node that has left for good."""
+    return WrongCluster(
+        f"{info.name} was decommissioned, and is no part of its cluster any more. Delete its data"
+        " directory; the machine can join as a new node with `aegis node add`.",
+        removed=info.node,
+    )
 
 
 def create_topic(
@@ -104,7 +118,7 @@ def create_topic(
     _check_configs(settings, release)
     check_underscores(name, release)
     count = 1 if partitions is None else partitions
-    default = min(DEFAULT_REPLICATION, max(1, founders, len(table.nodes)))
+    default = min(DEFAULT_REPLICATION, max(1, founders - len(table.removed), len(table.holders())))
     factor = default if replicas is None else replicas
     check_counts(name, count, factor)
     if name in table.topics:

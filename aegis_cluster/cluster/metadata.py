@@ -7,12 +7,13 @@ applying it needs no clock, no random numbers and no other state.
 A new command is a class here, and a case in `MetadataTable.apply`.
 """
 
+from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import fields
 
 from aegis_cluster import versions
-from aegis_cluster.ids import LogId, Member, ProducerId
+from aegis_cluster.ids import LogId, Member, NodeId, ProducerId
 from aegis_cluster.wire import commands, descriptions
 from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo, TopicSettings
 from aegis_cluster.wire.messages.users import User, user_to_fields
@@ -98,6 +99,53 @@ class SetUser(Command, frozen=True, tag="set_user"):
 class RemoveUser(Command, frozen=True, tag="remove_user"):
     name: str
     version = versions.USERS.since
+
+
+class NodeState(StrEnum):
+    """What an operator has decided about a node."""
+
+    ACTIVE = "active"
+    JOINING = "joining"
+    """It is new, and the cluster is rebalanced once it is up."""
+    DRAINING = "draining"
+    """It keeps its replicas, and leads none that another node can lead."""
+    LEAVING = "leaving"
+    """Its replicas move to other nodes, and then it is removed."""
+
+
+class SetNodeState(Command, frozen=True, tag="set_node_state"):
+    """The node need not be registered yet."""
+
+    node: NodeId
+    state: NodeState
+    version = versions.MOVES.since
+
+
+class RemoveNode(Command, frozen=True, tag="remove_node"):
+    """Removes a node for good. Its id is never used again."""
+
+    node: NodeId
+    version = versions.MOVES.since
+
+
+class MoveReplicas(Command, frozen=True, tag="move_replicas"):
+    """begun: partitions with their new members. ended: logs that have their members by now."""
+
+    begun: tuple[Placement, ...]
+    ended: tuple[LogId, ...] = ()
+    version = versions.MOVES.since
+
+
+class SetRebalancing(Command, frozen=True, tag="set_rebalancing"):
+    is_on: bool
+    version = versions.MOVES.since
+
+
+class SetMoveRate(Command, frozen=True, tag="set_move_rate"):
+    """rate: bytes per second and node; 0 for the default. It ends with the last move."""
+
+    rate: int
+    version = versions.MOVES.since
 
 
 _KINDS: Final = {kind.__struct_config__.tag: kind for kind in Command.__subclasses__()}

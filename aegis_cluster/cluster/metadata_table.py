@@ -19,9 +19,15 @@ from aegis_cluster.cluster.metadata import (
     DeleteTopic,
     Finalize,
     GrantProducerIds,
+    MoveReplicas,
+    NodeState,
     RegisterNode,
+    RemoveNode,
     RemoveUser,
     ReplaceMember,
+    SetMoveRate,
+    SetNodeState,
+    SetRebalancing,
     SetUser,
 )
 from aegis_cluster.errors import invariant
@@ -59,6 +65,13 @@ class MetadataTable:
         self.next_producer_id = ProducerId(1)
         self.release = versions.FIRST
         """The release at which the cluster is finalized; see `versions`."""
+        self.states: dict[NodeId, NodeState] = {}
+        """The nodes that are not just active."""
+        self.removed: dict[NodeId, NodeInfo] = {}
+        self.moves: dict[LogId, tuple[Member, ...]] = {}
+        """For each partition that is on its way to its replicas, those that it had before."""
+        self.is_rebalancing = False
+        self.move_rate = 0
         self._founders: dict[LogId, tuple[Member, ...]] = {}
         """The first voters of logs whose members have changed since."""
         self._by_log: dict[LogId, tuple[TopicInfo, PartitionInfo]] = {}
@@ -67,6 +80,7 @@ class MetadataTable:
         """Apply one committed command. `index` must be higher than in the last call."""
         invariant(index > self.index, "metadata applied twice", have=self.index, got=index)
         self.index = index
+        was_moving = self.is_moving
         match command:
             case RegisterNode(info):
                 self.nodes[info.node] = info
@@ -94,7 +108,48 @@ class MetadataTable:
                 invariant(name in self.users, "removed user was not there", user=name)
                 del self.users[name]
             case _:
+                self._apply_to_moves(command)
+        if was_moving and not self.is_moving:
+            self.move_rate = 0
+
+    def _apply_to_moves(self, command: Command) -> None:
+        match command:
+            case SetNodeState(node, NodeState.ACTIVE):
+                self.states.pop(node, None)
+            case SetNodeState(node, state):
+                self.states[node] = state
+            case RemoveNode(node):
+                self.removed[node] = self.nodes.pop(node)
+                self.states.pop(node, None)
+            case MoveReplicas(begun, ended):
+                for log_id in ended:
+                    del self.moves[log_id]
+                for log_id, replicas in begun:
+                    self.moves.setdefault(log_id, self._by_log[log_id][1].replicas)
+                    self._move(log_id, replicas)
+            case SetRebalancing(is_on):
+                self.is_rebalancing = is_on
+            case SetMoveRate(rate):
+                self.move_rate = rate
+            case _:
                 invariant(False, "metadata command without an effect", command=command)
+
+    def state_of(self, node: NodeId) -> NodeState:
+        return self.states.get(node, NodeState.ACTIVE)
+
+    def holders(self) -> list[NodeInfo]:
+        """Return the nodes that may hold replicas, by id: the registered ones that do not leave."""
+        nodes = sorted(self.nodes.items())
+        return [info for node, info in nodes if self.states.get(node) is not NodeState.LEAVING]
+
+    def may_lead(self, node: NodeId) -> bool:
+        """Whether the node is neither drained nor leaving."""
+        return self.states.get(node) not in (NodeState.DRAINING, NodeState.LEAVING)
+
+    @property
+    def is_moving(self) -> bool:
+        """Whether replicas move, or are about to."""
+        return bool(self.moves) or self.is_rebalancing or NodeState.LEAVING in self.states.values()
 
     def partition_of(self, log_id: LogId) -> tuple[TopicInfo, PartitionInfo] | None:
         """Return the topic and partition of this log, or None if it was deleted or is unknown."""
@@ -156,12 +211,15 @@ class MetadataTable:
         for partition in self.topics.pop(name).partitions:
             del self._by_log[partition.log_id]
             self._founders.pop(partition.log_id, None)
+            self.moves.pop(partition.log_id, None)
 
     def copy(self) -> MetadataTable:
         """Return an equal table. The immutable values in it are shared."""
         made = copy(self)
         made.nodes, made.topics = dict(self.nodes), dict(self.topics)
         made.users = dict(self.users)
+        made.states, made.removed = dict(self.states), dict(self.removed)
+        made.moves = dict(self.moves)
         made._founders, made._by_log = dict(self._founders), dict(self._by_log)
         return made
 
@@ -185,15 +243,19 @@ class MetadataTable:
                 run.append(piece)
                 size += len(piece.partitions)
         yield ["topics", *map(topic_to_fields, run)]
-        founders = sorted(self._founders.items())
-        for start in range(0, len(founders), SLICE_ENTRIES):
-            some = founders[start : start + SLICE_ENTRIES]
-            yield ["founders", *([log_id, *map(list, members)] for log_id, members in some)]
+        yield from _members_to_pieces("founders", self._founders)
         if self.release > versions.FIRST:  # release 0.1 does not know this piece
             yield ["release", self.release]
         users = [user_to_fields(self.users[name]) for name in sorted(self.users)]
         for start in range(0, len(users), SLICE_ENTRIES):
             yield ["users", *users[start : start + SLICE_ENTRIES]]
+        yield from _members_to_pieces("moves", self.moves)
+        if self.states:
+            yield ["states", *([node, state.value] for node, state in sorted(self.states.items()))]
+        if self.removed:
+            yield ["removed", *(node_to_fields(node) for _, node in sorted(self.removed.items()))]
+        if self.is_rebalancing or self.move_rate:
+            yield ["moving", self.is_rebalancing, self.move_rate]
 
 
 class TableLoader:
@@ -217,15 +279,35 @@ class TableLoader:
                 for topic in map(topic_from_fields, values):
                     table._put_topic(_joined(table.topics.get(topic.name), topic))
             case "founders":
-                for log_id, *members in values:
-                    first = tuple(Member(NodeId(node), inc) for node, inc in members)
-                    table._founders[LogId(log_id)] = first
+                table._founders |= _members_from_piece(values)
+            case "moves":
+                table.moves |= _members_from_piece(values)
+            case "states":
+                table.states |= {NodeId(node): NodeState(state) for node, state in values}
+            case "removed":
+                table.removed |= {node.node: node for node in map(node_from_fields, values)}
+            case "moving":
+                table.is_rebalancing, table.move_rate = values
             case "release":
                 (table.release,) = values
             case "users":
                 table.users |= {user.name: user for user in (read(User, row) for row in values)}
             case _:
                 raise ValueError(f"unknown piece of a metadata table: {kind!r}")
+
+
+def _members_to_pieces(kind: str, logs: dict[LogId, tuple[Member, ...]]) -> Iterator[list[Any]]:
+    rows = sorted(logs.items())
+    for start in range(0, len(rows), SLICE_ENTRIES):
+        some = rows[start : start + SLICE_ENTRIES]
+        yield [kind, *([log_id, *map(list, members)] for log_id, members in some)]
+
+
+def _members_from_piece(rows: list[Any]) -> dict[LogId, tuple[Member, ...]]:
+    return {
+        LogId(log_id): tuple(Member(NodeId(node), incarnation) for node, incarnation in members)
+        for log_id, *members in rows
+    }
 
 
 def _topic_pieces(topic: TopicInfo) -> Iterator[TopicInfo]:

@@ -78,7 +78,7 @@ def resize(
 
 def _members(table: MetadataTable, replicas: int) -> list[Member]:
     """Return all nodes. Raises `NotEnoughReplicas` if they are fewer than the replicas."""
-    members = sorted(node.member for node in table.nodes.values())
+    members = [node.member for node in table.holders()]
     if len(members) < replicas:
         raise NotEnoughReplicas(
             f"{replicas} replicas need {replicas} nodes, and {len(members)} are registered."

@@ -99,6 +99,7 @@ def open_shard(
         finalized=identity.release,
         embedded=embedded,
         listeners=listeners_of(config),
+        rack=config.rack or "",
     )
     stack.callback(sockets.close)
     limits = StoreLimits(page_cache_bytes=config.page_cache_bytes)

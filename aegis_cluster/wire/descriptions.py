@@ -46,6 +46,7 @@ class NodeInfo:
     base_port: its first port; the ports of its shards follow from it.
     shards: how many shards it runs; a log lives on shard `log_id % shards`.
     listeners: empty if it has no gateway for Kafka; None: it has not said, as before release 0.3.
+    rack: empty if it has none.
     """
 
     node: Annotated[NodeId, Meta(ge=1, le=NUMBER_MAX)]
@@ -56,6 +57,7 @@ class NodeInfo:
     shards: Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
     boot_id: Text
     listeners: tuple[Listener, ...] | None = None
+    rack: Text = ""
 
     @property
     def member(self) -> Member:
@@ -125,7 +127,9 @@ class TopicInfo:
 
 def node_to_fields(info: NodeInfo) -> list[Any]:
     values = [getattr(info, field.name) for field in fields(info)]
-    return values[:-1] if info.listeners is None else values
+    if info.rack:
+        return values
+    return values[:-2] if info.listeners is None else values[:-1]
 
 
 def node_from_fields(values: Sequence[Any]) -> NodeInfo:

@@ -96,6 +96,14 @@ class Api(IntEnum):
     DESCRIBE_PRODUCERS = 108
     DELETE_RECORDS = 109
 
+    NODE_CHANGE = 130
+    REBALANCE = 131
+    MOVES = 132
+    REASSIGN = 133
+    MOVES_LIMIT = 134
+    ELECT = 135
+    HELD = 136
+
     CLUSTER_VIEW = 40
     LEASE = 41
 

@@ -16,10 +16,16 @@ from aegis_cluster.cluster.metadata import (
     DeleteTopic,
     Finalize,
     GrantProducerIds,
+    MoveReplicas,
+    NodeState,
     Placement,
     RegisterNode,
+    RemoveNode,
     RemoveUser,
     ReplaceMember,
+    SetMoveRate,
+    SetNodeState,
+    SetRebalancing,
     SetUser,
 )
 from aegis_cluster.ids import LogId, Member, NodeId, ProducerId
@@ -105,6 +111,15 @@ STORED_FIELDS = [
     (Finalize(2), [2, "finalize", 2]),
     (SetUser(User("ann", [])), [2, "set_user", ["ann", []]]),
     (RemoveUser("ann"), [2, "remove_user", "ann"]),
+    (
+        RegisterNode(replace(NODE, listeners=(), rack="a")),
+        [1, "register_node", [*NODE_FIELDS, [], "a"]],
+    ),
+    (SetNodeState(NodeId(2), NodeState.LEAVING), [3, "set_node_state", 2, "leaving"]),
+    (RemoveNode(NodeId(2)), [3, "remove_node", 2]),
+    (MoveReplicas(PLACEMENTS, (LogId(8),)), [3, "move_replicas", PLACED, [8]]),
+    (SetRebalancing(True), [3, "set_rebalancing", True]),
+    (SetMoveRate(1_000), [3, "set_move_rate", 1_000]),
 ]
 
 

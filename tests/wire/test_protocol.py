@@ -200,6 +200,8 @@ def test_api_numbers_never_change() -> None:
     first = {name: number for number, name in enumerate(names.split())}
     later = {name: 30 + number for number, name in enumerate(groups.split())}
     later |= {"COMPACTED": 19, "USER_SET": 25, "USER_REMOVE": 26, "USER_LIST": 27}
+    moves = "NODE_CHANGE REBALANCE MOVES REASSIGN MOVES_LIMIT ELECT HELD"
+    later |= {name: 130 + at for at, name in enumerate(moves.split())}
     later |= {"CLUSTER_VIEW": 40, "LEASE": 41}
     later |= {"MEMBERS_READ": 50, "MEMBERS_KEEP": 51, "HOSTED_COMMIT": 52}
     later |= {"FEED_FENCE": 60, "FEED_APPEND": 61, "FEED_READ": 62}

@@ -182,6 +182,8 @@ class ReplicaReconciler:
         if env.context.shard != 0 or env.now_ms < self._register_at_ms:
             return
         self._register_at_ms = env.now_ms + REGISTER_EVERY_MS
+        if env.context.me.node in env.table.removed:
+            return
         # Asks for no more than the controller may store, or it would ask for ever.
         change = register_node(env.table, env.context.node_info, env.context.finalized)
         if change is not None:
