@@ -206,8 +206,8 @@ RESERVE_BYTES: Final = 16 * MIB
 SCRUB_BYTES_PER_READ: Final = 1 * MIB
 SCRUB_EVERY_MS: Final = 500
 """Each shard checks its stored frames again, at 2 MiB a second at most."""
-COMPACTION_KEYS_MAX: Final = 500_000
-"""Keys that one pass of compaction remembers, at about 200 bytes each. The next pass continues."""
+COMPACTION_MEMORY_BYTES: Final = 32 * MIB
+"""The keys that a pass of compaction has in memory, at 24 bytes a record. More go to a file."""
 TOMBSTONE_RETENTION_MS_DEFAULT: Final = 24 * 3_600_000
 SNAPSHOT_CAPTURES_MAX: Final = 16
 """Snapshots of one shard that other replicas are fetching at the same time."""

@@ -40,6 +40,11 @@ SMALLER_IS_BETTER: Final = frozenset(
 )  # fmt: skip
 
 
+def less_is_better(unit: str) -> bool:
+    """Whether a figure of this unit is a cost."""
+    return unit in SMALLER_IS_BETTER or unit.startswith(("times ", "% of a core"))
+
+
 class WrongCount(AegisError):
     """The number of records read back is wrong, so the figures mean nothing."""
 
@@ -88,7 +93,7 @@ class Scenario:
     """One thing to measure. goals: by durability; it is measured only with those.
 
     apart: it takes minutes and disturbs the nodes. So it gets its own nodes, and runs once and only
-    if it is named.
+    if it is named. kafka: these nodes serve Kafka's clients too.
     """
 
     name: str
@@ -97,6 +102,7 @@ class Scenario:
     goals: Mapping[str, tuple[Goal, ...]]
     prepare: Callable[[Stage], Awaitable[None]] | None = None
     apart: bool = False
+    kafka: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,11 +140,11 @@ class Figure:
 
 
 def _at_least(unit: str, have: float, want: float) -> bool:
-    return have <= want if unit in SMALLER_IS_BETTER else have >= want
+    return have <= want if less_is_better(unit) else have >= want
 
 
 def _share(unit: str, median: float, limit: float) -> float:
-    return limit / median if unit in SMALLER_IS_BETTER else median / limit
+    return limit / median if less_is_better(unit) else median / limit
 
 
 def _medians(runs: list[dict[str, float]]) -> dict[str, float]:

@@ -94,7 +94,10 @@ async def run(
             tell(f"starting three nodes, durability = {durability}")
             folder = directory / f"{durability}-{number}"
             folder.mkdir()
-            async with running_stage(folder, durability, plan.partitions, probe=probe) as stage:
+            nodes = running_stage(
+                folder, durability, plan.partitions, probe=probe, kafka=group[0].kafka
+            )
+            async with nodes as stage:
                 for scenario in group:
                     samples = await _repeat(stage, scenario, plan, tell)
                     report.figures += figures_of(scenario, durability, samples, limits)

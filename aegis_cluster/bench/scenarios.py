@@ -7,6 +7,7 @@ from typing import Final
 from aegis_cluster.bench import (
     capture,
     capture_cost,
+    compaction,
     data_path,
     events,
     groups,
@@ -42,6 +43,13 @@ from aegis_cluster.client.subscriptions.persistent import Strategy
 _ACKNOWLEDGED: Final = {FSYNC: (Goal(RECORDS_S, None, 20_000, 40_000),)}
 
 # fmt: off
+GROWTH: Final = (
+    Scenario("compaction", "compaction of 2,000,000 keys", compaction.compaction, {
+        FSYNC: (Goal(compaction.GROWTH, None, 12.0),),
+    }, apart=True),
+)
+"""They show that work follows what has changed, and not all that there is."""
+
 SCENARIOS: Final = (
     Scenario("publish_many", "publish_many, 100 B", data_path.publish_many, {
         FSYNC: (Goal(RECORDS_S, machine.RECORDS_TO_DISK, 600_000, 1_000_000),),
@@ -141,4 +149,5 @@ SCENARIOS: Final = (
             Goal(stream.RESTORE, None, 200_000.0),
         ),
     }, apart=True),
+    *GROWTH,
 )

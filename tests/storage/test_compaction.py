@@ -22,6 +22,7 @@ from aegis_cluster.storage.compaction.job import (
     decode_result,
     encode,
 )
+from aegis_cluster.storage.compaction.replaced import temporary_paths
 from aegis_cluster.storage.compaction.rules import Outcomes
 from aegis_cluster.storage.compaction.segments import segments_of
 from aegis_cluster.storage.inspect.segment import inspect_segment
@@ -178,7 +179,8 @@ def job_of(
     log: PartitionLog,
     *,
     clean_to: int = 0,
-    keys_max: int = 1_000,
+    records_max: int = 1_000,
+    memory_bytes: int = 300,
     tombstones_to: int = 0,
     room_bytes: int = 1_000_000,
     shrinking: Shrinking | None = None,
@@ -193,7 +195,8 @@ def job_of(
         aborted=tuple(aborted_in(read_all(log))),
         clean_to=RecordOffset(clean_to),
         tombstones_to=RecordOffset(tombstones_to),
-        keys_max=keys_max,
+        records_max=records_max,
+        memory_bytes=memory_bytes,
         index_interval_bytes=512,
         room_bytes=room_bytes,
         shrinking=shrinking,
@@ -267,10 +270,10 @@ def test_compaction_keeps_the_records_that_a_reader_needs_at_their_offsets(seed:
     log = store.logs.get(LOG_ID).log
     before, old_markers, end = visible(log, writer.aborted), markers(log), log.end
     old_bytes = sum(one.end for one in log.segments)
-    keys_max = writer.rng.choice([5, 1_000])
+    records_max = writer.rng.choice([5, 1_000])
     clean_to = RecordOffset(0)
     for _ in range(40):
-        job = job_of(log, clean_to=clean_to, keys_max=keys_max)
+        job = job_of(log, clean_to=clean_to, records_max=records_max)
         reached = one_pass(store, job)
         if reached == clean_to:
             break
@@ -402,7 +405,7 @@ def test_a_crash_at_any_step_leaves_each_segment_old_or_new(*, power_loss: bool)
         before = visible(log, writer.aborted)
         crash_at(disk, step)
         try:
-            one_pass(store, job_of(log, tombstones_to=10_000))
+            one_pass(store, job_of(log, tombstones_to=10_000, memory_bytes=600))
             done = step > 40
         except SimulatedCrash:
             pass
@@ -443,7 +446,9 @@ def test_compaction_with_little_space_takes_several_passes() -> None:
     before = visible(log, writer.aborted)
     clean_to, passes = RecordOffset(0), 0
     while clean_to < log.segments[-1].header.before.offset:
-        reached = one_pass(store, job_of(log, clean_to=clean_to, room_bytes=4_000))
+        reached = one_pass(
+            store, job_of(log, clean_to=clean_to, room_bytes=4_000, memory_bytes=10**6)
+        )
         assert reached > clean_to
         clean_to, passes = reached, passes + 1
         check_kept(before, visible(log, writer.aborted), all_tombstones=True)
@@ -512,3 +517,78 @@ def test_a_planted_mistake_is_found(
         except (AssertionError, CorruptRecord):
             return
     pytest.fail("no seed has found it")
+
+
+def test_one_pass_takes_more_keys_than_its_memory_holds_and_leaves_no_file() -> None:
+    disk, store, writer = written(1)
+    log = writer.log
+    job = job_of(log, records_max=10**6, memory_bytes=24)
+    end = one_pass(store, job)
+    assert end == job.segments[-1].after.offset
+    keys = [seen.key for at, seen in visible(log, writer.aborted).items() if at < end and seen.key]
+    assert len(keys) == len(set(keys)) > 1
+    assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(job.suffix)]
+
+
+def keyed(count: int, *, keys: int) -> tuple[SimulatedDisk, ShardStore, Writer]:
+    """A log in which `keys` keys take turns, in batches of ten."""
+    disk, store, writer = written(0, steps=0)
+    more_keyed(writer, range(count), keys=keys)
+    return disk, store, writer
+
+
+def more_keyed(writer: Writer, numbers: range, *, keys: int) -> None:
+    for start in range(0, len(numbers), 10):
+        rows = [(1_000, b"%d" % (n % keys), b"v", []) for n in numbers[start : start + 10]]
+        writer.add(encode_batch(rows))
+        commit_round(writer.store)
+    writer.store.compactions.roll(LOG_ID)
+    run_checkpoint(writer.store)
+
+
+def test_a_pass_looks_at_the_keys_of_each_batch_once(monkeypatch) -> None:
+    decoded, right = [], compaction.decode_columns
+    monkeypatch.setattr(compaction, "decode_columns", lambda b: decoded.append(1) or right(b))
+    _, store, writer = keyed(2_000, keys=1_000)
+    assert one_pass(store, job_of(writer.log, records_max=10**6)) == 2_000
+    assert len(decoded) == 200
+    assert sorted(visible(writer.log, set())) == list(range(1_000, 2_000))
+
+
+def test_a_large_table_is_compacted_on_a_disk_without_room_for_its_keys_or_a_copy() -> None:
+    disk, store, writer = keyed(1_000, keys=1_000)
+    clean_to = one_pass(store, job_of(writer.log))
+    more_keyed(writer, range(0, 1_000, 20), keys=1_000)  # these change every old segment
+    passes = 0
+    while clean_to < 1_050:
+        clean_to = one_pass(store, job_of(writer.log, clean_to=clean_to, room_bytes=8_000))
+        passes += 1
+        assert passes < 20
+    assert passes > 1
+    assert sorted(visible(writer.log, set())) == [n for n in range(1_050) if n % 20 or n >= 1_000]
+    assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(".compact")]
+
+
+@pytest.mark.parametrize("name", ["keys", "replaced"])
+def test_a_damaged_temporary_file_ends_the_pass(name) -> None:
+    disk, store, writer = keyed(200, keys=50)
+    job = job_of(writer.log, memory_bytes=2)
+
+    def damage(operation: str, path: str) -> None:
+        if operation == "read" and path.endswith(f"/{name}{job.suffix}"):
+            disk.before = lambda *_: None
+            disk.open(path).pwrite(b"\xff" * 8, 0)
+
+    disk.before = damage
+    with pytest.raises(CorruptRecord, match="temporary file"):
+        store.compactions.run(job)
+    assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(".compact")]
+
+
+def test_the_files_of_a_killed_pass_are_discarded() -> None:
+    disk, store, writer = keyed(200, keys=50)
+    job = job_of(writer.log)
+    for path in temporary_paths(job):
+        disk.open(path, create=True).close()
+    store.compactions.discard(job)
+    assert not [name for name in disk.list_dir(DIRECTORY) if name.endswith(".compact")]

@@ -75,8 +75,8 @@ def test_only_records_and_their_markers_are_left_in_few_files(seed):
     disk, store, writer = written(seed)
     log = store.logs.get(LOG_ID).log
     before, count, end = visible(log, writer.aborted), len(log.segments), log.end
-    clean_to, keys_max = 0, writer.rng.choice([5, 1_000])
-    while (reached := shrink(store, clean_to=clean_to, keys_max=keys_max)) > clean_to:
+    clean_to, records_max = 0, writer.rng.choice([5, 1_000])
+    while (reached := shrink(store, clean_to=clean_to, records_max=records_max)) > clean_to:
         clean_to = reached
         check_kept(before, visible(log, writer.aborted), all_tombstones=True)
     shrink(store, tombstones_to=10_000)

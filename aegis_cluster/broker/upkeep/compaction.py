@@ -25,8 +25,9 @@ from aegis_cluster.broker.replica.settled import NOTHING_SETTLED, Settled
 from aegis_cluster.broker.upkeep.scavenging import Closed, hides_events, is_worth_a_pass
 from aegis_cluster.errors import CorruptRecord, OffsetOutOfRange
 from aegis_cluster.ids import SCHEMAS_TOPIC, LogIndex, RecordOffset
-from aegis_cluster.limits import COMPACTION_KEYS_MAX, INDEX_INTERVAL_BYTES
+from aegis_cluster.limits import COMPACTION_MEMORY_BYTES, INDEX_INTERVAL_BYTES
 from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, Shrinking
+from aegis_cluster.storage.compaction.replaced import BYTES_OF_A_RECORD
 from aegis_cluster.storage.compaction.segments import segments_of
 from aegis_cluster.storage.log.segment import HEADER_BYTES
 from aegis_cluster.wire.kafka_configs import (
@@ -275,7 +276,8 @@ class Compaction:
             aborted=partition.state.producers.aborted,
             clean_to=RecordOffset(0) if scavenges else self._state(partition).clean_to,
             tombstones_to=settled.expired_to,
-            keys_max=COMPACTION_KEYS_MAX,
+            records_max=max(COMPACTION_MEMORY_BYTES, self._room()) // 2 // BYTES_OF_A_RECORD,
+            memory_bytes=COMPACTION_MEMORY_BYTES,
             index_interval_bytes=INDEX_INTERVAL_BYTES,
             room_bytes=self._room(),
             hidden=partition.state.of(EventFold).hidden(partition.time.ago) if scavenges else None,
@@ -350,26 +352,28 @@ class Compaction:
     # ---- installing the result
 
     def _built(self, under_way: _Pass, result: CompactionResult | None) -> None:
-        if result is not None and result.has_room and not result.is_void:
+        if result is not None and (result.rewritten or (result.has_room and not result.is_void)):
             self._put(under_way, result, iter(result.rewritten))
             return
         partition, first = under_way.partition, next(iter(under_way.segments.values()))
         was_cut = result is not None and result.is_void and first not in partition.log.segments
         if not was_cut:
             under_way.state.not_before_ms = self._env.now_ms + AGAIN_MS
-        self._busy = False
+        self._discard(under_way.job)  # a process that was killed has left its files
 
     def _put(self, under_way: _Pass, result: CompactionResult, left: Iterator[Rewritten]) -> None:
         """Replace the next segments, and continue once that is durable."""
         store, job = self._env.store, under_way.job
         rewritten = next(left, None)
         if rewritten is None:
-            self._end(under_way, result)
+            self._busy = False
+            if result.has_room:
+                self._end(under_way, result)
             return
         olds = [under_way.segments[base] for base in rewritten.replaces]
         if not self._still_stands(under_way) or not store.compactions.put(job, olds, rewritten):
             # The log has changed. The next pass starts with its current segments.
-            self._env.transport.read_later(lambda: store.compactions.discard(job), self._idle)
+            self._discard(job)
             return
         under_way.state.saved_bytes += rewritten.bytes_before - rewritten.end
         under_way.state.dropped += rewritten.records_dropped
@@ -383,6 +387,10 @@ class Compaction:
             return False
         is_alone = job.shrinking is None and job.tombstones_to > 0
         return not is_alone or _all_hold(partition, job.segments[-1].after.index)
+
+    def _discard(self, job: CompactionJob) -> None:
+        compactions = self._env.store.compactions
+        self._env.transport.read_later(lambda: compactions.discard(job), self._idle)
 
     def _idle(self, _: None) -> None:
         self._busy = False
@@ -406,7 +414,6 @@ class Compaction:
             now_ms,
         )
         state.passes += 1
-        self._busy = False
         log.info(
             "Compacted %s up to offset %s: %s segments rewritten, %s keys seen.",
             under_way.partition.name,

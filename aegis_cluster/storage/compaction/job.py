@@ -68,7 +68,10 @@ class CompactionJob:
     """Records below this offset were already compacted."""
     tombstones_to: RecordOffset
     """Null values below this offset are removed."""
-    keys_max: int
+    records_max: int
+    """The most records from `clean_to` on that are looked at. The next compaction continues."""
+    memory_bytes: int
+    """Keys and offsets that take more than this go to temporary files."""
     index_interval_bytes: int
     room_bytes: int
     """The most bytes to write in one compaction. The next one continues."""
@@ -117,7 +120,8 @@ class CompactionResult:
     removed_events: dict[str, tuple[int, int]] = field(default_factory=dict)
     """For each stream: the first version and the index of its newest frame that has gone."""
     has_room: bool = True
-    """False if the disk was full. Then all new files were deleted."""
+    """False if the disk was too full to get past `clean_to`. What it has rewritten before that is
+    still put in place, which makes room for the next compaction."""
     is_void: bool = False
     """Whether a segment was deleted before it was read. Then all new files were deleted too."""
 

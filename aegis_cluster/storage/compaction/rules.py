@@ -42,14 +42,12 @@ class Rule:
     """Decides which records one compaction keeps. Those of aborted transactions always go.
 
     end: records from this offset on are not changed.
-    last: the last offset of each key, by its hash.
     last_tombstone, removed_events: see `CompactionResult`.
     leaves_some: a batch stays as it is, because it cannot be decoded or rewritten.
     """
 
     decided: Outcomes
     end: RecordOffset
-    last: dict[bytes, int] = field(default_factory=dict)
     last_tombstone: int | None = None
     removed_events: dict[str, tuple[int, int]] = field(default_factory=dict)
     leaves_some: bool = False

@@ -2,9 +2,9 @@
 
 The idea: a frame that stays keeps its index, term, offsets and chain, and only its batch loses
 records. A gap takes the place of each run of frames that nobody needs (`wire/gap.py`), and small
-segments are joined. One compaction reads the closed segments twice: first to find the last offset
-of each key (by hash, up to a limit; the next compaction continues there), then to write changed
-segments under temporary names. The log itself puts them in place (`put_compacted`).
+segments are joined. One compaction reads the closed segments twice: first to find the replaced
+records (`replaced.py`), then to write changed segments under temporary names. The log itself
+puts them in place (`put_compacted`).
 
 The rules it protects: an offset never changes. A record is removed only if a later one with its key
 is kept, its transaction was aborted, or it is an expired tombstone that hides no older record.
@@ -14,9 +14,9 @@ open transaction on are not changed.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
-from hashlib import blake2b
+from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
@@ -28,6 +28,7 @@ from aegis_cluster.storage.compaction.job import (
     Rewritten,
     SegmentSpec,
 )
+from aegis_cluster.storage.compaction.replaced import Replaced, temporary_paths
 from aegis_cluster.storage.compaction.rules import Outcomes, Rule, Scavenging
 from aegis_cluster.storage.compaction.writer import Writer, may_share_gap
 from aegis_cluster.storage.files.reserve import NO_ROOM
@@ -48,13 +49,13 @@ from aegis_cluster.wire.rewrite import check_kept, with_records
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from aegis_cluster.storage.compaction.replaced import Batches
     from aegis_cluster.storage.files.disk import Disk
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.layout import BatchHeader, Bytes
     from aegis_cluster.wire.records import Record
 
-_HASH_BYTES: Final = 16
 _ALWAYS_STAY: Final = (FrameKind.MEMBERSHIP, FrameKind.LOG_START)
 """Replicas learn these from the log itself, and not from a snapshot."""
 
@@ -82,34 +83,36 @@ def compact(disk: Disk, job: CompactionJob) -> CompactionResult:
 
 
 def _compact(disk: Disk, job: CompactionJob) -> CompactionResult:
-    rule = _rule(disk, job)
-    rewriting = _Rewriting(disk, job, rule)
-    try:
-        end = rewriting.run()
-    except (OSError, Corruption) as error:
-        discard(disk, job)
-        if not isinstance(error, OSError) or error.errno not in NO_ROOM:
-            raise
-        return CompactionResult((), job.clean_to, len(rule.last), has_room=False)
-    if end < rule.end and end <= job.clean_to:  # no progress since an earlier compaction
-        discard(disk, job)
-        return CompactionResult((), job.clean_to, len(rule.last), has_room=False)
+    with closing(Replaced(disk, job)) as replaced:
+        try:
+            rule = _rule(disk, job, replaced)
+            rewriting = _Rewriting(disk, job, rule)
+            end = rewriting.run(job.room_bytes - replaced.file_bytes)
+        except (OSError, Corruption) as error:
+            discard(disk, job)
+            if not isinstance(error, OSError) or error.errno not in NO_ROOM:
+                raise
+            return CompactionResult((), job.clean_to, replaced.keys, has_room=False)
+    if end < rule.end and end <= job.clean_to:  # it has not come as far as an earlier compaction
+        return CompactionResult(tuple(rewriting.done), job.clean_to, replaced.keys, has_room=False)
     return CompactionResult(
         tuple(rewriting.done),
         end,
-        len(rule.last),
+        replaced.keys,
         last_tombstone=rule.last_tombstone,
         unsettled_bytes=rewriting.unsettled_bytes,
         removed_events=rule.removed_events if job.shrinking else {},
     )
 
 
-def _rule(disk: Disk, job: CompactionJob) -> Rule:
+def _rule(disk: Disk, job: CompactionJob, replaced: Replaced) -> Rule:
     decided = Outcomes(job.aborted)
-    if job.hidden is None:
-        return _latest(disk, job, decided)
-    end = job.segments[-1].after.offset if job.segments else job.clean_to
-    return Scavenging(decided=decided, end=end, hidden=job.hidden)
+    if job.hidden is not None:
+        end = job.segments[-1].after.offset if job.segments else job.clean_to
+        return Scavenging(decided=decided, end=end, hidden=job.hidden)
+    rule = _Compacting(decided=decided, end=job.clean_to, job=job, replaced=replaced)
+    replaced.find(partial(_keys, disk, job, rule))
+    return rule
 
 
 def discard(disk: Disk, job: CompactionJob) -> None:
@@ -118,46 +121,36 @@ def discard(disk: Disk, job: CompactionJob) -> None:
         aside = Segment(disk, job.directory, spec.header, HandleCache(1), suffix=job.suffix)
         with suppress(OSError):
             aside.remove()
+    for path in temporary_paths(job):
+        with suppress(OSError):
+            disk.remove(path)
 
 
 # The latest offset of each key
 
 
-def _hash(key: bytes) -> bytes:
-    return blake2b(key, digest_size=_HASH_BYTES).digest()
-
-
-def _latest(disk: Disk, job: CompactionJob, decided: Outcomes) -> _Compacting:
-    """Find the last offset of each key since the last compaction, up to the limit on keys."""
-    rule = _Compacting(decided=decided, end=job.clean_to, job=job)
+def _keys(disk: Disk, job: CompactionJob, rule: _Compacting) -> Batches:
+    """Yield the keys of the segments up to the limit on records, and move the rule's end there."""
+    new_records, rule.end = 0, job.clean_to
     for spec in job.segments:
-        if spec.after.offset <= job.clean_to:
-            continue
         for _, header, frame, _ in _frames(disk, job, spec):
             if header.kind is not FrameKind.DATA:
                 continue
             payload = frame_payload(frame, header)
             batch = batch_header(payload)
-            if batch.base_offset < job.clean_to:
-                continue
-            if len(rule.last) >= job.keys_max:
-                return rule
-            if not (batch.is_control or batch.count == 0 or decided.is_aborted(batch)):
-                _note_keys(rule, payload)
-            rule.end = RecordOffset(batch.base_offset + batch.last_offset_delta + 1)
+            if batch.base_offset >= job.clean_to:
+                if new_records >= job.records_max:
+                    return
+                new_records += batch.count
+                rule.end = RecordOffset(batch.base_offset + batch.last_offset_delta + 1)
+            if not (batch.is_control or batch.count == 0 or rule.decided.is_aborted(batch)):
+                try:
+                    columns = decode_columns(payload)
+                except CorruptRecord:
+                    rule.leaves_some = True
+                else:
+                    yield columns.keys, columns.offsets
         rule.end = max(rule.end, spec.after.offset)
-    return rule
-
-
-def _note_keys(rule: _Compacting, payload: memoryview) -> None:
-    try:
-        columns = decode_columns(payload)
-    except CorruptRecord:
-        rule.leaves_some = True
-        return
-    for key, offset in zip(columns.keys, columns.offsets, strict=True):
-        if key is not None:
-            rule.last[_hash(key)] = offset
 
 
 @dataclass(slots=True, kw_only=True)
@@ -165,23 +158,23 @@ class _Compacting(Rule):
     """Keeps the latest record of each key; see the module's docstring."""
 
     job: CompactionJob
+    replaced: Replaced
 
     def kept(
         self, header: FrameHeader, batch: BatchHeader, records: list[Record], _: Bytes
     ) -> list[Record]:
-        kept = [record for record in records if self._is_needed(record)]
+        if not records:
+            return records
+        replaced = self.replaced.around(records[0].offset)
+        kept = [r for r in records if r.offset not in replaced and not self._may_go(r)]
         for record in kept:
             if record.value is None and record.key is not None:
                 self.last_tombstone = record.offset
         return kept
 
-    def _is_needed(self, record: Record) -> bool:
-        if record.key is None or record.offset >= self.end:
-            return True
-        last = self.last.get(_hash(record.key))
-        if last is not None and last > record.offset:
-            return False
-        return record.value is not None or not self._has_expired(record.offset)
+    def _may_go(self, record: Record) -> bool:
+        is_tombstone = record.value is None and record.key is not None
+        return is_tombstone and record.offset < self.end and self._has_expired(record.offset)
 
     def _has_expired(self, offset: int) -> bool:
         """Whether a tombstone may go. That at the end stays, since it leads readers there."""
@@ -204,7 +197,7 @@ class _Rewriting:
         self._with_records: set[int] = set()
         """The producers that keep records of the transaction that the pass is in."""
 
-    def run(self) -> RecordOffset:
+    def run(self, room_bytes: int) -> RecordOffset:
         """Write the files, and return the offset up to which the log is then compacted."""
         job, end = self._job, self._rule.end
         specs = [
@@ -214,7 +207,7 @@ class _Rewriting:
         ]
         used = 0
         for number, spec in enumerate(specs):
-            if used + (self._writer.size if self._writer else 0) + spec.end > job.room_bytes:
+            if used + (self._writer.size if self._writer else 0) + spec.end > room_bytes:
                 end = spec.header.before.offset  # the next compaction continues here
                 break
             following = specs[number + 1 : number + 2]

@@ -37,7 +37,11 @@ class Tables(Workload):
 
     troubles = ("pause", "close")
     longer_us = 2 * SECOND
-    knobs = ((compaction, "EVERY_MS", 150), (compaction, "SEGMENT_BYTES", 1_500))
+    knobs = (
+        (compaction, "EVERY_MS", 150),
+        (compaction, "SEGMENT_BYTES", 1_500),
+        (compaction, "COMPACTION_MEMORY_BYTES", 256),
+    )
 
     async def prepare(self, engine: StreamingEngine) -> None:
         await engine.create_topic(

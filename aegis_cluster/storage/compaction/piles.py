@@ -1,0 +1,72 @@
+"""Numbered piles of bytes, which go to a temporary file when they outgrow their memory."""
+
+from __future__ import annotations
+
+import errno
+from array import array
+from collections import defaultdict
+from contextlib import suppress
+from typing import TYPE_CHECKING
+from zlib import crc32
+
+from aegis_cluster.errors import CorruptRecord
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from aegis_cluster.storage.files.disk import Disk, File
+
+
+class PilesFull(OSError):
+    """The file would be larger than its room."""
+
+
+class Piles:
+    """open: the end of each pile, which is in memory; add to it, and call `grew`."""
+
+    def __init__(self, disk: Disk, path: str, memory_bytes: int, room_bytes: int) -> None:
+        self.open: defaultdict[int, bytearray] = defaultdict(bytearray)
+        self.file_bytes = 0
+        self._disk, self._path = disk, path
+        self._memory_bytes, self._room_bytes = memory_bytes, room_bytes
+        self._file: File | None = None
+        self._stored: defaultdict[int, array[int]] = defaultdict(lambda: array("q"))
+        """The position, size and checksum of each piece of a pile in the file."""
+        self._open_bytes = 0
+
+    def grew(self, size: int) -> None:
+        """Raises `PilesFull`, and other `OSError`s."""
+        self._open_bytes += size
+        if self._open_bytes <= self._memory_bytes:
+            return
+        if self.file_bytes + self._open_bytes > self._room_bytes:
+            raise PilesFull(errno.ENOSPC, "No room for a temporary file", self._path)
+        file = self._file = self._file or self._disk.open(self._path, create=True)
+        for number, piece in self.open.items():
+            file.pwrite(bytes(piece), self.file_bytes)
+            self._stored[number].extend((self.file_bytes, len(piece), crc32(piece)))
+            self.file_bytes += len(piece)
+        self.open.clear()
+        self._open_bytes = 0
+
+    def numbers(self) -> list[int]:
+        """Return the piles that are not empty."""
+        return sorted({*self._stored, *self.open})
+
+    def pieces(self, number: int) -> Iterator[bytes]:
+        """Yield a pile in order. Raises `CorruptRecord`, `OSError`."""
+        stored = iter(self._stored.get(number, ()))
+        for position, size, checksum in zip(stored, stored, stored, strict=True):
+            assert self._file is not None
+            piece = self._file.pread(size, position)
+            if crc32(piece) != checksum:  # a wrong offset would cost a record
+                raise CorruptRecord(f"the temporary file {self._path} is damaged")
+            yield piece
+        yield bytes(self.open.get(number, b""))
+
+    def close(self) -> None:
+        """Delete the file."""
+        if self._file is not None:
+            self._file.close()
+            with suppress(OSError):
+                self._disk.remove(self._path)
