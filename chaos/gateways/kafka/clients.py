@@ -51,10 +51,6 @@ class KafkaWorkload(GatewayWorkload):
         self._clients: list[Any] = []
         """All that were made. A failed one is left open, and would warn if it were collected."""
 
-    def _failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        if not is_retried_batch(context.get("exception")):
-            super()._failed(loop, context)
-
     def producer(self, **options: Any) -> AbstractAsyncContextManager[Any]:
         return self._open(AIOKafkaProducer, options)
 
@@ -101,7 +97,8 @@ class KafkaWorkload(GatewayWorkload):
 
     def _failed(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """aiokafka puts an error into every future that it concerns, and awaits only some."""
-        if "never retrieved" not in context["message"]:
+        is_unawaited = "never retrieved" in context["message"]
+        if not is_unawaited and not is_retried_batch(context.get("exception")):
             super()._failed(_loop, context)
 
 
