@@ -279,6 +279,10 @@ class CorruptLog(Corruption):
     """A stored file, or its place in the directory, fails its check."""
 
 
+class BackupDamaged(Corruption):
+    """A file of a backup is missing, cut off or changed."""
+
+
 class StorageFailed(AegisError):
     """A write or sync has failed. The shard stops using its files, without a retry."""
 

@@ -268,6 +268,9 @@ MYSQL_NOTES: Final = Addition(
     3,
     True,
 )
+BACKUPS: Final = Addition(
+    "backups", "their manifests, whose version is this release's number, and chunks", 3, True
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -36,8 +36,8 @@ MACHINE = (
 )  # fmt: skip
 FRONT = (
     "client.connection", "client.home_loop", "client.session", "client.message", "client.topics",
-    "client.read", "client.publish", "client.subscriptions", "client", "kafka", "http", "embedded",
-    "engine", "event", "cdc", "stream", "sync", "integrations", "testing", "bench",
+    "client.read", "client.publish", "client.subscriptions", "client", "kafka", "http", "backup",
+    "embedded", "engine", "event", "cdc", "stream", "sync", "integrations", "testing", "bench",
     "cli",
 )  # fmt: skip
 FLOORS = (*BOTH_SIDES, *MACHINE, *FRONT)
@@ -48,6 +48,7 @@ FACE = {"", "__main__", "_moved"}
 # Packages above the client may not import the layers of the nodes, except these, for the reason
 # given.
 DOORS = {
+    "backup": "reads and writes logs and states as the nodes store them",
     "embedded": "runs a node in the caller's process",
     "testing": "simulates whole clusters",
     "bench": "starts a cluster",

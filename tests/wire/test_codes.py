@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 
 NEVER_SENT = {
     errors.ProcessingFailed, errors.StateDamaged, errors.SubjectErased, errors.TopologyChanged,
-    errors.WindowTooLarge,
+    errors.WindowTooLarge, errors.BackupDamaged,
 }  # fmt: skip
-"""Event stores and processors raise these only in the program that uses them."""
+"""Backups, event stores and processors raise these only in the program that uses them."""
 
 
 def tree(kind: type[AegisError] = AegisError) -> Iterator[type[AegisError]]:

@@ -1,0 +1,124 @@
+"""An archive is where backups are kept: named files in a directory, or objects in a store.
+
+The rule it protects: a file that has its name is whole and durable.
+"""
+
+from __future__ import annotations
+
+import os
+import uuid
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from aegis_cluster.basics import system
+from aegis_cluster.errors import StorageFailed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+UNFINISHED: Final = ".unfinished"
+"""The ending of a file that is being written."""
+
+
+class Entry(NamedTuple):
+    """A file of an archive. modified_s: by the archive's clock."""
+
+    name: str
+    size: int
+    modified_s: float
+
+
+class Archive(Protocol):
+    """Its calls block, may come from several threads, and raise `StorageFailed`. `str` gives its
+    location."""
+
+    def entries(self, folder: str) -> Iterator[Entry]:
+        """Yield the files below a folder, in any order."""
+
+    def read(self, name: str) -> bytes | None:
+        """Return a whole file; None if it is missing."""
+
+    def write(self, name: str, data: bytes) -> None:
+        """Add a file, or replace it."""
+
+    def delete(self, name: str) -> None:
+        """Remove a file if it is there."""
+
+
+class Directory:
+    """An archive in a directory. Only its owner may read it, because it has users' credentials."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def __str__(self) -> str:
+        return str(self._path)
+
+    def entries(self, folder: str) -> Iterator[Entry]:
+        with self._explained("read"), suppress(FileNotFoundError):
+            for child in list((self._path / folder).iterdir()):
+                name = f"{folder}/{child.name}"
+                with suppress(FileNotFoundError):
+                    if child.is_dir():
+                        yield from self.entries(name)
+                    else:
+                        facts = child.stat()
+                        yield Entry(name, facts.st_size, facts.st_mtime)
+
+    def read(self, name: str) -> bytes | None:
+        with self._explained("read"), suppress(FileNotFoundError):
+            return (self._path / name).read_bytes()
+        return None
+
+    def write(self, name: str, data: bytes) -> None:
+        path = self._path / name
+        aside = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}{UNFINISHED}")
+        with self._explained("written"):
+            _make_folder(path.parent)
+            try:
+                with open(aside, "xb", opener=_open_private) as file:
+                    file.write(data)
+                    file.flush()
+                    system.sync_file(file.fileno())
+                    system.forget_cached(file.fileno(), 0, len(data))
+                aside.replace(path)
+            finally:
+                aside.unlink(missing_ok=True)
+            _sync_folder(path.parent)
+
+    def delete(self, name: str) -> None:
+        path = self._path / name
+        with self._explained("changed"), suppress(FileNotFoundError):
+            path.unlink()
+            _sync_folder(path.parent)
+
+    @contextmanager
+    def _explained(self, verb: str) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise StorageFailed(
+                f"The backups in {self} cannot be {verb}: {error.strerror or error}. Finished"
+                " backups are not affected; mend that, and try again."
+            ) from error
+
+
+def _open_private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
+def _make_folder(path: Path) -> None:
+    if not path.is_dir():
+        _make_folder(path.parent)
+        path.mkdir(mode=0o700, exist_ok=True)
+        _sync_folder(path.parent)
+
+
+def _sync_folder(path: Path) -> None:
+    if system.has_file_modes():  # other systems cannot open a directory
+        descriptor = system.open_directory(path)
+        try:
+            system.sync_file(descriptor)
+        finally:
+            os.close(descriptor)

@@ -1,0 +1,168 @@
+"""The manifest, which lists all that belongs to one backup.
+
+    backups/000007-3fa9c2d1     a manifest: a checked file around compressed msgpack
+    chunks/9b/9b1c…             frames or a part of a state, named by their SHA-256
+    running/create-5e0b77aa     a command that is at work
+
+The rules it protects: a manifest is written after all its chunks, and needs no other manifest. A
+chunk never changes, so any number of backups can share it.
+"""
+
+import hashlib
+import re
+import zlib
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from aegis_cluster import versions
+from aegis_cluster.errors import CorruptLog, UnsupportedVersion
+from aegis_cluster.ids import LogId, TopicPartition
+from aegis_cluster.storage.files.checked_file import decode_checked, encode_checked
+from aegis_cluster.storage.types import LogPoint
+
+MANIFESTS: Final = "backups"
+CHUNKS: Final = "chunks"
+NAME: Final = re.compile(r"\d{6,18}-[0-9a-f]{8}")
+"""The name of a backup: its number, and a token for two that end at the same time."""
+_KIND: Final = "backup"
+_DIGEST_BYTES: Final = 16
+
+
+class Chunk(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """One file of data."""
+
+    digest: bytes
+    size: int
+
+    @property
+    def path(self) -> str:
+        text = self.digest.hex()
+        return f"{CHUNKS}/{text[:2]}/{text}"
+
+
+class Run(Chunk, frozen=True):
+    """A chunk of whole frames, as the log has them. end: the log after the last of them."""
+
+    end: LogPoint
+
+
+class State(msgspec.Struct, array_like=True, frozen=True):
+    """The state of a log up to the index `folded`.
+
+    package: see `broker.replica.snapshots`. chunks: each a compressed list of slices.
+    """
+
+    folded: int
+    package: bytes
+    chunks: list[Chunk]
+
+
+class SavedLog(msgspec.Struct, array_like=True, frozen=True):
+    """One log up to the cut. The cluster's own logs have only their state.
+
+    begin: the log before the first run. compacted_to: no later index is rewritten or a gap, and the
+    state includes it. doubtful_from: no record below this offset is aborted or undecided.
+    """
+
+    log_id: LogId
+    topic: str
+    partition: int
+    begin: LogPoint
+    runs: list[Run]
+    state: State
+    compacted_to: int
+    doubtful_from: int
+
+    @property
+    def name(self) -> TopicPartition:
+        return TopicPartition(self.topic, self.partition)
+
+    @property
+    def end(self) -> LogPoint:
+        """The log at the cut."""
+        return self.runs[-1].end if self.runs else self.begin
+
+    @property
+    def size(self) -> int:
+        return sum(chunk.size for chunk in (*self.state.chunks, *self.runs))
+
+
+class Manifest(msgspec.Struct, array_like=True, frozen=True):
+    """One backup.
+
+    time_ms: of the cut. release: that at which the cluster was finalized. program: the version that
+    took it. written_bytes: the size of the chunks that it has added. logs: by id.
+    """
+
+    name: str
+    cluster_id: str
+    time_ms: int
+    release: int
+    program: str
+    written_bytes: int
+    logs: list[SavedLog]
+
+    @property
+    def size(self) -> int:
+        """The bytes that a restore reads."""
+        return sum(log.size for log in self.logs)
+
+    def chunks(self) -> Iterator[Chunk]:
+        for log in self.logs:
+            yield from log.state.chunks
+            yield from log.runs
+
+
+def digest_of(data: bytes) -> bytes:
+    return hashlib.sha256(data).digest()[:_DIGEST_BYTES]
+
+
+def number_of(name: str) -> int:
+    return int(name.partition("-")[0])
+
+
+def encode_manifest(manifest: Manifest) -> bytes:
+    body = zlib.compress(msgspec.msgpack.encode(manifest))
+    return encode_checked(kind=_KIND, version=versions.BACKUPS.since, body=body)
+
+
+def decode_manifest(data: bytes, name: str) -> Manifest:
+    """Raises `CorruptLog`, `UnsupportedVersion`."""
+    path = f"{MANIFESTS}/{name}"
+    try:
+        version, body = decode_checked(data, kind=_KIND)
+    except CorruptLog as error:
+        raise CorruptLog(f"{path} is cut off or has changed") from error
+    if version > versions.BACKUPS.since:
+        raise _too_new(name)
+    try:
+        manifest = msgspec.msgpack.decode(zlib.decompress(body), type=Manifest)
+    except (TypeError, zlib.error, msgspec.DecodeError) as error:
+        raise CorruptLog(f"{path} is malformed: {error}") from error
+    if manifest.name != name:
+        raise CorruptLog(f"{path} is the manifest of another backup")
+    if manifest.release > versions.NEWEST:
+        raise _too_new(name)
+    return manifest
+
+
+def _too_new(name: str) -> UnsupportedVersion:
+    return UnsupportedVersion(
+        f"Backup {number_of(name)} is of a newer release than {versions.PROGRAM}. Install the"
+        " newest aegis-cluster."
+    )
+
+
+def encode_slices(slices: list[bytes]) -> bytes:
+    """Return the chunk for a part of a state."""
+    return zlib.compress(msgspec.msgpack.encode(slices), 1)
+
+
+def decode_slices(data: bytes) -> list[bytes]:
+    """Raises `CorruptLog`."""
+    try:
+        return msgspec.msgpack.decode(zlib.decompress(data), type=list[bytes])
+    except (zlib.error, msgspec.DecodeError) as error:
+        raise CorruptLog(f"a state is malformed: {error}") from error

@@ -1,0 +1,151 @@
+"""Reads a backup, in pieces of a few megabytes.
+
+The rule it protects: every byte is checked before it is given out, and a damaged backup is never
+passed over for an earlier one unless the caller names that.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from aegis_cluster.backup.manifest import (
+    MANIFESTS,
+    NAME,
+    decode_manifest,
+    decode_slices,
+    digest_of,
+    number_of,
+)
+from aegis_cluster.broker.replica.snapshots import decode_package
+from aegis_cluster.errors import BackupDamaged, ConfigError, Corruption, CorruptLog, PeerViolation
+from aegis_cluster.wire.frame import check_frame
+from aegis_cluster.wire.gap import first_index
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from aegis_cluster.backup.archive import Archive
+    from aegis_cluster.backup.manifest import Chunk, Manifest, Run, SavedLog
+    from aegis_cluster.broker.replica.snapshots import Package
+    from aegis_cluster.storage.types import LogPoint
+
+
+def backup_names(archive: Archive) -> list[str]:
+    """Return the names of all finished backups, the oldest first."""
+    names = (entry.name.removeprefix(f"{MANIFESTS}/") for entry in archive.entries(MANIFESTS))
+    return sorted(filter(NAME.fullmatch, names), key=lambda name: (number_of(name), name))
+
+
+def choose(archive: Archive, wanted: str | int | None) -> list[str]:
+    """Return the name of the backup with this number or name; for None, those of all.
+    Raises `ConfigError` if there is none."""
+    names = backup_names(archive)
+    if not names:
+        raise ConfigError(
+            f"There is no finished backup in {archive}. `aegis backup create` makes one."
+        )
+    if wanted is None:
+        return names
+    chosen = [name for name in names if str(wanted).lstrip("0") in _spellings(name)]
+    if len(chosen) > 1:
+        raise ConfigError(f"Backup {wanted} may be {' or '.join(chosen)}. Give the whole name.")
+    if not chosen:
+        raise ConfigError(f"{archive} has no backup {wanted}. `aegis backup list` shows them all.")
+    return chosen
+
+
+def _spellings(name: str) -> tuple[str, str]:
+    return str(number_of(name)), name.lstrip("0")
+
+
+def read_manifest(archive: Archive, name: str) -> Manifest:
+    """Raises `CorruptLog`, `UnsupportedVersion`."""
+    data = archive.read(f"{MANIFESTS}/{name}")
+    if data is None:
+        raise CorruptLog(f"{MANIFESTS}/{name} is missing")
+    return decode_manifest(data, name)
+
+
+def read_chunk(archive: Archive, chunk: Chunk) -> bytes:
+    """Raises `CorruptLog`."""
+    data = archive.read(chunk.path)
+    if data is None:
+        raise CorruptLog(f"{chunk.path} is missing")
+    if len(data) != chunk.size:
+        raise CorruptLog(f"{chunk.path} has {len(data):,} bytes instead of {chunk.size:,}")
+    if digest_of(data) != chunk.digest:
+        raise CorruptLog(f"{chunk.path} has changed since it was written")
+    return data
+
+
+def read_run(archive: Archive, log: SavedLog, before: LogPoint, run: Run) -> bytes:
+    """Return frames that lead from `before` to the end of the run. Raises `Corruption`."""
+    data = read_chunk(archive, run)
+    position, index, chain = 0, before.index, before.chain
+    while position < len(data):
+        header = check_frame(log.log_id, data, position, previous_chain=chain)
+        if first_index(data, header, position) != index + 1:
+            raise CorruptLog(f"{run.path} does not go on after frame {index}")
+        position, index, chain = position + header.size, header.index, header.chain
+    if (index, chain) != (run.end.index, run.end.chain):
+        raise CorruptLog(f"{run.path} does not end at frame {run.end.index}")
+    return data
+
+
+class Backup:
+    """One backup. Everything here raises `BackupDamaged`, and the errors of its archive."""
+
+    def __init__(self, archive: Archive, wanted: str | int | None = None) -> None:
+        """wanted: its number or name; None: the newest. Raises `ConfigError` if there is none."""
+        self.archive = archive
+        self.name = choose(archive, wanted)[-1]
+        with self.checking():
+            self.manifest = read_manifest(archive, self.name)
+
+    def package(self, log: SavedLog) -> Package:
+        """Return the start of the log, and what describes its state. The state may be older than
+        the cut; no frame after `folded` is then rewritten or a gap."""
+        with self.checking(log):
+            package, begin = decode_package(log.state.package), log.begin
+        return package._replace(
+            index=begin.index, term=begin.term, chain=begin.chain, next_offset=begin.offset
+        )
+
+    def slices(self, log: SavedLog) -> Iterator[bytes]:
+        """Yield the state, as `PartitionState.slices` does."""
+        for chunk in log.state.chunks:
+            with self.checking(log):
+                slices = decode_slices(read_chunk(self.archive, chunk))
+            yield from slices
+
+    def frames(self, log: SavedLog) -> Iterator[bytes]:
+        """Yield runs of whole frames, from the start of the log to the cut."""
+        before = log.begin
+        for run in log.runs:
+            with self.checking(log):
+                data = read_run(self.archive, log, before, run)
+            yield data
+            before = run.end
+
+    @contextmanager
+    def checking(self, log: SavedLog | None = None) -> Iterator[None]:
+        """Turn damage that the block meets into an error that says what to do."""
+        try:
+            yield
+        except BackupDamaged:
+            raise
+        except (Corruption, PeerViolation) as error:
+            names, number = backup_names(self.archive), number_of(self.name)
+            earlier = [number_of(name) for name in names if number_of(name) < number]
+            advice = "There is no earlier one."
+            if earlier:
+                advice = (
+                    f"The one before it is `--backup {earlier[-1]}`; `aegis backup verify` shows"
+                    " which are whole."
+                )
+            where = "" if log is None else f" at {log.name}"
+            raise BackupDamaged(
+                f"Backup {number} in {self.archive} is damaged{where}: {error.message}. {advice}",
+                backup=self.name,
+            ) from error
