@@ -21,6 +21,7 @@ from aegis_cluster.basics.later import later
 from aegis_cluster.versions import PROGRAM as __version__
 
 if TYPE_CHECKING:
+    from aegis_cluster.backup.summary import BackupInfo as BackupInfo
     from aegis_cluster.client.message import BatchReceipt as BatchReceipt
     from aegis_cluster.client.message import KafkaHeaders as KafkaHeaders
     from aegis_cluster.client.message import Message as Message
@@ -91,6 +92,7 @@ if TYPE_CHECKING:
 _names, _find = later(
     __name__,
     {
+        "backup.summary": "BackupInfo",
         "client.message": "BatchReceipt KafkaHeaders Message Offset PartitionOffsets Receipt"
         " ReceivedMessage",
         "client.publish.pending": "Pending",

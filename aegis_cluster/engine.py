@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from datetime import datetime
     from typing import Self, Unpack
 
+    from aegis_cluster.backup.summary import BackupInfo
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.message import BatchReceipt, PartitionOffsets, Receipt
@@ -511,6 +512,33 @@ class StreamingEngine(EarlierCalls):
             messages=messages,
             buffered_bytes=sum(producer.buffered_bytes for producer in self.session.producers),
         )
+
+    async def backup(
+        self,
+        location: str | os.PathLike[str],
+        *,
+        full: bool = False,
+        on_progress: Callable[[int, int], None] | None = None,
+    ) -> BackupInfo:
+        """Add a backup of everything to a directory, or to an object store such as
+        "s3://bucket/path", while the engine serves. It has all that was acknowledged before.
+
+        full: rely on no earlier backup there. on_progress: gets the bytes that were copied, and an
+        estimate of all. Raises `ConfigError`, `StorageFailed`; `RequestTimeout` if a partition has
+        no leader for the `request_timeout`.
+        """
+        from aegis_cluster.backup.create import create_backup
+        from aegis_cluster.backup.location import open_archive
+        from aegis_cluster.backup.summary import summary_of
+
+        manifest = await create_backup(
+            self.cluster,
+            open_archive(location),
+            patience_s=self.session.request_timeout,
+            full=full,
+            on_progress=on_progress,
+        )
+        return await asyncio.to_thread(summary_of, manifest)
 
     def _go_back(self, owner: Any) -> None:
         """Continue at the committed positions of this transactional producer."""

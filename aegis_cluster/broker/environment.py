@@ -51,6 +51,8 @@ class Environment:
     find_table: Callable[[], MetadataTable]
     answer_here: Callable[[Api, list[Any], Done], None]
     now_ms: int
+    is_pinned: bool = False
+    """Whether a backup is copying frames, so that retention and compaction wait."""
     _candidate: int = 0
     """Selects the node to ask while the controller is unknown."""
 

@@ -54,6 +54,7 @@ from aegis_cluster.broker.subscriptions.table import SubscriptionFold
 from aegis_cluster.broker.transactions.admission import Admission
 from aegis_cluster.broker.transactions.requests import TransactionRequests
 from aegis_cluster.broker.transactions.table import TransactionFold
+from aegis_cluster.broker.upkeep.backups import Backups
 from aegis_cluster.broker.upkeep.compaction import Compaction
 from aegis_cluster.broker.upkeep.disks import Disks
 from aegis_cluster.broker.upkeep.leadership import Leadership
@@ -210,6 +211,7 @@ class Shard:
         self.transactions = TransactionRequests(env, self.producer_ids)
         FeedRequests(env, clients)
         self.events = EventRequests(env, clients, self.admission.admit)
+        self.backups = Backups(env, self.manager, clients)
         self.retention = Retention(env)
         self.scrub = Scrub(env)
         self.compaction = Compaction(env, self.events.removed)

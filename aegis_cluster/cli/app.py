@@ -95,6 +95,7 @@ COMMANDS: Final = {
     "node": ("node_commands:node", "Format, run and check single nodes."),
     "keys": ("keys_commands:keys", "Create and show key pairs of nodes and clients."),
     "user": ("user_commands:user", "Add, remove and list users, for clients of Kafka."),
+    "backup": ("backup_commands:backup", "Take, check and restore backups."),
     "log": ("log_commands:log", "Inspect a node's files, and save damaged ones."),
     "bench": ("bench:bench", "Measure a cluster of three nodes on this machine."),
     "completion": ("completion:completion", "Print a script that lets a shell complete commands."),

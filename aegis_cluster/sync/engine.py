@@ -399,6 +399,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     producer = lasting(Producer, engine.StreamingEngine.producer)
     subscribe = lasting(Subscriber, engine.StreamingEngine.subscribe)
     group = lasting(ConsumerGroup, engine.StreamingEngine.group)
+    backup = blocking(engine.StreamingEngine.backup)
     list_groups = blocking(engine.StreamingEngine.list_groups)
     list_transactions = blocking(engine.StreamingEngine.list_transactions)
     describe_transaction = blocking(engine.StreamingEngine.describe_transaction)

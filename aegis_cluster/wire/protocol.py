@@ -104,6 +104,12 @@ class Api(IntEnum):
     ELECT = 135
     HELD = 136
 
+    BACKUP_PIN = 170
+    BACKUP_HOLD = 171
+    BACKUP_CUT = 172
+    BACKUP_STATE = 173
+    BACKUP_FRAMES = 174
+
     CLUSTER_VIEW = 40
     LEASE = 41
 

@@ -105,6 +105,9 @@ class Manager(Protocol):
     def due(self, partition: Partition) -> None:
         """Call the replica's `step` in this turn."""
 
+    def defers(self, partition: Partition) -> bool:
+        """Return whether committed frames have to wait. `apply_committed` then follows."""
+
     def want_snapshot(self, partition: Partition) -> None:
         """Request a snapshot. `Partition.snapshot` shows when it is durable."""
 
@@ -743,7 +746,7 @@ class Partition:
     # ---- applying frames
 
     def _advance(self, effects: Effects) -> None:
-        if self._should_apply(effects):
+        if self._should_apply(effects) and not self._manager.defers(self):
             self._apply_to(effects.commit_index)
         elif effects.install is not None:
             self._on_advance(self)
@@ -765,6 +768,13 @@ class Partition:
         may_wait = bool(effects.append) and not self.leads and not self.is_internal
         least = FOLLOWER_APPLIES_FRAMES if may_wait else 1
         return effects.commit_index - self.applier.applied >= least and not self.replica.damaged
+
+    def apply_committed(self) -> None:
+        """Apply the frames that were deferred."""
+        self.step()
+        if self.stands and self.replica.commit_index > self.applied:
+            self._apply_to(self.replica.commit_index)
+            self.due()
 
     def _apply_to(self, commit_index: LogIndex) -> None:
         applier = self.applier

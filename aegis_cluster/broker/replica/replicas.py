@@ -87,6 +87,9 @@ class ReplicaManager:
         self._due: dict[LogId, Partition] = {}
         self._awake: dict[LogId, Partition] = {}
         """The replicas that need ticks. Thousands of idle ones need not even be checked."""
+        self._is_held = False
+        self._deferred: dict[LogId, Partition] = {}
+        """The replicas with committed frames that have waited for the end of a hold."""
         self._ticks = 0
         self._round_number = 1
         self._waiting: dict[LogId, Partition] = {}
@@ -197,6 +200,15 @@ class ReplicaManager:
         """Process a replica in this turn."""
         self._due[partition.log_id] = partition
 
+    def hold(self, is_held: bool) -> None:
+        """Stop applying frames, for the cut of a backup, or go on in this turn."""
+        self._is_held = is_held
+
+    def defers(self, partition: Partition) -> bool:
+        if self._is_held:
+            self._deferred[partition.log_id] = partition
+        return self._is_held
+
     @property
     def is_quiet(self) -> bool:
         """Whether no replica needs ticks."""
@@ -230,6 +242,10 @@ class ReplicaManager:
 
     def turn(self, now_ms: int) -> None:
         """Process the replicas that are due, and those that become due by that."""
+        if self._deferred and not self._is_held:
+            deferred, self._deferred = self._deferred, {}
+            for partition in deferred.values():
+                partition.apply_committed()
         for partition in self.hurry.late(now_ms):
             partition.replica.hurry()
             self.due(partition)

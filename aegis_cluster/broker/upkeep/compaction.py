@@ -149,7 +149,7 @@ class Compaction:
 
     def tick(self) -> None:
         """Start a pass if one is due."""
-        if self._busy:
+        if self._busy or self._env.is_pinned:
             return
         for log_id in [log_id for log_id in self._states if log_id not in self._env.partitions]:
             del self._states[log_id]

@@ -44,6 +44,8 @@ EVERY_MS: Final = 1_000
 FETCH_TIMEOUT_MS: Final = 1_000
 STARTS_ON_FULL_DISK: Final = 64
 """The limit for new starts of logs that have not freed anything yet. Each takes a few blocks."""
+PINNED_RESERVES: Final = 4
+"""With less free space than so many reserves, old segments go although a backup is reading."""
 SHORT_SEGMENTS_MAX: Final = 500
 """A log with so many segments ignores Kafka's configs for shorter ones. They could otherwise
 add a file each second, for as long as nothing joins or deletes them."""
@@ -192,8 +194,14 @@ class Retention:
     def _carry_out(self, partition: Partition, start: RecordOffset) -> None:
         """Delete the segments below a start that is committed."""
         below = [s for s in partition.log.segments if s.header.before.offset <= start]
-        if len(below) > 1:
+        if len(below) > 1 and (partition.is_internal or not self._waits_for_backup()):
             partition.drop_before(below[-1].base_index)
+
+    def _waits_for_backup(self) -> bool:
+        """Whether a backup may need old segments, and the disk has room to keep them."""
+        store = self._env.store
+        has_room = store.space.free_bytes > PINNED_RESERVES * store.limits.reserve_bytes
+        return self._env.is_pinned and has_room and not store.space.is_full
 
 
 def _is_cutting(partition: Partition) -> bool:

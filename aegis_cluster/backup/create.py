@@ -1,0 +1,266 @@
+"""Takes a backup: a cut, then the frames and the state of each log, and at last the manifest.
+
+The idea: if the cluster loses a part of the cut meanwhile, as when a node restarts, a later cut is
+taken. What was copied counts towards it, just as an earlier backup does.
+
+The rule it protects: a manifest lists one cut, and only chunks that are stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster import versions
+from aegis_cluster.backup.chunks import Chunks
+from aegis_cluster.backup.cut import Cutter, ask_shard, decode_part
+from aegis_cluster.backup.log_copy import CutLost, Diverged, LogCopy, Runs
+from aegis_cluster.backup.manifest import (
+    MANIFESTS,
+    Chunk,
+    Manifest,
+    State,
+    digest_of,
+    encode_manifest,
+    encode_slices,
+    number_of,
+)
+from aegis_cluster.backup.presence import CREATING, REMOVING, Presence
+from aegis_cluster.backup.reader import backup_names, read_manifest
+from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.client.connection.failures import is_passing
+from aegis_cluster.client.connection.leaders import ask_leader
+from aegis_cluster.errors import (
+    AegisError,
+    CorruptLog,
+    OffsetOutOfRange,
+    RequestTimeout,
+    TopicNotFound,
+    UnsupportedVersion,
+)
+from aegis_cluster.wire.messages.backups import CutFrames, ReadFrames, ReadState, StatePiece
+from aegis_cluster.wire.messages.base import read
+from aegis_cluster.wire.protocol import take_part
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from aegis_cluster.backup.archive import Archive
+    from aegis_cluster.backup.cut import Cut
+    from aegis_cluster.backup.manifest import SavedLog
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.client.connection.metadata import ShardAddress
+    from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.messages.backups import LogCut
+    from aegis_cluster.wire.protocol import Reply
+
+LOGS_AT_ONCE: Final = 4
+CUTS_MAX: Final = 20
+REPLY_S: Final = 5.0
+
+
+async def create_backup(
+    cluster: ClusterClient,
+    archive: Archive,
+    *,
+    patience_s: float,
+    full: bool = False,
+    on_progress: Callable[[int, int], None] | None = None,
+) -> Manifest:
+    """Add a backup to an archive.
+
+    patience_s: the longest wait for a leader. full: rely on no earlier backup. on_progress: gets
+    the bytes that were read, and an estimate of all. Raises `Refused`, `StorageFailed`.
+    """
+    cutter = Cutter(cluster)
+    await cluster.refresh([], cluster.deadline_in(patience_s))
+    async with Presence(archive, CREATING).kept() as presence:
+        await presence.outlast(REMOVING)
+        chunks, copies = await asyncio.to_thread(Chunks, archive), {}
+        if not full:
+            copies = await asyncio.to_thread(_earlier, archive, chunks, cluster.metadata.cluster_id)
+        async with cutter.pinning():
+            copying = _Copying(cutter, chunks, copies, patience_s, on_progress)
+            cut, logs = await copying.run()
+        await presence.outlast(REMOVING)
+        return await asyncio.to_thread(_finish, archive, cutter, cut, logs, chunks.written_bytes)
+
+
+def _earlier(archive: Archive, chunks: Chunks, cluster_id: str) -> dict[LogId, LogCopy]:
+    """Return what can be used of the cluster's newest backup that can be read."""
+    times = {entry.name: entry.modified_s for entry in archive.entries(MANIFESTS)}
+    for name in reversed(backup_names(archive)):
+        with suppress(CorruptLog, UnsupportedVersion):
+            manifest = read_manifest(archive, name)
+            if manifest.cluster_id == cluster_id:
+                is_sound = partial(chunks.is_sound, checked_s=times.get(f"{MANIFESTS}/{name}", 0))
+                return {log.log_id: LogCopy.of(log, is_sound) for log in manifest.logs}
+    return {}
+
+
+def _finish(
+    archive: Archive, cutter: Cutter, cut: Cut, logs: list[SavedLog], written_bytes: int
+) -> Manifest:
+    number = 1 + max(map(number_of, backup_names(archive)), default=0)
+    name, cluster_id = f"{number:06}-{cutter.token[:8]}", cutter.cluster.metadata.cluster_id
+    manifest = Manifest(
+        name, cluster_id, cut.time_ms, cut.release, versions.PROGRAM, written_bytes, logs
+    )
+    if not all(map(Chunks(archive).has, manifest.chunks())):
+        raise RequestTimeout(
+            f"No backup was taken: files were removed from {archive} meanwhile. Try again."
+        )
+    archive.write(f"{MANIFESTS}/{name}", encode_manifest(manifest))
+    return manifest
+
+
+class _Copying:
+    """Copies all logs, up to one cut after the other, until one is complete."""
+
+    def __init__(
+        self,
+        cutter: Cutter,
+        chunks: Chunks,
+        copies: dict[LogId, LogCopy],
+        patience_s: float,
+        on_progress: Callable[[int, int], None] | None,
+    ) -> None:
+        self._cutter = cutter
+        self._cluster = cutter.cluster
+        self._chunks = chunks
+        self._copies = copies
+        self._patience_s = patience_s
+        self._on_progress = on_progress or (lambda _done, _total: None)
+        self._done_bytes = self._total_bytes = 0
+        self._lost: str | None = None
+        """Why the present cut cannot be completed."""
+
+    def _deadline(self) -> float:
+        return self._cluster.deadline_in(self._patience_s)
+
+    async def run(self) -> tuple[Cut, list[SavedLog]]:
+        for _ in range(CUTS_MAX):
+            cut = await self._cutter.cut(self._deadline())
+            await self._cluster.refresh(None, self._deadline(), cut.metadata_index)
+            self._aim_at(cut)
+            saved: list[SavedLog] = []
+            left = iter(cut.logs)
+            async with meanwhile(
+                *(self._copy_logs(cut, left, saved) for _ in range(LOGS_AT_ONCE))
+            ) as workers:
+                await asyncio.gather(*workers)
+            if self._lost is None:
+                self._on_progress(self._done_bytes, self._done_bytes)
+                return cut, sorted(saved, key=lambda log: log.log_id)
+        raise RequestTimeout(
+            f"No backup was taken: {CUTS_MAX} times, the cluster lost a part of it before that was"
+            f" copied. The last one was {self._lost}. Try again when the nodes run steadily and"
+            " their disks have room."
+        )
+
+    def _aim_at(self, cut: Cut) -> None:
+        earlier, self._copies = self._copies, {}
+        self._lost, self._total_bytes = None, self._done_bytes
+        for log_id, (log, _) in cut.logs.items():
+            copy = earlier[log_id].towards(log) if log_id in earlier else LogCopy.empty(log)
+            self._copies[log_id] = copy
+            self._total_bytes += max(0, log.size - copy.size)
+        self._progress(0)
+
+    def _progress(self, size: int) -> None:
+        self._done_bytes += size
+        self._on_progress(self._done_bytes, max(self._done_bytes, self._total_bytes))
+
+    async def _copy_logs(self, cut: Cut, left: Iterator[LogId], saved: list[SavedLog]) -> None:
+        for log_id in left:
+            log, shard = cut.logs[log_id]
+            try:
+                copy = await self._copy_frames(cut, log)
+                if self._lost is None:
+                    if copy.state is None or copy.needs_state():
+                        copy.state = await self._copy_state(cut, log, shard)
+                    saved.append(copy.saved(log, copy.state))
+            except CutLost as why:
+                self._lost = f"{log.topic}/{log.partition}: {why}"
+
+    # ---- frames
+
+    async def _copy_frames(self, cut: Cut, log: LogCut) -> LogCopy:
+        for _ in ("after the earlier frames", "from the beginning"):
+            try:
+                return await self._extend(self._copies[log.log], cut, log)
+            except Diverged:
+                self._copies[log.log] = LogCopy.empty(log)
+        raise CutLost("its frames have changed")
+
+    async def _extend(self, copy: LogCopy, cut: Cut, log: LogCut) -> LogCopy:
+        runs = Runs(copy, log)
+        while not runs.is_done:
+            request = ReadFrames(
+                self._cutter.token, cut.number, log.log, runs.end.index + 1, log.end[0]
+            )
+            reply = await self._ask_leader(log, request)
+            data = bytes(take_part(reply.parts, 0, "frames"))
+            trusted_to = read(CutFrames, reply.fields).trusted_to
+            await asyncio.to_thread(self._store_frames, copy, runs, data, trusted_to)
+            self._progress(len(data))
+        return copy
+
+    def _store_frames(self, copy: LogCopy, runs: Runs, data: bytes, trusted_to: int) -> None:
+        for run, frames in runs.add(data, trusted_to):
+            self._chunks.store(run, frames)
+            copy.runs.append(run)
+            copy.compacted_to = runs.compacted_to
+
+    async def _ask_leader(self, log: LogCut, request: ReadFrames) -> Reply:
+        cluster, deadline = self._cluster, self._deadline()
+
+        async def find() -> TopicInfo:
+            info = await cluster.topic(log.topic, deadline)
+            if [p.log_id for p in info.partitions[log.partition : log.partition + 1]] != [log.log]:
+                raise cluster.topic_gone(log.topic)
+            return info
+
+        async def ask(leader: ShardAddress, _: LogId, until: float) -> Reply:
+            return await ask_shard(cluster, leader.endpoint, request, until)
+
+        try:
+            return await ask_leader(
+                cluster, find, log.partition, ask, deadline, try_s=REPLY_S, is_read=True
+            )
+        except (OffsetOutOfRange, TopicNotFound) as error:
+            raise CutLost("its records were deleted meanwhile") from error
+
+    # ---- states
+
+    async def _copy_state(self, cut: Cut, log: LogCut, shard: str) -> State:
+        package, chunks, number, is_last = b"", [], 0, False
+        while not is_last:
+            request = ReadState(self._cutter.token, cut.number, log.log, number)
+            try:
+                reply = await ask_shard(
+                    self._cluster, shard, request, self._cluster.now() + REPLY_S
+                )
+            except AegisError as error:
+                if not is_passing(error):
+                    raise
+                raise CutLost("its leader did not keep its state") from error
+            slices, is_last = (
+                decode_part(reply, list[bytes]),
+                read(StatePiece, reply.fields).is_last,
+            )
+            if number == 0:
+                package, *slices = slices
+            if slices:
+                chunks.append(await asyncio.to_thread(self._store_slices, slices))
+            number += 1
+        return State(log.end[0], package, chunks)
+
+    def _store_slices(self, slices: list[bytes]) -> Chunk:
+        data = encode_slices(slices)
+        chunk = Chunk(digest_of(data), len(data))
+        self._chunks.store(chunk, data)
+        return chunk

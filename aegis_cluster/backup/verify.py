@@ -1,0 +1,80 @@
+"""Reads backups back, and checks every byte as a restore does."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from aegis_cluster.backup.manifest import MANIFESTS, decode_slices
+from aegis_cluster.backup.reader import choose, read_chunk, read_manifest, read_run
+from aegis_cluster.broker.replica.snapshots import decode_package
+from aegis_cluster.errors import Corruption, PeerViolation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from aegis_cluster.backup.archive import Archive
+    from aegis_cluster.backup.manifest import Chunk, Manifest, SavedLog
+
+
+def verify_backups(
+    archive: Archive,
+    wanted: str | int | None = None,
+    on_progress: Callable[[int, int], None] = lambda _done, _total: None,
+) -> dict[str, str | None]:
+    """Return the damage of each backup by its name, or None if it is whole.
+
+    wanted: see `choose`. A chunk that several backups share is read once.
+    """
+    names = choose(archive, wanted)
+    sizes: dict[bytes, int] = {}
+    for name in names:
+        with suppress(Corruption):
+            sizes |= {chunk.digest: chunk.size for chunk in read_manifest(archive, name).chunks()}
+    reading = _Reading(archive, sum(sizes.values()), on_progress)
+    verdicts = {}
+    for name in names:
+        try:
+            damage = reading.damage_of(read_manifest(archive, name))
+        except Corruption as error:
+            damage = error.message
+        if damage is None or archive.read(f"{MANIFESTS}/{name}") is not None:
+            verdicts[name] = damage  # the others were deleted meanwhile
+    return verdicts
+
+
+class _Reading:
+    def __init__(
+        self, archive: Archive, total_bytes: int, on_progress: Callable[[int, int], None]
+    ) -> None:
+        self._archive = archive
+        self._total_bytes = total_bytes
+        self._done_bytes = 0
+        self._on_progress = on_progress
+        self._sound: set[Chunk] = set()
+
+    def damage_of(self, manifest: Manifest) -> str | None:
+        for log in manifest.logs:
+            try:
+                self._check(log)
+            except (Corruption, PeerViolation) as error:
+                return f"{log.name}: {error.message}"
+        return None
+
+    def _check(self, log: SavedLog) -> None:
+        decode_package(log.state.package)
+        for chunk in log.state.chunks:
+            if chunk not in self._sound:
+                decode_slices(read_chunk(self._archive, chunk))
+                self._note(chunk)
+        before = log.begin
+        for run in log.runs:
+            if run not in self._sound:
+                read_run(self._archive, log, before, run)
+                self._note(run)
+            before = run.end
+
+    def _note(self, chunk: Chunk) -> None:
+        self._sound.add(chunk)
+        self._done_bytes += chunk.size
+        self._on_progress(self._done_bytes, max(self._done_bytes, self._total_bytes))

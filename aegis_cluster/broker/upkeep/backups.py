@@ -1,0 +1,248 @@
+"""A shard's part in backups: pins, holds, and the states and frames of a cut.
+
+The idea: nothing of a frame shows before its leader has applied it. So while all shards are *held*,
+and apply nothing, their leaders have the cluster of one instant. A *pin* keeps retention and
+compaction from the frames of that instant while they are copied.
+
+The rules it protects: holds and pins end by themselves, and with their client's connection. A
+client learns up to where compaction has left its cut intact.
+"""
+
+from __future__ import annotations
+
+import zlib
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from aegis_cluster import versions
+from aegis_cluster.broker.replica.snapshots import encode_package
+from aegis_cluster.errors import Corruption, NotReady, Throttled
+from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
+from aegis_cluster.limits import MIB
+from aegis_cluster.wire.messages.backups import (
+    PIN_MS,
+    CutLogs,
+    HoldLogs,
+    LogCut,
+    PinLogs,
+    ReadFrames,
+    ReadState,
+    ShardCut,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.network.clients import Clients
+    from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.replica.replicas import ReplicaManager
+    from aegis_cluster.broker.replica.snapshots import Package
+    from aegis_cluster.storage.types import ReadResult
+
+PINS_MAX: Final = 8
+FRAMES_BYTES = MIB
+"""The size of one read, so that clients' reads do not wait long for the helper thread."""
+PIECE_BYTES: Final = MIB // 8
+"""So much of a state is encoded in one turn of the loop."""
+
+
+@dataclass(slots=True)
+class _State:
+    """A captured state, and the last piece of it that was sent."""
+
+    package: Package
+    slices: Iterator[bytes]
+    number: int = -1
+    piece: bytes = b""
+    is_last: bool = False
+
+    def move_to(self, number: int) -> None:
+        if number == self.number + 1 and not self.is_last:
+            parts, size = [] if number else [encode_package(self.package)], 0
+            while size < PIECE_BYTES and (data := next(self.slices, None)) is not None:
+                parts.append(data)
+                size += len(data)
+            self.number, self.is_last = number, size < PIECE_BYTES
+            self.piece = msgspec.msgpack.encode(parts)
+        if number != self.number:
+            raise NotReady("Another piece of the state is due.", have=self.number, want=number)
+
+
+@dataclass(slots=True)
+class _Pin:
+    """One run of a backup. trusted: its replicas, each with its count of installed logs and the
+    index that it had applied at the cut."""
+
+    serial: int
+    client: object = None
+    expires_ms: int = 0
+    cut: int = 0
+    held_until_ms: int | None = None
+    states: dict[LogId, _State] = field(default_factory=dict)
+    trusted: dict[LogId, tuple[Partition, int, LogIndex]] = field(default_factory=dict)
+
+
+class Backups:
+    """Answers the requests of all backups to one shard."""
+
+    def __init__(self, env: Environment, replicas: ReplicaManager, clients: Clients) -> None:
+        self._env = env
+        self._replicas = replicas
+        self._clients = clients
+        self._pins: dict[str, _Pin] = {}
+        self._serial = zlib.crc32(env.context.boot_id.encode()) << 24
+        env.parts.register(
+            handlers={
+                PinLogs: self._pin,
+                HoldLogs: self._hold,
+                CutLogs: self._cut,
+                ReadState: self._read_state,
+                ReadFrames: self._read_frames,
+            },
+            tick=self._expire,
+            on_client_gone=self._client_gone,
+        )
+
+    # ---- pins and holds
+
+    def _pin(self, exchange: Exchange, request: PinLogs) -> None:
+        pin = self._pins.get(request.token)
+        if pin is None:
+            if request.keep and len(self._pins) >= PINS_MAX:
+                raise Throttled(f"{PINS_MAX} backups are being taken already.")
+            self._serial += 1
+            pin = self._pins[request.token] = _Pin(self._serial)
+        pin.client = (exchange.client.listener, exchange.client.origin)
+        pin.expires_ms = self._env.now_ms + (PIN_MS if request.keep else 0)
+        self._enforce()
+        exchange.reply([pin.serial])
+
+    def _hold(self, exchange: Exchange, request: HoldLogs) -> None:
+        pin = self._pins.get(request.token)
+        if pin is None or pin.serial != request.serial or request.cut <= pin.cut:
+            raise NotReady("The backup's pin has ended.")
+        pin.cut, pin.states, pin.trusted = request.cut, {}, {}
+        pin.held_until_ms = self._env.now_ms + request.hold_ms
+        self._enforce()
+        exchange.reply([])
+
+    def _client_gone(self, client: object, *, was_silent: bool) -> None:
+        for pin in self._pins.values():
+            if pin.client == client:
+                pin.expires_ms = 0
+        self._expire()
+
+    def _expire(self) -> None:
+        if self._pins:
+            self._enforce()
+
+    def _enforce(self) -> None:
+        """End what is over, and hold back what the remaining pins need."""
+        now_ms = self._env.now_ms
+        self._pins = {token: pin for token, pin in self._pins.items() if pin.expires_ms > now_ms}
+        for pin in self._pins.values():
+            if pin.held_until_ms is not None and pin.held_until_ms <= now_ms:
+                pin.held_until_ms = None
+        self._env.is_pinned = bool(self._pins)
+        self._replicas.hold(any(pin.held_until_ms is not None for pin in self._pins.values()))
+
+    # ---- the cut
+
+    def _cut(self, exchange: Exchange, request: CutLogs) -> None:
+        pin = self._of_cut(request.token, request.cut)
+        if pin is None or pin.held_until_ms is None:
+            raise NotReady("The backup's hold has ended before all nodes were held.")
+        cut = self._capture(pin)
+        pin.held_until_ms = None
+        self._enforce()
+        exchange.reply([], [msgspec.msgpack.encode(cut)])
+
+    def _of_cut(self, token: str, cut: int) -> _Pin | None:
+        pin = self._pins.get(token)
+        return pin if pin is not None and pin.cut == cut else None
+
+    def _capture(self, pin: _Pin) -> ShardCut:
+        env, table = self._env, self._env.table
+        cut = ShardCut(env.context.me, table.index, table.release, [], {}, [])
+        # Without settling, a leader removes tombstones whose older values its followers still have.
+        are_alike = versions.may_write(versions.SETTLED, table.release)
+        for log_id, partition in env.partitions.items():
+            if not partition.stands or partition.log.resetting:
+                continue
+            cut.terms[log_id] = partition.replica.term
+            if are_alike or partition.serving:
+                pin.trusted[log_id] = (partition, self._installs(log_id), partition.applied)
+            if partition.serving:
+                try:
+                    cut.led.append(_cut_of(partition, is_settled=are_alike))
+                    pin.states[log_id] = _State(*partition.capture())
+                except Corruption as error:
+                    partition.damage_met(error)
+        if METADATA_LOG in pin.states:
+            cut.all_logs = [p.log_id for topic in table.topics.values() for p in topic.partitions]
+        return cut
+
+    def _installs(self, log_id: LogId) -> int:
+        return self._env.store.logs.get(log_id).installs
+
+    # ---- what the client copies
+
+    def _read_state(self, exchange: Exchange, request: ReadState) -> None:
+        self._clients.check_room(exchange.client)
+        pin = self._of_cut(request.token, request.cut)
+        state = None if pin is None else pin.states.get(request.log)
+        if state is None:
+            raise NotReady("The node has forgotten the backup's cut.")
+        state.move_to(request.piece)
+        exchange.reply([state.is_last], [state.piece])
+
+    def _read_frames(self, exchange: Exchange, request: ReadFrames) -> None:
+        self._clients.check_room(exchange.client)
+        partition = self._env.leader(request.log)
+        first, last = LogIndex(request.first), LogIndex(request.last)
+        if not partition.log.first_index <= first <= last <= partition.applied:
+            raise partition.log.out_of_range(first, last)
+
+        def done(result: ReadResult | None) -> None:
+            self._clients.set_aside(exchange.client, -FRAMES_BYTES)
+            if result is not None:
+                exchange.reply([self._trusted_to(request, partition)], [result.data])
+            elif partition.damage is not None:
+                exchange.refuse(partition.unable())
+            else:
+                exchange.refuse(partition.log.out_of_range(first, last))
+
+        self._clients.set_aside(exchange.client, FRAMES_BYTES)
+        partition.read_later(partial(partition.log.read_range, first, last, FRAMES_BYTES), done)
+
+    def _trusted_to(self, request: ReadFrames, partition: Partition) -> int:
+        """Return the index up to which the replica has had its frames, and a pin, since the cut."""
+        pin = self._of_cut(request.token, request.cut)
+        then = None if pin is None else pin.trusted.get(request.log)
+        if then is None or then[0] is not partition or not self._env.has(partition):
+            return 0
+        return then[2] if then[1] == self._installs(request.log) else 0
+
+
+def _cut_of(partition: Partition, *, is_settled: bool) -> LogCut:
+    """Raises `Corruption`."""
+    log, end = partition.log, partition.log.point_at(partition.applied)
+    aborted = (transaction.first for transaction in partition.state.producers.aborted)
+    return LogCut(
+        log=partition.log_id,
+        topic=partition.name.topic,
+        partition=partition.name.partition,
+        term=partition.replica.term,
+        voters=list(partition.replica.membership.voters),
+        begin=end if partition.is_internal else log.begin,
+        end=end,
+        size=0 if partition.is_internal else sum(segment.end for segment in log.segments),
+        clean_to=partition.settled.clean_to,
+        expired_to=partition.settled.expired_to if is_settled else end.offset,
+        doubtful_from=min([partition.last_stable_offset, *aborted]),
+    )

@@ -1,0 +1,39 @@
+"""An archive of backups in memory."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+from aegis_cluster.backup.archive import Entry
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+
+class MemoryArchive:
+    """See `Archive`. Its times are simulated within a simulation."""
+
+    def __init__(self) -> None:
+        self.files: dict[str, tuple[bytes, float]] = {}
+        self.before_change: Callable[[str], None] = lambda _: None
+        """Gets the name of a file that is about to be written or removed."""
+
+    def __str__(self) -> str:
+        return "memory"
+
+    def entries(self, folder: str) -> Iterator[Entry]:
+        for name, (data, modified_s) in list(self.files.items()):
+            if name.startswith(f"{folder}/"):
+                yield Entry(name, len(data), modified_s)
+
+    def read(self, name: str) -> bytes | None:
+        return self.files[name][0] if name in self.files else None
+
+    def write(self, name: str, data: bytes) -> None:
+        self.before_change(name)
+        self.files[name] = (data, time.time())
+
+    def delete(self, name: str) -> None:
+        self.before_change(name)
+        self.files.pop(name, None)

@@ -1,0 +1,121 @@
+"""The requests of a backup; see docs/design/backups.md. A token identifies one run of it."""
+
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from aegis_cluster.ids import Member
+from aegis_cluster.wire.messages.base import Log, Message, Nothing, Number, Request, Token
+from aegis_cluster.wire.protocol import Api
+
+PIN_MS: Final = 15_000
+"""A pin ends if it is not renewed for this time."""
+HOLD_MS_MAX: Final = 3_200
+
+Point = tuple[Number, Number, bytes, Number]
+"""A log after a frame: its index, term and chain, and the next offset."""
+
+
+class Pinned(Message):
+    """serial: stays the same for as long as the pin lasts."""
+
+    serial: Number
+
+
+class PinLogs(Request[Pinned]):
+    """Keep a shard from deleting and compacting frames, or with `keep` false, end all of a run."""
+
+    api = Api.BACKUP_PIN
+    token: Token
+    keep: bool
+
+
+class HoldLogs(Request[Nothing]):
+    """Keep a pinned shard from applying frames until `CutLogs`, at most for `hold_ms`.
+
+    cut: rises with each attempt of a run.
+    """
+
+    api = Api.BACKUP_HOLD
+    token: Token
+    cut: Number
+    serial: Number
+    hold_ms: Annotated[int, Meta(ge=0, le=HOLD_MS_MAX)]
+
+
+class LogCut(Message):
+    """A log as its leader has it at the cut.
+
+    size: its bytes on disk. clean_to, expired_to: below these offsets, aborted transactions may be
+    forgotten, and tombstones removed. doubtful_from: no record below it is aborted or undecided.
+    """
+
+    log: Log
+    topic: str
+    partition: Number
+    term: Number
+    voters: list[Member]
+    begin: Point
+    end: Point
+    size: Number
+    clean_to: Number
+    expired_to: Number
+    doubtful_from: Number
+
+
+class ShardCut(Message):
+    """What one shard has at the cut.
+
+    metadata_index, release: of its metadata. all_logs: those of the whole cluster, if it is the
+    controller. terms: of all its intact replicas.
+    """
+
+    member: Member
+    metadata_index: Number
+    release: Number
+    all_logs: list[Log]
+    terms: dict[Log, Number]
+    led: list[LogCut]
+
+
+class CutLogs(Request[Nothing]):
+    """Capture the logs that a held shard leads, and end the hold. The raw part of the reply is a
+    `ShardCut`, whose lists may be too long for fields."""
+
+    api = Api.BACKUP_CUT
+    token: Token
+    cut: Number
+
+
+class StatePiece(Message):
+    """The raw part is a list in msgpack: the package of a state, and then its slices."""
+
+    is_last: bool
+
+
+class ReadState(Request[StatePiece]):
+    """Request the next piece of a captured state, or the last one again."""
+
+    api = Api.BACKUP_STATE
+    token: Token
+    cut: Number
+    log: Log
+    piece: Number
+
+
+class CutFrames(Message):
+    """Whole frames, in the raw part. trusted_to: up to this index, compaction has used nothing that
+    came after the cut."""
+
+    trusted_to: Number
+
+
+class ReadFrames(Request[CutFrames]):
+    """Request frames of a log from its leader. Refused with `OffsetOutOfRange` if they are gone."""
+
+    api = Api.BACKUP_FRAMES
+    token: Token
+    cut: Number
+    log: Log
+    first: Annotated[int, Meta(ge=1)]
+    last: Number
