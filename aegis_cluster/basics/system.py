@@ -207,6 +207,9 @@ _MACOS_FILES_MAX: Final = 10_240
 
 def open_files() -> int | None:
     """The number of this process's descriptors; None if none is left to look with."""
+    with suppress(OSError):
+        if count := os.stat("/proc/self/fd").st_size:  # since Linux 6.2, without a list of all
+            return count + 1
     try:
         return len(os.listdir("/dev/fd"))
     except OSError:

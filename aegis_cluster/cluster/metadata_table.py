@@ -2,15 +2,20 @@
 
 Every replica applies the same commands and has the same table. A correct controller never writes a
 command that contradicts the table, so such a command stops the process.
+
+The rule it protects: a command costs as much as it changes. Partitions change only in `_put_topic`
+and `_drop_topic`, which keep the counts and note the change for those who follow the table.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from copy import copy
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import versions
+from aegis_cluster.basics.changes import Changes
 from aegis_cluster.cluster.metadata import (
     AlterTopic,
     AssignReplicas,
@@ -47,7 +52,7 @@ from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.users import User, user_to_fields
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Sequence
 
 SLICE_ENTRIES = 500
 """The most partitions, users, or logs with other founders, in one slice of a snapshot."""
@@ -74,12 +79,24 @@ class MetadataTable:
         self.move_rate = 0
         self._founders: dict[LogId, tuple[Member, ...]] = {}
         """The first voters of logs whose members have changed since."""
-        self._by_log: dict[LogId, tuple[TopicInfo, PartitionInfo]] = {}
+        self._by_log: dict[LogId, tuple[str, int]] = {}
+        """The topic and the number of each log's partition."""
+        self.holds: Counter[Member] = Counter()
+        """The number of replicas of each member that has any."""
+        self.leads: Counter[Member] = Counter()
+        """The number of partitions that prefer a member as their leader."""
+        self._begin_changes()
+
+    def _begin_changes(self) -> None:
+        self.changed_topics: Changes[str] = Changes(self.index)
+        """The topics that were created, altered, moved or deleted, by the index of the command."""
+        self.changed_logs: Changes[LogId] = Changes(self.index)
+        """The logs that were created, moved or deleted, or whose topic has other settings."""
 
     def apply(self, index: LogIndex, command: Command) -> None:
         """Apply one committed command. `index` must be higher than in the last call."""
         invariant(index > self.index, "metadata applied twice", have=self.index, got=index)
-        self.index = index
+        self.index = self.changed_topics.version = self.changed_logs.version = index
         was_moving = self.is_moving
         match command:
             case RegisterNode(info):
@@ -90,13 +107,12 @@ class MetadataTable:
             case CreateTopic(info):
                 self._add_topic(info)
             case AlterTopic(name, settings, first, added, moved):
-                for placement in moved:
-                    self._move(*placement)
+                self._move(moved)
                 self._alter_topic(name, settings, partitions_from_fields(added, first=first))
             case DeleteTopic(name):
                 self._drop_topic(name)
             case AssignReplicas(log_id, replicas):
-                self._move(log_id, replicas)
+                self._move([(log_id, replicas)])
             case GrantProducerIds(first, count):
                 invariant(first >= self.next_producer_id, "producer ids granted twice", first=first)
                 self.next_producer_id = ProducerId(first + count)
@@ -124,9 +140,9 @@ class MetadataTable:
             case MoveReplicas(begun, ended):
                 for log_id in ended:
                     del self.moves[log_id]
-                for log_id, replicas in begun:
-                    self.moves.setdefault(log_id, self._by_log[log_id][1].replicas)
-                    self._move(log_id, replicas)
+                for log_id, _ in begun:
+                    self.moves.setdefault(log_id, self._partition(log_id).replicas)
+                self._move(begun)
             case SetRebalancing(is_on):
                 self.is_rebalancing = is_on
             case SetMoveRate(rate):
@@ -153,36 +169,51 @@ class MetadataTable:
 
     def partition_of(self, log_id: LogId) -> tuple[TopicInfo, PartitionInfo] | None:
         """Return the topic and partition of this log, or None if it was deleted or is unknown."""
-        return self._by_log.get(log_id)
+        where = self._by_log.get(log_id)
+        if where is None:
+            return None
+        topic = self.topics[where[0]]
+        return topic, topic.partitions[where[1]]
+
+    def logs(self) -> Collection[LogId]:
+        """Return the logs of all partitions."""
+        return self._by_log.keys()
 
     def founders_of(self, log_id: LogId) -> tuple[Member, ...]:
         """Return the first voters of the log. Members that came later join as learners."""
-        partition = self._by_log[log_id][1]
-        return self._founders.get(log_id, partition.replicas)
+        return self._founders.get(log_id, self._partition(log_id).replicas)
+
+    def _partition(self, log_id: LogId) -> PartitionInfo:
+        name, number = self._by_log[log_id]
+        return self.topics[name].partitions[number]
 
     def _replace(self, old: Member, new: Member) -> None:
         """Replace `old` by `new` in all partitions with another replica to copy from."""
-        for topic in list(self.topics.values()):
-            partitions = []
-            for partition in topic.partitions:
-                replicas = partition.replicas
-                if old in replicas and len(replicas) > 1:  # a single replica has no other copy
-                    self._founders.setdefault(partition.log_id, replicas)
-                    replicas = tuple(new if member == old else member for member in replicas)
-                partitions.append(partition._replace(replicas=replicas))
-            self._put_topic(replace(topic, partitions=tuple(partitions)))
+        self._move(
+            (log_id, tuple(new if member == old else member for member in replicas))
+            for topic in (self.topics.values() if old in self.holds else ())
+            for _, log_id, replicas in topic.partitions
+            if old in replicas and len(replicas) > 1  # a single replica has no other copy
+        )
 
-    def _move(self, log_id: LogId, replicas: tuple[Member, ...]) -> None:
-        topic, partition = self._by_log[log_id]
-        self._founders.setdefault(log_id, partition.replicas)
-        moved = partition._replace(replicas=replicas)
-        partitions = tuple(moved if p.log_id == log_id else p for p in topic.partitions)
-        self._put_topic(replace(topic, partitions=partitions))
+    def _move(self, placements: Iterable[tuple[LogId, tuple[Member, ...]]]) -> None:
+        """Give logs other members."""
+        moved: dict[str, dict[int, PartitionInfo]] = {}
+        for log_id, replicas in placements:
+            self._founders[log_id] = self.founders_of(log_id)
+            name, number = self._by_log[log_id]
+            moved.setdefault(name, {})[number] = PartitionInfo(number, log_id, replicas)
+        for name, by_number in moved.items():
+            partitions = list(self.topics[name].partitions)
+            for number, partition in by_number.items():
+                partitions[number] = partition
+            topic = replace(self.topics[name], partitions=tuple(partitions))
+            self._put_topic(topic, by_number.values())
 
     def _add_topic(self, info: TopicInfo) -> None:
         invariant(info.name not in self.topics, "topic created twice", topic=info.name)
         self._take_log_ids(info.partitions)
-        self._put_topic(info)
+        self._put_topic(info, info.partitions)
 
     def _alter_topic(
         self, name: str, settings: TopicSettings, added: tuple[PartitionInfo, ...]
@@ -193,11 +224,28 @@ class MetadataTable:
         count = len(info.partitions)
         invariant(numbers == list(range(count, count + len(added))), "partitions with a gap")
         self._take_log_ids(added)
-        self._put_topic(replace(info, settings=settings, partitions=info.partitions + added))
+        altered = replace(info, settings=settings, partitions=info.partitions + added)
+        self._put_topic(altered, added if settings == info.settings else altered.partitions)
 
-    def _put_topic(self, info: TopicInfo) -> None:
+    def _put_topic(self, info: TopicInfo, changed: Collection[PartitionInfo]) -> None:
+        """Add or replace a topic. changed: its partitions that are new or different."""
+        before = self.topics[info.name].partitions if info.name in self.topics else ()
         self.topics[info.name] = info
-        self._by_log |= {partition.log_id: (info, partition) for partition in info.partitions}
+        for partition in changed:
+            self._count(partition, 1)
+            if partition.partition < len(before):
+                self._count(before[partition.partition], -1)
+            self._by_log[partition.log_id] = info.name, partition.partition
+        self._note(info.name, changed)
+
+    def _count(self, partition: PartitionInfo, step: int) -> None:
+        for member in partition.replicas:
+            _add(self.holds, member, step)
+        _add(self.leads, partition.replicas[0], step)
+
+    def _note(self, topic: str, changed: Iterable[PartitionInfo]) -> None:
+        self.changed_topics.note([topic], len(self._by_log))
+        self.changed_logs.note((partition.log_id for partition in changed), len(self._by_log))
 
     def _take_log_ids(self, partitions: Sequence[PartitionInfo]) -> None:
         for partition in partitions:
@@ -208,19 +256,24 @@ class MetadataTable:
 
     def _drop_topic(self, name: str) -> None:
         invariant(name in self.topics, "deleted topic was not there", topic=name)
-        for partition in self.topics.pop(name).partitions:
+        partitions = self.topics.pop(name).partitions
+        for partition in partitions:
             del self._by_log[partition.log_id]
             self._founders.pop(partition.log_id, None)
             self.moves.pop(partition.log_id, None)
+            self._count(partition, -1)
+        self._note(name, partitions)
 
     def copy(self) -> MetadataTable:
-        """Return an equal table. The immutable values in it are shared."""
+        """Return an equal table, without the past changes. Its immutable values are shared."""
         made = copy(self)
         made.nodes, made.topics = dict(self.nodes), dict(self.topics)
         made.users = dict(self.users)
         made.states, made.removed = dict(self.states), dict(self.removed)
         made.moves = dict(self.moves)
         made._founders, made._by_log = dict(self._founders), dict(self._by_log)
+        made.holds, made.leads = self.holds.copy(), self.leads.copy()
+        made._begin_changes()
         return made
 
     def slices(self) -> Iterator[list[Any]]:
@@ -277,7 +330,8 @@ class TableLoader:
                 table.nodes |= {node.node: node for node in map(node_from_fields, values)}
             case "topics":
                 for topic in map(topic_from_fields, values):
-                    table._put_topic(_joined(table.topics.get(topic.name), topic))
+                    whole = _joined(table.topics.get(topic.name), topic)
+                    table._put_topic(whole, whole.partitions[-len(topic.partitions) :])
             case "founders":
                 table._founders |= _members_from_piece(values)
             case "moves":
@@ -294,6 +348,13 @@ class TableLoader:
                 table.users |= {user.name: user for user in (read(User, row) for row in values)}
             case _:
                 raise ValueError(f"unknown piece of a metadata table: {kind!r}")
+        table._begin_changes()  # the commands that led here are not known
+
+
+def _add(counts: Counter[Member], member: Member, step: int) -> None:
+    counts[member] += step
+    if not counts[member]:
+        del counts[member]
 
 
 def _members_to_pieces(kind: str, logs: dict[LogId, tuple[Member, ...]]) -> Iterator[list[Any]]:

@@ -9,7 +9,6 @@ have no leader until they are back.
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import NotEnoughReplicas
@@ -17,7 +16,7 @@ from aegis_cluster.ids import LogId
 from aegis_cluster.wire.descriptions import PartitionInfo
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
+    from collections.abc import Container
 
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import Member, NodeId
@@ -32,7 +31,7 @@ def new_partitions(
     Raises `NotEnoughReplicas` if fewer nodes are registered than replicas are requested.
     """
     members = _members(table, replicas)
-    leads, holds = _load(table.topics.values())
+    leads, holds = table.leads.copy(), table.holds.copy()
     partitions = []
     for number in range(count):
         order = {member: (rank - number) % len(members) for rank, member in enumerate(members)}
@@ -58,7 +57,7 @@ def resize(
     if all(len(partition.replicas) == replicas for partition in topic.partitions):
         return ()
     members = _members(table, replicas)
-    _, holds = _load(table.topics.values())
+    holds = table.holds.copy()
     resized = []
     for partition in topic.partitions:
         order = {m: (rank - partition.partition) % len(members) for rank, m in enumerate(members)}
@@ -87,14 +86,3 @@ def _members(table: MetadataTable, replicas: int) -> list[Member]:
             want=replicas,
         )
     return members
-
-
-def _load(topics: Iterable[TopicInfo]) -> tuple[Counter[Member], Counter[Member]]:
-    """Count for each member the partitions that prefer it as leader, and its replicas."""
-    leads: Counter[Member] = Counter()
-    holds: Counter[Member] = Counter()
-    for topic in topics:
-        for partition in topic.partitions:
-            leads[partition.replicas[0]] += 1
-            holds.update(partition.replicas)
-    return leads, holds

@@ -244,7 +244,7 @@ def consumers_that_left_are_kept(patch: pytest.MonkeyPatch) -> None:
 
 
 def replicas_of_deleted_topics_are_kept(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ReplicaReconciler, "_gone", lambda self: [])
+    patch.setattr(ReplicaReconciler, "_is_gone", lambda self, log_id: False)
 
 
 MISTAKES = [

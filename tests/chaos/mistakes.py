@@ -501,7 +501,7 @@ def failed_recovery_leaves_a_marker(patch: pytest.MonkeyPatch) -> None:
 
 def deleted_replicas_stay(patch: pytest.MonkeyPatch) -> None:
     """The files of a deleted topic stay on the disks."""
-    patch.setattr(ReplicaReconciler, "_gone", lambda self: [])
+    patch.setattr(ReplicaReconciler, "_is_gone", lambda self, log_id: False)
 
 
 def numbers_of_deleted_partitions_are_given_out_again(patch: pytest.MonkeyPatch) -> None:

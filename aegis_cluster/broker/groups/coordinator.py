@@ -30,7 +30,7 @@ from aegis_cluster.wire.messages.groups import numbers_by_topic, partitions_from
 from aegis_cluster.wire.messages.hosted import PACKING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from aegis_cluster.broker.groups.commands import GroupMember
     from aegis_cluster.broker.groups.decisions import Decision
@@ -207,12 +207,20 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
 
     # ---- events
 
-    def topics_are(self, topics: Topics) -> None:
-        """Update the assignments of groups whose topics were created, deleted or changed."""
-        if not self._topics.known.items() <= topics.known.items():
-            self.forgetting.hurry()
+    def topics_are(self, topics: Topics, changed: Collection[str] | None = None) -> None:
+        """Update the assignments of groups whose topics were created, deleted or changed.
+
+        changed: their names; None: any may have.
+        """
         self._topics = topics
-        for name in [name for name, group in self.fold.table.groups.items() if group.members]:
+        if changed is not None and not changed:
+            return
+        for name in [
+            name
+            for name, group in self.fold.table.groups.items()
+            if group.members
+            and (changed is None or decisions.follows(self.fold.get(name), changed))
+        ]:
             waiting = self.sessions.waiting(name)
             decision = decisions.topics_changed(self.fold.get(name), topics, waiting)
             with suppress(Refused):  # the group's next heartbeat decides again

@@ -7,6 +7,7 @@ need not wait for each other.
 from __future__ import annotations
 
 from collections import ChainMap
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -19,7 +20,7 @@ from aegis_cluster.errors import MemberFenced, MemberInUse, NotReady, Throttled
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Collection, Iterable, Mapping
 
     from aegis_cluster.broker.groups.commands import Partitions
     from aegis_cluster.broker.groups.table import Group
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
     MembershipCommand = PutMember | DropMember | SetTarget
 
+PATTERNS_KEPT = 256
 JOINING = 0
 """The version that a joining member reports, which has not seen any state yet."""
 
@@ -43,7 +45,8 @@ class Topic(NamedTuple):
     partitions: int
 
 
-class Topics(NamedTuple):
+@dataclass(slots=True, eq=False)
+class Topics:
     """All users' topics that this node knows.
 
     next_log: logs from this number on are unknown to this node, but a group may already follow one
@@ -52,6 +55,28 @@ class Topics(NamedTuple):
 
     known: dict[str, Topic]
     next_log: LogId
+    _matches: dict[str, set[str]] = field(default_factory=dict)
+    """The topics of each pattern in use, so that no heartbeat looks at all names."""
+
+    def put(self, name: str, topic: Topic | None) -> None:
+        """Add or replace a topic; None: it does not exist."""
+        if topic is None:
+            self.known.pop(name, None)
+        else:
+            self.known[name] = topic
+        for pattern, names in self._matches.items():
+            if topic is not None and fnmatchcase(name, pattern):
+                names.add(name)
+            else:
+                names.discard(name)
+
+    def matching(self, pattern: str) -> set[str]:
+        """Return the names that match a pattern."""
+        if pattern not in self._matches:
+            if len(self._matches) >= PATTERNS_KEPT:
+                del self._matches[next(iter(self._matches))]
+            self._matches[pattern] = {name for name in self.known if fnmatchcase(name, pattern)}
+        return self._matches[pattern]
 
 
 class Seen(NamedTuple):
@@ -235,6 +260,12 @@ def _member_of(beat: Beat, *, version: int) -> GroupMember:
     )
 
 
+def follows(group: Group, topics: Collection[str]) -> bool:
+    """Whether one of these topics is assigned in the group, or wanted by a member."""
+    wanted = {topic for member in group.members.values() for topic in member.topics}
+    return bool(_matching(wanted | group.partitions.keys(), topics))
+
+
 def _is_outdated(group: Group, topics: Topics, *, changed: bool = False) -> bool:
     return changed or _followed(group, topics) != _present_topics(group)
 
@@ -297,7 +328,11 @@ def _followed(group: Group, topics: Topics) -> dict[str, Topic]:
     wanted = {topic for member in group.members.values() for topic in member.topics}
     news = {n: topic for n, topic in _present_topics(group).items() if _is_news(n, topic, topics)}
     known = ChainMap(news, topics.known)
-    return {name: known[name] for name in sorted(_matching(wanted, known))}
+    named = _names_of(wanted)
+    names = _matching(named, known).union(
+        _matching(wanted, news), *map(topics.matching, sorted(wanted - named))
+    )
+    return {name: known[name] for name in sorted(names)}
 
 
 def _present_topics(group: Group) -> dict[str, Topic]:
@@ -314,7 +349,7 @@ def _is_news(name: str, topic: Topic, topics: Topics) -> bool:
     return topic.log >= topics.next_log or has_grown
 
 
-def _matching(subscribed: Iterable[str], topics: Mapping[str, Topic]) -> frozenset[str]:
+def _matching(subscribed: Iterable[str], topics: Collection[str]) -> frozenset[str]:
     """Return the topics that match these names and patterns."""
     names = _names_of(subscribed)
     matching = {name for name in names if name in topics}

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import versions
+from aegis_cluster.basics.changes import Follower
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.groups.commands import NO_NOTE
 from aegis_cluster.broker.groups.coordinator import GroupCoordinator
@@ -36,6 +37,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def __init__(self, env: Environment) -> None:
         super().__init__(env, GROUPS_TOPIC)
         self._topics = Topics({}, LogId(0))
+        self._follower = Follower()
         env.parts.register(
             handlers={
                 messages.Beat: self.passes(GroupCoordinator.beat),
@@ -54,19 +56,19 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
     def metadata_changed(self) -> None:
         """Pass on changes of topics to the coordinators."""
-        table = self._env.table
-        known = {
-            name: Topic(info.partitions[0].log_id, len(info.partitions))
-            for name, info in table.topics.items()
-            if not is_internal_topic(name)
-        }
-        topics = Topics(known, table.next_log_id)
-        if topics == self._topics:
-            return
-        self._topics = topics
+        table, topics = self._env.table, self._topics
+        names, has_lost = self._follower.take(table.changed_topics), False
+        for name in sorted({*topics.known, *table.topics}) if names is None else names:
+            info = None if is_internal_topic(name) else table.topics.get(name)
+            topic = None if info is None else Topic(info.partitions[0].log_id, len(info.partitions))
+            has_lost |= topics.known.get(name, topic) != topic
+            topics.put(name, topic)
+        topics.next_log = table.next_log_id
         for coordinator in self:
+            if has_lost:
+                coordinator.forgetting.hurry()
             if coordinator.is_current:
-                coordinator.topics_are(topics)
+                coordinator.topics_are(topics, None if names is None else set(names))
 
     def tick(self) -> None:
         super().tick()

@@ -18,6 +18,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.changes import Follower
 from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.errors import Refused
 from aegis_cluster.ids import METADATA_LOG, METADATA_VOTERS, LogId, LogIndex, Member
@@ -133,6 +134,7 @@ class MemberReconciler:
         self._patrol = Patrol(env.partitions)
         self._look_at_ms = env.now_ms
         self._seen_index = LogIndex(0)
+        self._follower = Follower()
         self._moving: set[LogId] = set()
         """Partitions whose members are being changed."""
         self._unregistered_ms = 0
@@ -145,12 +147,16 @@ class MemberReconciler:
         env = self._env
         partitions = env.partitions
         self._unregistered_ms = 0 if self._is_registered else self._unregistered_ms + EVERY_MS
-        if env.now_ms < self._look_at_ms and env.table.index == self._seen_index:
-            looked_at = [partitions[log_id] for log_id in sorted(self._moving & partitions.keys())]
+        changed = self._follower.take(env.table.changed_logs)
+        urgent = {*self._moving, *(changed or ())}
+        if env.table.index != self._seen_index:
+            self._seen_index = env.table.index
+            urgent.add(METADATA_LOG)  # its members follow the nodes
+        if env.now_ms < self._look_at_ms and changed is not None:
+            looked_at = [partitions[log_id] for log_id in sorted(urgent) if log_id in partitions]
         else:
-            has_changed = env.table.index != self._seen_index
-            self._look_at_ms, self._seen_index = env.now_ms + LOOK_EVERY_MS, env.table.index
-            looked_at = self._patrol.due(everyone=has_changed, also={*self._moving, *self._said})
+            self._look_at_ms = env.now_ms + LOOK_EVERY_MS
+            looked_at = self._patrol.due(everyone=changed is None, also={*urgent, *self._said})
             self._say(looked_at)
         self._moving = {
             partition.log_id
@@ -237,6 +243,8 @@ class MemberReconciler:
     def _lost_with_our_disk(self) -> dict[LogId, tuple[str, str]]:
         """Return the partitions whose only replica was in an older data directory of this node."""
         me, table = self._env.context.me, self._env.table
+        if not any(member.node == me.node and member != me for member in table.holds):
+            return {}
         return {
             placed.log_id: (
                 topic,

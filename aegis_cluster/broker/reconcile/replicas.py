@@ -11,9 +11,10 @@ The metadata on disk may be older than the removal, so nothing is opened until i
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.changes import Follower
 from aegis_cluster.broker.reconcile.members import has_left, prefers_us
 from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.cluster.controller import register_node
@@ -24,6 +25,8 @@ from aegis_cluster.wire.descriptions import node_to_fields
 from aegis_cluster.wire.messages.peers import RegisterNode
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.reconcile.snapshot_transfer import SnapshotCopies
     from aegis_cluster.broker.replica.replicas import ReplicaManager
@@ -49,10 +52,11 @@ class ReplicaReconciler:
         self._patrol = Patrol(env.partitions)
         self._replicas = replicas
         self._copies = copies
-        self._done_index = self._newest_index = LogIndex(0)
-        self._to_remove: deque[LogId] = deque()
-        self._to_open: deque[ManifestEntry] = deque()
-        self._preparing = False
+        self._follower = Follower()
+        self._newest_index = LogIndex(0)
+        self._to_remove: OrderedDict[LogId, None] = OrderedDict()
+        self._to_open: OrderedDict[LogId, None] = OrderedDict()
+        self._preparing: set[LogId] = set()
         self._refused: dict[LogId, str] = {}
         """Replicas that belong here but can't be stored, with the file system's reason."""
         self._register_at_ms = env.now_ms
@@ -64,28 +68,39 @@ class ReplicaReconciler:
 
     def reconcile(self, *, is_fresh: bool) -> None:
         """Find the replicas to open and to remove. `turn` then removes a few at a time."""
-        if is_fresh and self._env.table.index != self._done_index:
-            self._plan()
+        if not is_fresh:
+            return
+        table = self._env.table
+        self._newest_index = max(self._newest_index, table.index)
+        changed = self._follower.take(table.changed_logs)
+        if changed is None:
+            changed = sorted({*table.logs(), *self._env.partitions, *self._to_open, *self._refused})
+        self._plan(changed)
 
-    def _plan(self) -> None:
-        self._done_index = index = self._env.table.index
-        self._newest_index = max(self._newest_index, index)
-        self._to_remove = deque(self._gone())
-        # The table is older than before while damaged metadata is read again.
-        self._to_open = deque(self._missing() if index == self._newest_index else ())
+    def _plan(self, logs: Iterable[LogId]) -> None:
+        """Decide anew for these logs."""
+        for log_id in logs:
+            if self._is_missing(log_id):
+                self._to_open[log_id] = None
+                continue
+            self._to_open.pop(log_id, None)
+            if self._is_gone(log_id):
+                self._refused.pop(log_id, None)
+                if log_id in self._env.partitions:
+                    self._to_remove[log_id] = None
         self._prepare()
 
     def turn(self) -> None:
         """Remove a few replicas of deleted topics, so that heartbeats are not delayed."""
         for _ in range(min(REMOVED_PER_TURN, len(self._to_remove))):
-            log_id = self._to_remove.popleft()
+            log_id, _ = self._to_remove.popitem(last=False)
             if log_id in self._env.partitions:
                 log.info("Removing the replica of a deleted topic, log %s.", log_id)
                 self._replicas.remove(log_id)
 
     def waiting(self) -> int:
         """Return how many replicas belong here but are not open yet."""
-        return len(self._missing())
+        return len(self._to_open) + len(self._preparing)
 
     def report(self) -> list[dict[str, Any]]:
         """Return the replicas that can't be stored here, for a status answer."""
@@ -106,16 +121,10 @@ class ReplicaReconciler:
         context = self._env.context
         return log_id % context.shards == context.shard
 
-    def _gone(self) -> list[LogId]:
-        """Return the replicas whose topics were deleted."""
+    def _is_gone(self, log_id: LogId) -> bool:
+        """Whether the log's topic was deleted."""
         table = self._env.table
-        return [
-            log_id
-            for log_id in self._env.partitions
-            if log_id != METADATA_LOG
-            and log_id < table.next_log_id
-            and table.partition_of(log_id) is None
-        ]
+        return METADATA_LOG < log_id < table.next_log_id and table.partition_of(log_id) is None
 
     def look_for_removed(self) -> None:
         """Delete the logs of replicas that know of their removal, such as a leader that removed
@@ -131,33 +140,40 @@ class ReplicaReconciler:
             if is_final and has_left(self._env, partition, replica.membership):
                 self._copies.drop_log(partition, replica.membership)
 
-    def _missing(self) -> list[ManifestEntry]:
-        """Return the replicas that belong here but are not open.
+    def _is_missing(self, log_id: LogId) -> bool:
+        """Whether a replica of the log belongs here but is not open.
 
         A new log needs a majority of its founders to start, so founders count even if they are no
         longer in the placement.
         """
-        table, me = self._env.table, self._env.context.me
-        return [
-            ManifestEntry(log_id, topic, number, table.founders_of(log_id))
-            for topic in sorted(table.topics)
-            for number, log_id, replicas in table.topics[topic].partitions
-            if log_id not in self._env.partitions
-            and log_id not in self._refused
-            and self._belongs_here(log_id)
-            and (me in replicas or me in table.founders_of(log_id))
-        ]
+        env = self._env
+        if log_id in env.partitions or log_id in self._preparing or log_id in self._refused:
+            return False
+        me, replicas = env.context.me, env.replicas_of(log_id)
+        if not replicas or not self._belongs_here(log_id):
+            return False
+        return me in replicas or me in env.table.founders_of(log_id)
 
     def _prepare(self) -> None:
         """Prepare the directories of the next replicas in a helper thread."""
-        if self._preparing or not self._to_open or self._env.store.space.is_exhausted:
+        store, table = self._env.store, self._env.table
+        if self._preparing or not self._to_open or store.space.is_exhausted:
             return
-        self._preparing = True
-        store = self._env.store
-        entries = [self._to_open.popleft() for _ in range(min(OPENED_AT_ONCE, len(self._to_open)))]
+        if table.index < self._newest_index:  # while damaged metadata is read again
+            return
+        entries: list[ManifestEntry] = []
+        while self._to_open and len(entries) < OPENED_AT_ONCE:
+            log_id, _ = self._to_open.popitem(last=False)
+            placed = table.partition_of(log_id)
+            if placed is not None and self._is_missing(log_id):
+                name, number = placed[0].name, placed[1].partition
+                entries.append(ManifestEntry(log_id, name, number, table.founders_of(log_id)))
+        if not entries:
+            return
+        self._preparing = {entry.log_id for entry in entries}
 
         def done(refused: dict[LogId, str]) -> None:
-            self._preparing = False
+            self._preparing = set()
             self._refused |= refused
             for reason in refused.values():
                 log.error("A replica cannot be stored on this node: %s", reason)
@@ -171,7 +187,7 @@ class ReplicaReconciler:
             if prefers_us(self._env, partition):
                 self._replicas.campaigns.want(partition)
             partition.due()
-        self._plan()  # the metadata may have changed in the meantime
+        self._plan([entry.log_id for entry in entries])  # they may have been deleted meanwhile
 
     # ---- registration
 

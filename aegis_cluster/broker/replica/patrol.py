@@ -9,14 +9,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Mapping
+    from collections.abc import Iterable, Mapping
 
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.ids import LogId
 
 REPLICAS_PER_CHECK: Final = 128
 CHECKS_MAX: Final = 10
-"""Each replica is seen within this number of checks."""
+"""A round over all replicas takes at most this number of checks."""
 
 
 class Patrol:
@@ -24,15 +24,20 @@ class Patrol:
 
     def __init__(self, partitions: Mapping[LogId, Partition]) -> None:
         self._partitions = partitions
-        self._checks = 0
+        self._left: list[LogId] = []
+        """The replicas that this round has not seen yet."""
+        self._share = 0
 
-    def due(self, *, everyone: bool = False, also: Container[LogId] = ()) -> list[Partition]:
+    def due(self, *, everyone: bool = False, also: Iterable[LogId] = ()) -> list[Partition]:
         """Return the replicas of the next share. also: those that cannot wait for theirs."""
-        period = 1 if everyone else min(1 + len(self._partitions) // REPLICAS_PER_CHECK, CHECKS_MAX)
-        self._checks += 1
-        share = self._checks % period
-        return [
-            partition
-            for log_id, partition in self._partitions.items()
-            if log_id % period == share or log_id in also
-        ]
+        partitions = self._partitions
+        if everyone or len(partitions) < REPLICAS_PER_CHECK:
+            self._left = []
+            return list(partitions.values())
+        if not self._left:
+            self._left = list(partitions)
+            checks = min(1 + len(partitions) // REPLICAS_PER_CHECK, CHECKS_MAX)
+            self._share = -(-len(partitions) // checks)
+        logs = sorted({*self._left[-self._share :], *also})
+        del self._left[-self._share :]
+        return [partitions[log_id] for log_id in logs if log_id in partitions]

@@ -181,7 +181,7 @@ class Disks:
     def report(self) -> list[dict[str, Any]]:
         """Return the problems for a status answer: our full disk, and followers with full disks."""
         lacking: dict[NodeId, list[str]] = {}
-        for partition in self._env.partitions.values():
+        for partition in self._env.partitions.values() if self._holds_back else ():
             for member, progress in partition.replica.progress.items():
                 if progress.held or (partition.others_are_full and self.is_full(member, partition)):
                     lacking.setdefault(member.node, []).append(str(partition.name))

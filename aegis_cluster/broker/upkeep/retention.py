@@ -22,10 +22,11 @@ import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.changes import Follower
 from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.broker.upkeep import compaction, scavenging
 from aegis_cluster.errors import AegisError, Corruption, PeerViolation, Refused
-from aegis_cluster.ids import NO_INDEX, SCHEMAS_TOPIC, RecordOffset
+from aegis_cluster.ids import SCHEMAS_TOPIC, RecordOffset
 from aegis_cluster.storage.log.segment import HEADER_BYTES
 from aegis_cluster.wire import kafka_configs
 from aegis_cluster.wire.frame import decode_header
@@ -59,8 +60,7 @@ class Retention:
         self._patrol = Patrol(env.partitions)
         self._newest: dict[LogId, tuple[LogIndex, int]] = {}
         """The index and append time of the newest frame, for partitions where it was read."""
-        self._seen_index = NO_INDEX
-        """The metadata whose settings all partitions have."""
+        self._follower = Follower()
         self._starts = 0
         """On a full disk, the number of such starts."""
         env.parts.register(jobs=[(EVERY_MS, self.tick)])
@@ -68,9 +68,10 @@ class Retention:
     def tick(self) -> None:
         is_full = self._env.store.space.is_full
         self._starts = sum(map(_is_cutting, self._env.partitions.values())) if is_full else 0
-        seen_index, self._seen_index = self._seen_index, self._env.table.index
-        has_changed = seen_index != self._seen_index
-        for partition in self._patrol.due(everyone=has_changed or is_full):
+        changed = self._follower.take(self._env.table.changed_logs)
+        urgent = set(changed or ())
+        for partition in self._patrol.due(everyone=changed is None or is_full, also=urgent):
+            has_changed = changed is None or partition.log_id in urgent
             if not (has_changed or partition.leads or len(partition.log.segments) > 1):
                 continue  # a follower with nothing to delete
             if partition.replica.damaged or partition.log.resetting:

@@ -40,6 +40,8 @@ class Scrub:
         self._rest_until_ms = 0
         self._log_id = NO_LOG
         self._next = LogIndex(0)
+        self._later: list[LogId] = []
+        """The logs that this pass reads next, from the end of the list."""
         self._busy = False
         self._passes = 0
         self._damages = 0
@@ -78,13 +80,21 @@ class Scrub:
         partitions = self._env.partitions
         if self._log_id in partitions and self._next <= _last(partitions[self._log_id]):
             return partitions[self._log_id]
-        later = [log_id for log_id in sorted(partitions) if log_id > self._log_id]
-        for log_id in later:
-            self._log_id, self._next = log_id, partitions[log_id].log.first_index
-            if self._next <= _last(partitions[log_id]):
-                return partitions[log_id]
+        while self._later or self._list_later():
+            self._log_id = self._later.pop()
+            partition = partitions.get(self._log_id)
+            if partition is not None:
+                self._next = partition.log.first_index
+                if self._next <= _last(partition):
+                    return partition
         self._end_pass()
         return None
+
+    def _list_later(self) -> bool:
+        """List the logs after the present one. Returns whether there are any."""
+        later = (log_id for log_id in self._env.partitions if log_id > self._log_id)
+        self._later = sorted(later, reverse=True)
+        return bool(self._later)
 
     def _end_pass(self) -> None:
         self._log_id = NO_LOG

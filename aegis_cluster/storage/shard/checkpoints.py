@@ -6,7 +6,7 @@ dropped segments are deleted after that.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import Misuse, invariant
@@ -43,10 +43,15 @@ class Checkpoints:
     _sequence: int = 0
     _ended_ms: int = 0
     _current: Checkpoint | None = None
+    _taken: list[StoredLog] = field(default_factory=list)
+    """The logs whose files the current checkpoint syncs."""
 
     def start(self, slots: CheckpointSlots, sequence: int, layout: tuple[int, int]) -> None:
         """Write a checkpoint after recovery, so that only the journal's new generation counts."""
         self._slots, self._sequence, self._layout = slots, sequence, layout
+        self._logs.packed = {
+            log_id: pack_log(stored.state()) for log_id, stored in self._logs.all.items()
+        }
         first = self._current = self._capture()
         self._sync(first)
         self.end(first)
@@ -88,16 +93,17 @@ class Checkpoints:
         sequence, journal, logs = self._sequence + 1, self._rounds.journal, self._logs
         assert self._slots is not None, "they are opened with the journal"
         ticket = Checkpoint(sequence, journal.last_round, self._slots.file(sequence), logs.removed)
-        for stored in logs.changed.values():
+        self._taken = list(logs.changed.values())
+        for stored in self._taken:
             _take_files(stored, ticket)
         for written in self._rounds.open:  # their files are no longer dirty, but not synced yet
             ticket.files += written.files.values()
             ticket.directories |= written.directories
-        for stored in logs.all.values():
-            stored.packed = stored.packed or pack_log(stored.state())
+        for log_id in logs.changed:
+            if log_id in logs.all:
+                logs.packed[log_id] = pack_log(logs.all[log_id].state())
         heading = (self._layout[0], self._layout[1], journal.generation, journal.last_round)
-        packed = [stored.packed for stored in logs.all.values()]
-        ticket.data = join_checkpoint(sequence, heading, packed)
+        ticket.data = join_checkpoint(sequence, heading, list(logs.packed.values()))
         logs.removed, logs.changed = [], {}
         return ticket
 
@@ -125,10 +131,13 @@ class Checkpoints:
         self._health.check()
         invariant(ticket is self._current and ticket.synced, "a checkpoint ends after its sync")
         self._current, self._sequence, self._ended_ms = None, ticket.sequence, self._clock_ms()
-        for stored in self._logs.all.values():
+        logs, taken, self._taken = self._logs, self._taken, []
+        for log_id, stored in list(logs.cut.items()):
             if stored.cut_round <= ticket.round:
                 stored.cut_round = 0
-            if stored.checkpointing is not None:
+                del logs.cut[log_id]
+        for stored in taken:
+            if stored.checkpointing is not None and stored.entry.log_id in logs.all:
                 stored.log.checkpointed(stored.checkpointing)
                 stored.checkpointing = None
 

@@ -25,8 +25,6 @@ class StoredLog:
     log: PartitionLog
     hard_state: HardState
     """The newest hard state in the journal."""
-    packed: bytes = b""
-    """Its encoded state for the next checkpoint; b"" if it has changed since it was encoded."""
     frozen: LogState | None = None
     """Its state in checkpoints while it is damaged, or about to be replaced."""
     staged: list[LogOp] = field(default_factory=list)
@@ -58,6 +56,10 @@ class StoredLogs:
         """Those with work that no round has taken yet."""
         self.changed: dict[LogId, StoredLog] = {}
         """Those that have changed since the last checkpoint began."""
+        self.packed: dict[LogId, bytes] = {}
+        """The encoded state of each in the last checkpoint."""
+        self.cut: dict[LogId, StoredLog] = {}
+        """Those with a `cut_round`."""
         self.removed: list[ManifestEntry] = []
         """Those whose files the next checkpoint deletes."""
 
@@ -75,8 +77,8 @@ class StoredLogs:
 
     def note_changed(self, stored: StoredLog) -> None:
         self.changed[stored.entry.log_id] = stored
-        stored.packed = b""
 
     def drop(self, log_id: LogId) -> None:
-        for table in (self.all, self.staged, self.changed):
+        for table in (self.all, self.staged, self.changed, self.cut):
             table.pop(log_id, None)
+        self.packed.pop(log_id, None)

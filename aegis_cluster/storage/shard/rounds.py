@@ -200,7 +200,7 @@ class Rounds:
         for op in ops:
             if not isinstance(op, FramesOp):
                 stored.cut_round = current.journal_round
-                self.held[log_id] = stored
+                self.held[log_id] = self._logs.cut[log_id] = stored
         if log_id in self.held:
             # A segment that is cut before the journal says so would look damaged after a crash.
             # Later frames wait too, because they belong where the old ones still are.

@@ -1,0 +1,57 @@
+"""What has changed lately in a table, so that those who follow it need not look at all of it.
+
+The idea: no more changes are kept than the table has entries. Whoever is further behind looks at
+the whole table, which then costs no more than the changes would.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+K = TypeVar("K")
+
+KEPT_MIN: Final = 8
+
+
+class Changes(Generic[K]):
+    """The keys of a table's latest changes. version: that of the table, which only rises."""
+
+    def __init__(self, version: int = 0) -> None:
+        self.version = version
+        self._complete_after = version
+        self._kept: deque[tuple[int, K]] = deque()
+
+    def note(self, keys: Iterable[K], entries: int) -> None:
+        """Record keys that the present version has changed. entries: the size of the table."""
+        kept, version = self._kept, self.version
+        kept.extend((version, key) for key in keys)
+        while len(kept) > max(entries, KEPT_MIN):
+            self._complete_after = kept.popleft()[0]
+
+    def since(self, version: int) -> list[K] | None:
+        """Return the keys that later versions have changed, each once, the oldest change first.
+        None: they are not known."""
+        if not self._complete_after <= version <= self.version:
+            return None
+        keys = []
+        for changed_in, key in reversed(self._kept):
+            if changed_in <= version:
+                break
+            keys.append(key)
+        return list(dict.fromkeys(reversed(keys)))
+
+
+class Follower:
+    """How far somebody has followed the changes of a table."""
+
+    def __init__(self) -> None:
+        self._version = -1
+
+    def take(self, changes: Changes[K]) -> list[K] | None:
+        """Return the keys that have changed since the last call; None: any may have."""
+        seen, self._version = self._version, changes.version
+        return changes.since(seen)
