@@ -37,7 +37,7 @@ from aegis_cluster.client.topics import (
     create_topic,
 )
 from aegis_cluster.config import SERVED_HERE, StreamingConfig, load_streaming_config
-from aegis_cluster.errors import AegisError, ConfigError, InvalidTopic, Misuse, TopicNotFound
+from aegis_cluster.errors import AegisError, ConfigError, InvalidTopic, Misuse
 from aegis_cluster.ids import is_internal_topic
 
 if TYPE_CHECKING:
@@ -493,22 +493,21 @@ class StreamingEngine(EarlierCalls):
     async def stats(self, *, timeout: Timeout = None) -> EngineStats:
         """Statistics of the cluster and of this engine, at this moment. Raises `RequestTimeout`,
         `Unavailable`."""
-        from aegis_cluster.client.read.offsets import list_offsets
+        from aegis_cluster.client.read.offsets import offsets_of_topics
 
         deadline = self.deadline(timeout)
         await self.cluster.refresh(None, deadline)
         metadata = self.cluster.metadata
         topics = sorted(name for name in metadata.topics if not is_internal_topic(name))
-        messages = 0
-        for topic in topics:
-            with contextlib.suppress(TopicNotFound):  # deleted meanwhile
-                for offsets in (await list_offsets(self.cluster, topic, deadline)).values():
-                    messages += offsets.high_watermark - offsets.log_start
+        by_topic = (await offsets_of_topics(self.cluster, topics, deadline)).values()
+        messages = sum(
+            ends.high_watermark - ends.log_start for topic in by_topic for ends in topic.values()
+        )
         return EngineStats(
             cluster_id=metadata.cluster_id,
             nodes=len(metadata.nodes),
-            topics=len(topics),
-            partitions=sum(len(metadata.topics[name].partitions) for name in topics),
+            topics=len(by_topic),
+            partitions=sum(map(len, by_topic)),
             messages=messages,
             buffered_bytes=sum(producer.buffered_bytes for producer in self.session.producers),
         )

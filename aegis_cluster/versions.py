@@ -271,6 +271,12 @@ MYSQL_NOTES: Final = Addition(
 BACKUPS: Final = Addition(
     "backups", "their manifests, whose version is this release's number, and chunks", 3, True
 )
+METADATA_CHANGES: Final = Addition(
+    "requests for metadata and status, and their replies",
+    "only the topics that have changed; only some replicas",
+    3,
+    True,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

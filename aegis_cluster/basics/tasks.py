@@ -11,13 +11,16 @@ import asyncio
 import math
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine, Hashable
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Iterable
     from contextvars import Context
 
 T = TypeVar("T")
+Item = TypeVar("Item")
+
+AT_ONCE: Final = 64
 
 
 class Tasks:
@@ -112,6 +115,26 @@ async def meanwhile(*works: Coroutine[Any, Any, Any]) -> AsyncIterator[list[asyn
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def together(
+    work: Callable[[Item], Awaitable[T]], items: Iterable[Item], at_once: int = AT_ONCE
+) -> list[T]:
+    """Work off a list with up to `at_once` items under way, and return the results in its order.
+    The first failure ends all work, and is raised."""
+    listed = list(items)
+    if len(listed) < 2:
+        return [await work(item) for item in listed]
+    results: dict[int, T] = {}
+    left = enumerate(listed)
+
+    async def take_turns() -> None:
+        for number, item in left:
+            results[number] = await work(item)
+
+    async with meanwhile(*(take_turns() for _ in listed[:at_once])) as tasks:
+        await asyncio.gather(*tasks)
+    return [results[number] for number in range(len(listed))]
 
 
 class Alarm:

@@ -55,12 +55,13 @@ class HealthRoutes:
 
     async def _against_health(self) -> list[str]:
         cluster = self._session.cluster
-        return not_answering(await self._node.status(cluster, cluster.deadline_in(ANSWER_S)))
+        deadline = cluster.deadline_in(ANSWER_S)
+        return not_answering(await self._node.status(cluster, deadline, brief=True))
 
     async def _against_use(self) -> list[str]:
         cluster, own = self._session.cluster, self._node.shards[0]
         deadline = cluster.deadline_in(ANSWER_S)
-        shards = await self._node.status(cluster, deadline)
+        shards = await self._node.status(cluster, deadline, brief=True)
         if silent := not_answering(shards):
             return silent
         try:

@@ -19,6 +19,11 @@ class OwnNode(NamedTuple):
     id: NodeId
     shards: tuple[str, ...]
 
-    async def status(self, cluster: ClusterClient, deadline: float) -> list[ShardStatus | None]:
-        """The status of every shard; None for one that does not answer."""
-        return await asyncio.gather(*(ask_shard(cluster, shard, deadline) for shard in self.shards))
+    async def status(
+        self, cluster: ClusterClient, deadline: float, *, brief: bool = False
+    ) -> list[ShardStatus | None]:
+        """The status of every shard; None for one that does not answer. brief: without replicas."""
+        logs = () if brief else None
+        return await asyncio.gather(
+            *(ask_shard(cluster, shard, deadline, logs) for shard in self.shards)
+        )

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import limits
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.config import HostPort
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.kafka.config_values import (
@@ -17,7 +18,7 @@ from aegis_cluster.kafka.config_values import (
 )
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.gateway import Settings
-from aegis_cluster.kafka.leaders import METADATA_S, Leaders
+from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.kafka.messages.topics import (
     AlterConfigsRequest,
     AlterConfigsResourceResponse,
@@ -31,12 +32,11 @@ from aegis_cluster.kafka.messages.topics import (
     IncrementalAlterConfigsRequest,
     IncrementalAlterConfigsResponse,
 )
+from aegis_cluster.kafka.named_topics import CHANGES_AT_ONCE, NamedTopics
 from aegis_cluster.kafka.topic_settings import DEFAULTS, changes_for, configs_of
 from aegis_cluster.kafka.topics import (
     DEFAULT_REPLICAS,
     FROM_DEFAULT,
-    changeable,
-    existing,
     sourced_configs,
     stores_configs,
 )
@@ -58,13 +58,26 @@ _OWN: Final = ("advertised.listeners", "broker.id", "node.id")
 """The configs of a broker that have no default."""
 
 
+class _Wanted(NamedTuple):
+    """The changes of one resource."""
+
+    kind: int
+    name: str
+    steps: Sequence[IncrementalAlterableConfig]
+
+
 async def describe_configs(
     gateway: Gateway, _: Caller, request: DescribeConfigsRequest
 ) -> DescribeConfigsResponse:
+    topics = NamedTopics(
+        gateway, (row.resource_name for row in request.resources if row.resource_type == TOPIC)
+    )
+    await topics.look()
+
     async def describe(asked: DescribeConfigsResource) -> DescribeConfigsResult:
         which = asked.resource_type, asked.resource_name
         try:
-            configs = await _configs(gateway, *which)
+            configs = await _configs(gateway, topics, *which)
         except (AegisError, Refusal) as error:
             return DescribeConfigsResult(*refusal_of(error), *which)
         keys = set(asked.configuration_keys or ())
@@ -79,7 +92,7 @@ async def describe_configs(
                 ]
         return DescribeConfigsResult(ErrorCode.NONE, None, *which, wanted)
 
-    return DescribeConfigsResponse(results=[await describe(row) for row in request.resources])
+    return DescribeConfigsResponse(results=await together(describe, request.resources))
 
 
 def _documentation(config: DescribeConfigsResourceResult) -> str:
@@ -91,9 +104,11 @@ def _documentation(config: DescribeConfigsResourceResult) -> str:
     return "This is stored, and has no effect here." if config.name in WITHOUT_EFFECT else ""
 
 
-async def _configs(gateway: Gateway, kind: int, name: str) -> list[DescribeConfigsResourceResult]:
+async def _configs(
+    gateway: Gateway, topics: NamedTopics, kind: int, name: str
+) -> list[DescribeConfigsResourceResult]:
     if kind == TOPIC:
-        info = await existing(gateway, name)
+        info = topics.existing(name)
         return [
             DescribeConfigsResourceResult(config, value, False, source)
             for config, value, source in sourced_configs(info.settings, info.replication_factor)
@@ -156,39 +171,44 @@ async def alter_configs(
     gateway: Gateway, _: Caller, request: AlterConfigsRequest
 ) -> AlterConfigsResponse:
     """The request has all configs of a topic: those that it leaves out get their defaults."""
-    responses = []
+    wanted = []
     for resource in request.resources:
         given = [new for new in resource.configs if new.value is not None]
         left_out = sorted(CONFIGS.keys() - {new.name for new in given})
         steps = [IncrementalAlterableConfig(name, DELETE) for name in left_out]
         steps += [IncrementalAlterableConfig(new.name, SET, new.value) for new in given]
-        which = resource.resource_type, resource.resource_name
-        responses.append(await _alter(gateway, *which, steps, dry=request.validate_only))
-    return AlterConfigsResponse(responses=responses)
+        wanted.append(_Wanted(resource.resource_type, resource.resource_name, steps))
+    return AlterConfigsResponse(
+        responses=await _alter_all(gateway, wanted, dry=request.validate_only)
+    )
 
 
 async def alter_incrementally(
     gateway: Gateway, _: Caller, request: IncrementalAlterConfigsRequest
 ) -> IncrementalAlterConfigsResponse:
-    dry = request.validate_only
-    return IncrementalAlterConfigsResponse(
-        responses=[
-            await _alter(
-                gateway, resource.resource_type, resource.resource_name, resource.configs, dry=dry
-            )
-            for resource in request.resources
-        ]
+    wanted = [
+        _Wanted(row.resource_type, row.resource_name, row.configs) for row in request.resources
+    ]
+    responses = await _alter_all(gateway, wanted, dry=request.validate_only)
+    return IncrementalAlterConfigsResponse(responses=responses)
+
+
+async def _alter_all(
+    gateway: Gateway, wanted: Sequence[_Wanted], *, dry: bool
+) -> list[AlterConfigsResourceResponse]:
+    topics = NamedTopics(gateway, (name for kind, name, _ in wanted if kind == TOPIC))
+    await topics.look()
+    responses = await together(
+        lambda row: _alter(gateway, topics, row, dry=dry), wanted, CHANGES_AT_ONCE
     )
+    await topics.confirm()
+    return responses
 
 
 async def _alter(
-    gateway: Gateway,
-    kind: int,
-    name: str,
-    steps: Sequence[IncrementalAlterableConfig],
-    *,
-    dry: bool,
+    gateway: Gateway, topics: NamedTopics, wanted: _Wanted, *, dry: bool
 ) -> AlterConfigsResourceResponse:
+    kind, name, steps = wanted
     try:
         if kind != TOPIC:
             why = "Only topics can be changed here. A broker's settings are in its node's file."
@@ -197,14 +217,12 @@ async def _alter(
             raise Refusal(ErrorCode.INVALID_REQUEST, "The request names a config twice.")
         if any(step.value is None and step.config_operation != DELETE for step in steps):
             raise Refusal(ErrorCode.INVALID_REQUEST, "Only a deletion can be without a value.")
-        info = await changeable(gateway, name)
+        topics.require_once(name)
+        info = topics.changeable(name)
         configs = {step.name: _after(info, step) for step in steps}
         changes = changes_for(name, info.settings, configs, stores=stores_configs(gateway))
         if changes and not dry:
-            deadline = gateway.cluster.deadline_in(METADATA_S)
-            await gateway.cluster.alter_topic(
-                name, partitions=None, replicas=None, changes=changes, deadline=deadline
-            )
+            await topics.alter(name, None, changes)
     except (AegisError, Refusal) as error:
         return AlterConfigsResourceResponse(*refusal_of(error), kind, name)
     return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)

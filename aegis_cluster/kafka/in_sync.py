@@ -1,8 +1,9 @@
 """Which replicas of each partition have caught up with its leader.
 
-The idea: only leaders know that, so all shards are asked for their status, beside the request that
-wants to know. Under load, some replica is always a batch behind. So one that is behind is looked at
-again a moment later, and is in sync if it then has what was committed at the first look.
+The idea: only leaders know that, so all shards are asked about the topics that clients have named,
+beside the request that wants to know. Under load, some replica is always a batch behind. So one
+that is behind is looked at again a moment later, and is in sync if it then has what was committed
+at the first look.
 
 The rule it protects: a client that looks for the leaders of its topics never waits for this.
 """
@@ -13,6 +14,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.connection.status import SHARD_S, ask_node, leaders_in
+from aegis_cluster.ids import LogId
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.status import ShardStatus
     from aegis_cluster.ids import NodeId
     from aegis_cluster.kafka.gateway import Gateway
-    from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo
+    from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo, TopicInfo
 
     Look = Mapping[NodeInfo, list[ShardStatus | None]]
 
@@ -28,6 +30,8 @@ FRESH_S: Final = 2.0
 """Seconds without asking again, for each thousand partitions, whose status takes a shard's time."""
 KEPT_S: Final = 30.0
 """Seconds for which an answer is used. Kafka's own list may be that much behind."""
+NAMED_MAX: Final = 100_000
+"""The logs that fit a request."""
 SECOND_LOOK_S: Final = 0.05
 """The pause before the second look."""
 STATUS_WAIT_S: Final = 0.15
@@ -40,47 +44,74 @@ class InSync:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._now = gateway.cluster.now
-        self._nodes: dict[int, set[int]] = {}
-        self._asked_at = self._fresh_until = self._kept_until = 0.0
-        self._asking: asyncio.Task[None] | None = None
+        self._nodes: dict[int, tuple[set[int], float]] = {}
+        """By log, the nodes in sync, and until when that is used."""
+        self._wanted: set[str] = set()
+        """The topics of the next look."""
+        self._asked_at = self._fresh_until = self._all_fresh_until = 0.0
+        self._asking_all: asyncio.Task[None] | None = None
 
     def among(self, info: PartitionInfo, up: list[NodeId], leader: NodeId | None) -> list[NodeId]:
         """Return those of a partition's nodes that are not known to be behind."""
-        known = self._nodes.get(info.log_id) if self._now() < self._kept_until else None
-        return [node for node in up if known is None or node in known or node == leader]
+        known, until = self._nodes.get(info.log_id, ((), 0.0))
+        return [node for node in up if self._now() >= until or node in known or node == leader]
 
-    def renew(self) -> None:
-        """Begin to ask the shards, unless they have answered a moment ago."""
-        is_free = self._asking is None or self._asking.done()
-        is_replicated = len(self._gateway.cluster.metadata.nodes) > 1
-        if is_free and is_replicated and self._now() >= self._fresh_until:
-            self._asked_at = self._now()
-            self._asking = self._gateway.tasks.start(self._ask())
+    def renew(self, topics: Iterable[TopicInfo] | None = None) -> None:
+        """Begin to ask the shards about these topics, unless they have answered a moment ago.
+        None: about all."""
+        metadata = self._gateway.cluster.metadata
+        if len(metadata.nodes) < 2:
+            return
+        self._wanted.update(info.name for info in topics or ())
+        if topics is None:
+            is_busy = self._asking_all is not None and not self._asking_all.done()
+            if not is_busy and self._now() >= self._all_fresh_until:
+                self._asked_at, self._wanted = self._now(), set()
+                self._asking_all = self._gateway.tasks.start(self._ask(None))
+        elif self._now() >= self._fresh_until:
+            self._gateway.tasks.once(self, self._ask_wanted)
 
     async def wait(self) -> None:
-        """Renew, and give the shards a moment to answer."""
+        """Renew all, and give the shards a moment to answer."""
         self.renew()
         left_s = self._asked_at + STATUS_WAIT_S - self._now()
-        if self._asking is not None and not self._asking.done() and left_s > 0:
-            await asyncio.wait([self._asking], timeout=left_s)
+        if self._asking_all is not None and not self._asking_all.done() and left_s > 0:
+            await asyncio.wait([self._asking_all], timeout=left_s)
 
-    async def _ask(self) -> None:
+    async def _ask_wanted(self) -> None:
+        known, wanted, self._wanted = self._gateway.cluster.metadata.topics, self._wanted, set()
+        logs = [row.log_id for name in wanted if name in known for row in known[name].partitions]
+        await self._ask(sorted(logs) if len(logs) <= NAMED_MAX else None)
+
+    async def _ask(self, logs: list[LogId] | None) -> None:
         nodes, is_down = self._gateway.cluster.metadata.nodes, self._gateway.brokers.is_down
-        first = await self._look(info for info in nodes.values() if not is_down(info.node))
+        first = await self._look((info for info in nodes.values() if not is_down(info.node)), logs)
         in_sync = caught_up(first, first)
         answering = [info for info, shards in first.items() if any(shards)]
         leading, numbers = leaders_in(first)[0], {info.node for info in answering}
-        if any(numbers.intersection(leading[log]["voters"]) - in_sync[log] for log in in_sync):
+        behind = [
+            LogId(log)
+            for log in in_sync
+            if numbers.intersection(leading[log]["voters"]) - in_sync[log]
+        ]
+        if behind:
             await asyncio.sleep(SECOND_LOOK_S)
-            for log, later in caught_up(first, await self._look(answering)).items():
+            for log, later in caught_up(
+                first, await self._look(answering, behind[:NAMED_MAX])
+            ).items():
                 in_sync[log] |= later
-        self._nodes = in_sync
-        self._fresh_until = self._now() + FRESH_S * (1 + len(leading) // 1_000)
-        self._kept_until = self._fresh_until + KEPT_S
+        now = self._now()
+        self._fresh_until = now + FRESH_S * (1 + len(leading) // 1_000)
+        if logs is None:
+            self._all_fresh_until, self._nodes = self._fresh_until, {}
+        for log in logs or ():
+            self._nodes.pop(log, None)
+        self._nodes = {log: known for log, known in self._nodes.items() if now < known[1]}
+        self._nodes |= {log: (up, self._fresh_until + KEPT_S) for log, up in in_sync.items()}
 
-    async def _look(self, infos: Iterable[NodeInfo]) -> Look:
+    async def _look(self, infos: Iterable[NodeInfo], logs: list[LogId] | None) -> Look:
         asked, cluster, deadline = list(infos), self._gateway.cluster, self._now() + SHARD_S
-        answers = await asyncio.gather(*(ask_node(cluster, info, deadline) for info in asked))
+        answers = await asyncio.gather(*(ask_node(cluster, info, deadline, logs) for info in asked))
         return dict(zip(asked, answers, strict=True))
 
 

@@ -21,7 +21,6 @@ from aegis_cluster.ids import LogId, NodeId, is_internal_topic
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, read_only
 from aegis_cluster.kafka.rounds import Rounds
 from aegis_cluster.wire.descriptions import topic_from_fields
-from aegis_cluster.wire.messages.records import AskMetadata
 from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.link import Link
     from aegis_cluster.kafka.gateway import Gateway, Peer
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.messages.records import Metadata
+    from aegis_cluster.wire.messages.records import AskMetadata, Metadata
 
 ELECTION_S: Final = 0.3
 """The longest wait for partitions without a leader. A client that is told of none pauses longer."""
@@ -67,8 +66,7 @@ class Leaders:
         self._cluster = gateway.cluster
         self._known: dict[LogId, Lead] = {}
         """The latest term that any shard has named."""
-        self._deletions = 0
-        """The deletions of topics whose terms are forgotten."""
+        self._sweeps = 0
         self._routes: dict[tuple[str, int], Route] = {}
         """The routes that were used since the last news of any leader."""
         self._doubted: set[str] = set()
@@ -78,7 +76,23 @@ class Leaders:
 
     async def topics(self, names: Sequence[str] | None) -> list[TopicInfo]:
         """Return those of the topics that exist now; None: all. Raises `Unavailable`."""
-        return (await self._look_here(names))[0]
+        await self.catch_up(names)
+        return self._described(names)
+
+    async def catch_up(self, names: Sequence[str] | None) -> None:
+        """Do as `ClusterClient.catch_up`, but ask the own node first."""
+        request = self._cluster.metadata.request(names, leaders=False)
+        answer = await self._ask(self._gateway.brokers.endpoint, request)
+        if answer is None or not self._cluster.metadata.merge(answer, request.topics):
+            await self._cluster.catch_up(names, self._cluster.now() + METADATA_S)
+        if answer is not None:
+            self._learn(answer)
+
+    def _described(self, names: Sequence[str] | None) -> list[TopicInfo]:
+        known = self._cluster.metadata.topics
+        return [
+            known[name] for name in (sorted(known) if names is None else names) if name in known
+        ]
 
     async def look(
         self, names: Sequence[str] | None, patience_s: float = ELECTION_S
@@ -177,13 +191,12 @@ class Leaders:
     ) -> tuple[list[TopicInfo], dict[LogId, Lead]]:
         """Ask the own node, or any other if that one does not answer."""
         metadata = self._cluster.metadata
-        answer = await self._ask(self._gateway.brokers.endpoint, names)
-        if answer is None or not metadata.merge(answer, names):
+        request = metadata.request(names)
+        answer = await self._ask(self._gateway.brokers.endpoint, request)
+        if answer is None or not metadata.merge(answer, request.topics):
             await self._cluster.refresh(names, self._cluster.now() + METADATA_S)
-        wanted = sorted(metadata.topics) if names is None else names
-        self._doubted.difference_update(wanted)
-        topics = [metadata.topics[name] for name in wanted if name in metadata.topics]
-        return topics, {} if answer is None else self._learn(answer)
+        self._doubted.difference_update(metadata.topics if names is None else names)
+        return self._described(names), {} if answer is None else self._learn(answer)
 
     def _ask_replicas(
         self, topics: Sequence[TopicInfo], leads: dict[LogId, Lead]
@@ -198,10 +211,13 @@ class Leaders:
                     if node is not None and not self._gateway.brokers.is_down(node.node):
                         endpoint = metadata.routes.control(node, node.shard_of(partition.log_id))
                         wanted[endpoint].add(info.name)
-        return [self._ask(endpoint, sorted(names)) for endpoint, names in wanted.items()]
+        return [
+            self._ask(endpoint, metadata.request(sorted(names)))
+            for endpoint, names in wanted.items()
+        ]
 
-    async def _ask(self, endpoint: str, names: Sequence[str] | None) -> Metadata | None:
-        request = AskMetadata(self._cluster.metadata.index, None if names is None else list(names))
+    async def _ask(self, endpoint: str, request: AskMetadata) -> Metadata | None:
+        names = request.topics
         count = len(self._cluster.metadata.topics) if names is None else len(names)
         wait_s = min(LEADERS_ANSWER_S * (1 + count // MANY_TOPICS), METADATA_S)
         with contextlib.suppress(AegisError):
@@ -229,7 +245,7 @@ class Leaders:
 
     def _forget_deleted(self) -> None:
         metadata = self._cluster.metadata
-        if self._deletions != metadata.deletions:
-            self._deletions, logs = metadata.deletions, metadata.log_ids()
+        if self._sweeps != metadata.sweeps:
+            self._sweeps, logs = metadata.sweeps, metadata.log_ids()
             self._known = {log: lead for log, lead in self._known.items() if log in logs}
             self._doubted &= metadata.topics.keys()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final
 
@@ -30,7 +29,7 @@ from aegis_cluster.kafka.messages.cluster import (
 )
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, own_names, visible
 from aegis_cluster.kafka.rights import ON_CLUSTER, ON_TOPICS
-from aegis_cluster.kafka.topic_ids import topic_id, topic_with_id
+from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.kafka.topics import create_unasked
 from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.topic_rules import is_topic_name
@@ -94,17 +93,19 @@ async def _all(gateway: Gateway) -> list[MetadataResponseTopic]:
 
 async def _named(gateway: Gateway, request: MetadataRequest) -> list[MetadataResponseTopic]:
     leaders, asked = gateway.state(Leaders), request.topics or ()
-    everything = visible(await leaders.topics(None)) if any(map(_is_by_id, asked)) else []
-    names = [_name_of(wanted, everything) for wanted in asked]
+    ids = gateway.state(TopicNames)
+    if any(map(_is_by_id, asked)):
+        await ids.renew()
+    names = [ids.name_of(row.topic_id) if _is_by_id(row) else row.name or "" for row in asked]
     valid = own_names(filter(None, names))
     topics, leads = await leaders.look(valid)
     missing = sorted(set(valid) - {info.name for info in topics})
     creates = request.allow_auto_topic_creation and gateway.settings.create_topics
     if missing and creates:
-        await asyncio.gather(*(create_unasked(gateway, name) for name in missing[:CREATED_MAX]))
+        await create_unasked(gateway, missing[:CREATED_MAX])
         topics, leads = await leaders.look(valid)
     if topics:
-        gateway.state(InSync).renew()
+        gateway.state(InSync).renew(topics)
     answers: dict[str | bytes, MetadataResponseTopic] = {
         info.name: _topic(gateway, info, leads) for info in visible(topics)
     }
@@ -122,13 +123,6 @@ async def _named(gateway: Gateway, request: MetadataRequest) -> list[MetadataRes
 
 def _is_by_id(asked: MetadataRequestTopic) -> bool:
     return not asked.name and any(asked.topic_id)
-
-
-def _name_of(asked: MetadataRequestTopic, topics: list[TopicInfo]) -> str | None:
-    if not _is_by_id(asked):
-        return asked.name or ""
-    info = topic_with_id(topics, asked.topic_id)
-    return None if info is None else info.name
 
 
 def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:

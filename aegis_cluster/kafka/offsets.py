@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec import UNSET
 
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.errors import AegisError, CorruptRecord
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.kafka.errors import ErrorCode, fetch_code_of
@@ -160,24 +161,27 @@ async def list_offsets(
     gateway: Gateway, caller: Caller, request: ListOffsetsRequest
 ) -> ListOffsetsResponse:
     search, stable = Search(gateway, caller.connection), request.isolation_level == READ_COMMITTED
-    partitions = [(t.name, row.partition_index) for t in request.topics for row in t.partitions]
-    in_order = iter(await search.ends(partitions))
-    topics = []
-    for topic in request.topics:
-        answers = []
-        for asked in topic.partitions:
-            code, record = ErrorCode.NONE, Timed()
-            known = next(in_order)
-            try:
-                if not is_offsets_partition(topic.name, asked.partition_index):
-                    record = await _offset(search, known, asked.timestamp, stable=stable)
-                elif asked.timestamp in (EARLIEST, LATEST):
-                    record = Timed(offset=0)
-            except AegisError as error:
-                code = fetch_code_of(error)
-            answers.append(ListOffsetsPartitionResponse(asked.partition_index, code, *record))
-        topics.append(ListOffsetsTopicResponse(topic.name, answers))
-    return ListOffsetsResponse(topics=topics)
+    rows = [(topic.name, row) for topic in request.topics for row in topic.partitions]
+    ends = await search.ends([(name, row.partition_index) for name, row in rows])
+
+    async def answer(number: int) -> ListOffsetsPartitionResponse:
+        (name, asked), code, record = rows[number], ErrorCode.NONE, Timed()
+        try:
+            if not is_offsets_partition(name, asked.partition_index):
+                record = await _offset(search, ends[number], asked.timestamp, stable=stable)
+            elif asked.timestamp in (EARLIEST, LATEST):
+                record = Timed(offset=0)
+        except AegisError as error:
+            code = fetch_code_of(error)
+        return ListOffsetsPartitionResponse(asked.partition_index, code, *record)
+
+    in_order = iter(await together(answer, range(len(rows))))
+    return ListOffsetsResponse(
+        topics=[
+            ListOffsetsTopicResponse(topic.name, [next(in_order) for _ in topic.partitions])
+            for topic in request.topics
+        ]
+    )
 
 
 async def offset_for_leader_epoch(

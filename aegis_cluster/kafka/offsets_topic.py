@@ -20,6 +20,8 @@ from aegis_cluster.wire.topic_rules import is_topic_name
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from aegis_cluster.basics.changes import Follower
+    from aegis_cluster.client.connection.metadata import Metadata
     from aegis_cluster.kafka.messages.records import FetchPartition, FetchRequest
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -40,6 +42,19 @@ def visible(topics: Iterable[TopicInfo]) -> list[TopicInfo]:
         for info in topics
         if info.name == GROUPS_TOPIC or is_topic_name(info.name)
     ]
+
+
+def visible_changes(
+    metadata: Metadata, follower: Follower, before: Iterable[str]
+) -> dict[str, TopicInfo | None]:
+    """Return the topics that have changed since the last call, as clients see them; None for those
+    that are gone. before: the names that the caller has."""
+    names = follower.take(metadata.changes)
+    if names is None:
+        names = [*before, *metadata.topics]
+    gone = dict.fromkeys(name for name in names if name not in metadata.topics)
+    there = visible(metadata.topics[name] for name in names if name not in gone)
+    return {**gone, **{info.name: info for info in there}}
 
 
 def is_offsets_partition(topic: str, partition: int) -> bool:

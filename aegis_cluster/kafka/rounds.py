@@ -10,8 +10,9 @@ The rule it protects: nobody gets the result of a read that began before they ar
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
+from aegis_cluster.client.connection.metadata import NAMES_MAX
 from aegis_cluster.errors import AegisError
 
 if TYPE_CHECKING:
@@ -20,9 +21,6 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Gateway
 
 T = TypeVar("T")
-
-NAMES_MAX: Final = 3_000
-"""More of the longest names would not fit a request, so all topics are asked for instead."""
 
 
 class Rounds(Generic[T]):

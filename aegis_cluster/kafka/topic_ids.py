@@ -10,12 +10,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
+from aegis_cluster.basics.changes import Follower
 from aegis_cluster.ids import GROUPS_TOPIC
 from aegis_cluster.kafka.leaders import Leaders
-from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, visible
+from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, visible_changes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from aegis_cluster.kafka.gateway import Gateway, Peer
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -34,7 +35,7 @@ def topic_id(info: TopicInfo) -> bytes:
 
 
 class TopicNames:
-    """The names of topics by their ids, for fetches.
+    """The names of topics by their ids.
 
     librdkafka takes the id of a topic that was created again from any metadata, and goes on at its
     old offsets. So a connection that has read the old topic gets the new one only after a pause, in
@@ -46,18 +47,16 @@ class TopicNames:
         self._cluster = gateway.cluster
         self._metadata = gateway.cluster.metadata
         self._names: dict[bytes, str] = {}
+        self._ids: dict[str, bytes] = {}
         self._index = -1
+        self._follower = Follower()
         self._read: WeakKeyDictionary[Peer, dict[str, tuple[bytes, float]]] = WeakKeyDictionary()
         """By name, the id that a connection has asked for last, and from when it is served."""
 
     async def of(self, peer: Peer, ids: Sequence[bytes]) -> dict[bytes, str]:
         """Return the names of those of these topics that the client gets. Raises `Unavailable`."""
         if not all(map(self._is_current, ids)):
-            await self._leaders.topics([])  # tells the index, and takes few bytes
-            if self._index != self._metadata.index:
-                topics = visible(await self._leaders.topics(None))
-                self._names = {topic_id(info): info.name for info in topics}
-                self._index = self._metadata.index
+            await self.renew()
         read, now = self._read.setdefault(peer, {}), self._cluster.now()
         if len(read) > len(self._names) + _DELETED_MAX:
             read.clear()
@@ -67,12 +66,24 @@ class TopicNames:
                 read[name] = wanted, now + SUCCESSOR_S
         return {wanted: name for wanted, name in names.items() if read[name][1] <= now}
 
+    async def renew(self) -> None:
+        """Bring the names up to date. Raises `Unavailable`."""
+        await self._leaders.catch_up([])  # tells the index, also on a node of release 0.2
+        if self._index == self._metadata.index:
+            return
+        await self._leaders.catch_up(None)
+        self._index = self._metadata.index
+        for name, info in visible_changes(self._metadata, self._follower, self._ids).items():
+            self._names.pop(self._ids.pop(name, b""), None)
+            if info is not None:
+                self._ids[name] = topic_id(info)
+                self._names[topic_id(info)] = name
+
+    def name_of(self, wanted: bytes) -> str | None:
+        """Return the topic that had this id at the last `renew`."""
+        return self._names.get(wanted)
+
     def _is_current(self, wanted: bytes) -> bool:
         name = self._names.get(wanted, "")
         info = self._metadata.topics.get(GROUPS_TOPIC if name == OFFSETS_TOPIC else name)
         return info is not None and topic_id(info) == wanted
-
-
-def topic_with_id(topics: Iterable[TopicInfo], wanted: bytes) -> TopicInfo | None:
-    """Return the topic with this id, or None if it is not among them."""
-    return next((info for info in topics if topic_id(info) == wanted), None)

@@ -1,7 +1,7 @@
 """Keeps the rules for writes to each topic as new as the cluster's metadata.
 
 The idea: one request always waits at the own node for the next change of the metadata. After a
-change, the next write to a topic waits for its settings. All other writes ask nobody.
+change of a topic, the next write to it waits for its settings. All other writes ask nobody.
 
 The rule it protects: a changed setting reaches running producers as soon as their node knows it.
 """
@@ -12,10 +12,10 @@ import contextlib
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.basics.changes import Follower
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.kafka.topic_settings import write_rules
-from aegis_cluster.wire.messages.records import AskMetadata
 from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
@@ -31,12 +31,13 @@ AGAIN: Final = Backoff(0.1, 0.5)
 
 
 class TopicRules:
-    """The rules of the topics that were written to since the metadata has last changed."""
+    """The rules of the topics that were written to since they have last changed."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._metadata = gateway.cluster.metadata
         self._index = -1
+        self._follower = Follower()
         self._rules: dict[str, WriteRules] = {}
 
     def are_current(self, partitions: Sequence[tuple[str, int]]) -> bool:
@@ -52,9 +53,18 @@ class TopicRules:
         self._gateway.tasks.once(self, self._watch)
         with contextlib.suppress(AegisError):
             topics = await self._gateway.state(Leaders).topics(names)
-            if self._index != self._metadata.index:
-                self._index, self._rules = self._metadata.index, {}
+            self._drop_changed()
             self._rules |= {info.name: write_rules(info.settings) for info in topics}
+
+    def _drop_changed(self) -> None:
+        metadata = self._metadata
+        if self._index == metadata.index:
+            return
+        self._index, changed = metadata.index, self._follower.take(metadata.changes)
+        if changed is None or metadata.current_at != metadata.index:
+            self._rules = {}
+        for name in changed or ():
+            self._rules.pop(name, None)
 
     def of(self, topic: TopicInfo) -> WriteRules:
         return self._rules.get(topic.name) or write_rules(topic.settings)
@@ -64,9 +74,11 @@ class TopicRules:
         brokers.watch()  # it learns of a new release, which a node notes without a new index
         pauses = Pauses(AGAIN)
         while True:
-            request, deadline = AskMetadata(metadata.index + 1, []), cluster.now() + WATCH_S
+            request, deadline = metadata.request([], leaders=False), cluster.now() + WATCH_S
+            request.least_index += 1
             try:
                 metadata.merge(await cluster.ask(brokers.endpoint, request, deadline), [])
+                self._drop_changed()
             except AegisError:
                 if cluster.now() < deadline - WATCH_S / 2:  # otherwise there was just no change
                     await pauses.wait()

@@ -641,7 +641,7 @@ class Worker:
         while not self._may_order():
             await asyncio.sleep(RELEASE_S)
             with suppress(AegisError):  # the next round retries
-                await cluster.refresh(self._layout.topology.source_topics, cluster.deadline(LAG_S))
+                await cluster.catch_up(self._layout.topology.source_topics, cluster.deadline(LAG_S))
         self._broken = TransactionAborted("Joins follow the order of storing from now on.")
 
     def _wanted(self) -> int:

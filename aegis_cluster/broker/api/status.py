@@ -9,7 +9,7 @@ from aegis_cluster import versions
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.majority import missing_majority
 from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX
-from aegis_cluster.wire.protocol import Api
+from aegis_cluster.wire.messages.records import AskStatus
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -32,11 +32,12 @@ class Status:
     compaction: Compaction
 
     def __post_init__(self) -> None:
-        self.env.parts.register(handlers={Api.STATUS: self.handle})
+        self.env.parts.register(handlers={AskStatus: self.handle})
 
-    def handle(self, exchange: Exchange) -> None:
-        """[] -> [identity, linked nodes, replicas, troubles]; see `_replica_status`."""
+    def handle(self, exchange: Exchange, request: AskStatus) -> None:
+        """Replies [identity, linked nodes, replicas, troubles]; see `_replica_status`."""
         env, context = self.env, self.env.context
+        logs = request.logs if isinstance(request.logs, list) else None
         identity = {
             "cluster_id": context.cluster_id,
             "node": context.me.node,
@@ -50,15 +51,19 @@ class Status:
             "metadata_index": env.table.index,
             "violations": self.violations.count,
             "syncs": env.store.rounds.syncs,
-            "scrub": self.scrub.report(),
+            "scrub": self.scrub.report() if logs is None else None,
             "no_majority": missing_majority(env),
         }
         replicas = [
             _replica_status(partition) | {"compaction": self.compaction.report(partition)}
-            for _, partition in sorted(env.partitions.items())
+            for partition in map(
+                env.partitions.get, sorted(env.partitions if logs is None else set(logs))
+            )
+            if partition is not None
         ]
         linked = sorted({key.node for key in env.links.ups()})
-        exchange.reply([identity, linked, replicas, env.parts.report()])
+        troubles = env.parts.report() if logs is None or env.store.space.is_full else []
+        exchange.reply([identity, linked, replicas, troubles])
 
 
 def _replica_status(partition: Partition) -> dict[str, Any]:

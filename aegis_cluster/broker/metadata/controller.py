@@ -31,6 +31,14 @@ class Controller:
     def __init__(self, env: Environment) -> None:
         self._env = env
 
+    def pending_logs(self) -> int:
+        """Return the number of new partitions whose commands are not committed yet."""
+        partition = self._env.partitions.get(METADATA_LOG)
+        if partition is None or not partition.serving:
+            return 0
+        fold = partition.state.of(MetadataFold)
+        return fold.ahead.next_log_id - fold.table.next_log_id
+
     def submit(self, decide: Decide, answer: Answer) -> None:
         """Decide on one request and append the resulting command.
 

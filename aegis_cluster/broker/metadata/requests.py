@@ -94,7 +94,7 @@ class MetadataRequests:
     def _ask(self, exchange: Exchange, request: messages.AskMetadata) -> None:
         is_fresh = request.stale_ok or self._metadata.is_fresh
         if request.least_index <= self._env.table.index and is_fresh:
-            self._reply(exchange, request.topics)
+            self._reply(exchange, request)
             return
         if len(self._reads) >= REQUESTS_WAITING_MAX:
             raise Throttled("Too many requests wait here for newer metadata; ask another node.")
@@ -109,7 +109,7 @@ class MetadataRequests:
         self._reads = [read for read in reads if read.request.least_index > index]
         for read in reads:
             if read.request.least_index <= index:
-                self._reply(read.exchange, read.request.topics)
+                self._reply(read.exchange, read.request)
 
     def tick(self) -> None:
         """Refuse the requests whose deadline has passed."""
@@ -119,20 +119,21 @@ class MetadataRequests:
             if read.deadline_ms <= now_ms:
                 read.exchange.refuse(NotReady(not_caught_up(self._env)))
 
-    def _reply(self, exchange: Exchange, topics: list[str] | None) -> None:
+    def _reply(self, exchange: Exchange, request: messages.AskMetadata) -> None:
         table, key = self._env.table, self._env.controller
-        wanted = sorted(table.topics) if topics is None else topics
+        listed, wanted = _to_list(table, request)
         known = [table.topics[name] for name in wanted if name in table.topics]
-        exchange.reply(
-            messages.Metadata(
-                self._env.context.cluster_id,
-                table.index,
-                key.node if key else 0,
-                [node_to_fields(info) for info in self._metadata.nodes()],
-                list(map(self._led, known)),
-                self._finalizing.release,
-            )
+        reply = messages.Metadata(
+            self._env.context.cluster_id,
+            table.index,
+            key.node if key else 0,
+            [node_to_fields(info) for info in self._metadata.nodes()],
+            list(map(self._led, known)),
+            self._finalizing.release,
         )
+        if listed is not messages.Listed.ASKED:
+            reply.listed, reply.deleted = listed, [n for n in wanted if n not in table.topics]
+        exchange.reply(reply)
 
     def _led(self, info: TopicInfo) -> messages.LedTopic:
         leads = [self._leader_of(partition.log_id) for partition in info.partitions]
@@ -213,7 +214,8 @@ class MetadataRequests:
         nodes = max(1, len(self._env.table.nodes))
         factor = min(nodes, controller.DEFAULT_REPLICATION if replicas is None else replicas)
         count = -(-partitions * factor // (nodes * self._env.context.shards))
-        waiting = self._waiting_replicas()
+        pending = self._controller.pending_logs() * factor // (nodes * self._env.context.shards)
+        waiting = self._waiting_replicas() + pending
         if count > 0 and not self._env.store.disk.count.has_room_for_logs(waiting + count):
             raise InvalidTopic(
                 f"Topic {topic!r} asks for {partitions} partitions more, each of which keeps a file"
@@ -284,6 +286,20 @@ class MetadataRequests:
                 exchange.refuse(result)
 
         self._controller.submit(controller.grant_producer_ids, answer)
+
+
+def _to_list(
+    table: MetadataTable, request: messages.AskMetadata
+) -> tuple[messages.Listed, list[str]]:
+    """Return the topics for a reply, which need not exist."""
+    if isinstance(request.partitions_max, int) and len(table.logs()) > request.partitions_max:
+        return messages.Listed.NONE, []
+    if isinstance(request.since, int):
+        changed = table.changed_topics.since(request.since)
+        if changed is None:
+            return messages.Listed.ALL, sorted(table.topics)
+        return messages.Listed.CHANGED, changed
+    return messages.Listed.ASKED, sorted(table.topics) if request.topics is None else request.topics
 
 
 def with_index(exchange: Exchange) -> Answer:

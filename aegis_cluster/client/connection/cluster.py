@@ -57,7 +57,7 @@ from aegis_cluster.wire.messages.records import (
 from aegis_cluster.wire.messages.users import AskUsers, RemoveUser, SetUser, User
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
     import zmq
 
@@ -83,6 +83,9 @@ AROUND_S: Final = 0.25
 """The longest wait for other nodes, after one has answered."""
 RENEW_S: Final = 30.0
 """Seconds after which metadata in use is refreshed, because settings and partitions may change."""
+FIRST_PARTITIONS_MAX: Final = 1_000
+"""A new client gets all topics of a cluster with up to so many partitions. In a larger one, it asks
+for those that it uses."""
 
 
 class ClusterClient:
@@ -212,20 +215,39 @@ class ClusterClient:
 
     async def connect(self, deadline: float) -> None:
         """Get metadata from any node. Raises `Unavailable` if none answers in time."""
-        await self.refresh(None, deadline)
+
+        def request() -> AskMetadata:
+            return AskMetadata(
+                self.metadata.index, None, self._stale_ok, None, FIRST_PARTITIONS_MAX
+            )
+
+        await self._learn(request, deadline)
 
     async def refresh(
         self, topics: Sequence[str] | None, deadline: float, least_index: int = 0
     ) -> None:
-        """Get metadata from any node that is at least as new as `least_index`. topics: None: all.
-        Raises `Unavailable`."""
+        """Get metadata from any node that is at least as new as `least_index`, with the leaders of
+        these topics. None: all topics, as in `catch_up`. Raises `Unavailable`."""
+        leaders = topics is not None
+        request = partial(self.metadata.request, topics, stale_ok=self._stale_ok, leaders=leaders)
+        await self._learn(request, deadline, least_index)
+
+    async def catch_up(self, topics: Sequence[str] | None, deadline: float) -> None:
+        """Bring the descriptions of these topics up to date; None: of all. That costs only as much
+        as has changed, and tells no leaders of the others. Raises `Unavailable`."""
+        request = partial(self.metadata.request, topics, stale_ok=self._stale_ok, leaders=False)
+        await self._learn(request, deadline)
+
+    async def _learn(
+        self, request: Callable[[], AskMetadata], deadline: float, least_index: int = 0
+    ) -> None:
         is_known = False
         while not is_known:  # repeat if another task has got newer metadata meanwhile
-            index = max(least_index, self.metadata.index)
-            asked = AskMetadata(index, None if topics is None else list(topics), self._stale_ok)
+            asked = request()
+            asked.least_index = max(least_index, asked.least_index)
             reply = await self._ask_any(asked, deadline)
             try:
-                is_known = self.metadata.merge(reply, topics)
+                is_known = self.metadata.merge(reply, asked.topics)
                 for link in self._links.values():  # some were opened before the id was known
                     link.expect(self.metadata.cluster_id)
             except PeerViolation as error:
@@ -240,6 +262,13 @@ class ClusterClient:
             self.renew_aside(self._loop.time())
         return self.metadata.topic(name)
 
+    async def look_up(self, topics: Iterable[str], deadline: float) -> None:
+        """Request those of these topics that are not known, all at once. Raises `Unavailable`."""
+        if unknown := sorted({name for name in topics if name not in self.metadata.topics}):
+            await self.refresh(unknown, deadline)
+        else:
+            self.renew_aside(self._loop.time())
+
     def renew_aside(self, now: float) -> None:
         """Refresh the metadata in the background if it is older than `RENEW_S`, because topics may
         have changed."""
@@ -250,7 +279,9 @@ class ClusterClient:
 
     async def _renew(self, deadline: float) -> None:
         with contextlib.suppress(AegisError):  # callers that need metadata request it themselves
-            await self.refresh(None, deadline)
+            await self.catch_up(
+                None if self.metadata.is_complete else list(self.metadata.topics), deadline
+            )
 
     async def _ask_any(self, request: Request[R], deadline: float) -> R:
         """Send a request that any node can answer to one node after the other."""
@@ -401,14 +432,24 @@ class ClusterClient:
         deadline: float,
     ) -> None:
         """Create a topic, and get its metadata. Raises `TopicExists`, `InvalidTopic`,
-        `NotEnoughReplicas`.
+        `NotEnoughReplicas`."""
+        index = await self.have_created(name, partitions, replicas, settings, deadline)
+        await self.know([name], deadline, index)
+
+    async def have_created(
+        self,
+        name: str,
+        partitions: int | None,
+        replicas: int | None,
+        settings: Sequence[Any],
+        deadline: float,
+    ) -> int:
+        """Have the controller create a topic. Returns the index of the change.
 
         A token lets the controller recognise retries of this call.
         """
-        token = uuid.uuid4().hex
-        request = CreateTopic(name, partitions, replicas, list(settings), token)
-        done = await self.ask_controller(request, deadline)
-        await self._know([name], deadline, done.index)
+        request = CreateTopic(name, partitions, replicas, list(settings), uuid.uuid4().hex)
+        return (await self.ask_controller(request, deadline)).index
 
     async def alter_topic(
         self,
@@ -424,7 +465,7 @@ class ClusterClient:
         last = UNSET if replicas is None else replicas
         request = AlterTopic(name, partitions, dict(changes), last)
         done = await self.ask_controller(request, deadline)
-        await self._know([name], deadline, done.index)
+        await self.know([name], deadline, done.index)
         await self.await_everybody(done.index, deadline)
 
     async def await_everybody(self, index: int, deadline: float, release: int = 0) -> None:
@@ -450,7 +491,7 @@ class ClusterClient:
         ]
         await asyncio.gather(*map(has_applied, shards))
 
-    async def _know(self, topics: Sequence[str], deadline: float, index: int) -> None:
+    async def know(self, topics: Sequence[str], deadline: float, index: int) -> None:
         """Get metadata that includes our change. The change itself has succeeded, so after the
         deadline the next call gets the metadata."""
         try:
@@ -459,8 +500,13 @@ class ClusterClient:
             self.metadata.require(LogIndex(index), topics)
 
     async def delete_topic(self, name: str, deadline: float) -> None:
-        """Delete a topic. Raises `TopicNotFound`, except after an attempt without a reply, which
-        has then deleted the topic."""
+        """Delete a topic, and forget it here. Raises what `have_deleted` does."""
+        await self.know([name], deadline, await self.have_deleted(name, deadline))
+
+    async def have_deleted(self, name: str, deadline: float) -> int:
+        """Have the controller delete a topic. Returns the index of the change, if that is known.
+        Raises `TopicNotFound`, except after an attempt without a reply, which has then deleted the
+        topic."""
         known = self.metadata.topics.get(name)
 
         async def still_the_same(failures: Failures) -> None:
@@ -485,9 +531,8 @@ class ClusterClient:
         except OutcomeUnknown as error:
             if not isinstance(error.__cause__, TopicNotFound):
                 raise
-            await self._know([name], deadline, self.metadata.index)
-            return
-        await self._know([name], deadline, done.index)
+            return self.metadata.index
+        return done.index
 
     async def finalize(self, wanted: str, deadline: float) -> int:
         """Finalize the cluster at the newest release. Returns the release at which it is then.

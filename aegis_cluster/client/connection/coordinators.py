@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from msgspec import UNSET
 
 from aegis_cluster import versions
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, GroupNotFound, OutcomeUnknown
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition
@@ -119,7 +120,7 @@ async def ask_all(
     if not await exists(cluster, deadline, home):
         return []
     numbers = range(len(cluster.metadata.topic(home).partitions))
-    return [await ask_coordinator(cluster, request(number), deadline) for number in numbers]
+    return await together(lambda n: ask_coordinator(cluster, request(n), deadline), numbers)
 
 
 @contextlib.contextmanager

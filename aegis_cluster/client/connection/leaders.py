@@ -79,8 +79,10 @@ async def ask_leader(
     async def refresh(failures: Failures) -> None:
         if isinstance(failures.last, StreamHeld):
             return
+        is_named = isinstance(failures.last, NotLeader) and failures.last.details.get("leader")
+        look = cluster.catch_up if is_named else cluster.refresh
         try:
-            await cluster.refresh([info.name], min(deadline, cluster.now() + CONNECT_S))
+            await look([info.name], min(deadline, cluster.now() + CONNECT_S))
         except AegisError as error:  # for a moment, no node may know the leader
             if isinstance(error, WrongCluster) and not failures.is_unsure:
                 raise  # at every address

@@ -2,6 +2,9 @@
 
 All of it may be outdated, except the log ids. A wrong leader costs one more request, because the
 shard refuses the request and names the leader.
+
+The rule it protects: no known topic is older than `current_at`. So the changes since that index
+bring all of them up to date, and a client never needs the whole table twice.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from aegis_cluster import versions
+from aegis_cluster.basics.changes import Changes
 from aegis_cluster.config import control_endpoint, data_endpoint
 from aegis_cluster.errors import TopicNotFound
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, NodeId, TopicPartition
@@ -19,15 +23,18 @@ from aegis_cluster.wire.descriptions import (
     node_from_fields,
     topic_from_fields,
 )
+from aegis_cluster.wire.messages import records as wire
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from aegis_cluster.wire.messages import records as wire
-
-
 NO_NODE: Final = NodeId(0)
 """Stands for a node that is not known."""
+NAMES_MAX: Final = 3_000
+"""More of the longest names would not fit a request, so all topics are asked for instead."""
+SWEEP_SHARE: Final = 8
+"""The leaders of deleted logs are forgotten when they are an eighth of all, because that takes a
+look at all."""
 
 
 class ShardAddress(NamedTuple):
@@ -88,8 +95,16 @@ class Metadata:
     nodes: dict[NodeId, NodeInfo] = field(default_factory=dict)
     topics: dict[str, TopicInfo] = field(default_factory=dict)
     leaders: dict[LogId, NodeId] = field(default_factory=dict)
+    current_at: LogIndex = NO_INDEX
+    is_complete: bool = False
+    """Whether all topics that existed at `current_at` are known."""
+    changes: Changes[str] = field(default_factory=Changes)
+    """The topics whose descriptions have come, gone or changed here."""
     deletions: int = 0
     """Rises whenever a topic turns out to be deleted."""
+    sweeps: int = 0
+    """Rises whenever the leaders of deleted logs are forgotten."""
+    _unswept: int = 0
     _doubted: dict[str, TopicInfo] = field(default_factory=dict)
     """Topics that have left `topics` only because their description is outdated."""
     _asked: dict[LogId, NodeId] = field(default_factory=dict)
@@ -99,6 +114,23 @@ class Metadata:
     """The node that has failed last as the leader of a log."""
     _addresses: dict[tuple[NodeId, int], ShardAddress] = field(default_factory=dict)
     """A cache of addresses, by node and shard."""
+
+    def request(
+        self, topics: Sequence[str] | None, *, stale_ok: bool = False, leaders: bool = True
+    ) -> wire.AskMetadata:
+        """The request for these topics; None: for all.
+
+        leaders: False if only their descriptions matter. It then asks for what has changed, unless
+        that says nothing about one of them.
+        """
+        names = None if topics is None or len(topics) > NAMES_MAX else list(topics)
+        request = wire.AskMetadata(self.index, names, stale_ok)
+        if leaders:
+            return request
+        are_known = topics is not None and not any(self.is_deleted(name) for name in topics)
+        if self.is_complete or (are_known and self.current_at > NO_INDEX):
+            request.since = self.current_at
+        return request
 
     def merge(self, answer: wire.Metadata, asked: Sequence[str] | None) -> bool:
         """Merge a reply. Returns False, and ignores the reply, if it is older than the present
@@ -113,32 +145,59 @@ class Metadata:
         self.release = max(self.release, answer.release)  # another node may have reported it first
         self.nodes = {info.node: info for info in map(node_from_fields, answer.nodes)}
         self._addresses.clear()
-        self._merge_topics(answer.topics, asked)
+        covered = [] if answer.listed is wire.Listed.NONE else asked
+        if answer.listed is wire.Listed.CHANGED:
+            self.topics.update(self._doubted)
+            self._doubted.clear()
+            covered = answer.deleted if isinstance(answer.deleted, list) else []
+        elif answer.listed is wire.Listed.ALL:
+            covered = None
+        self._merge_topics(
+            answer.topics, [*self.topics, *self._doubted] if covered is None else covered
+        )
+        self.is_complete |= covered is None
+        is_first = self.current_at == NO_INDEX and not self.is_complete
+        if is_first or covered is None or answer.listed is wire.Listed.CHANGED:
+            self.current_at = self.index
         return True
 
-    def _merge_topics(self, answered: Sequence[wire.LedTopic], asked: Sequence[str] | None) -> None:
-        fresh: dict[str, TopicInfo] = {}
+    def _merge_topics(self, answered: Sequence[wire.LedTopic], covered: Sequence[str]) -> None:
+        """covered: topics that do not exist unless they are answered."""
+        fresh: dict[str, TopicInfo | None] = dict.fromkeys(covered)
         for led in answered:
             info = topic_from_fields(led.topic)
             fresh[info.name] = info
             for partition, leader in zip(info.partitions, led.leaders, strict=False):
                 if leader:
                     self.leaders[partition.log_id] = NodeId(leader)
-        has_lost = False
-        for name in {*self.topics, *self._doubted} if asked is None else asked:
-            doubted = self._doubted.pop(name, None)
-            old, new = self.topics.get(name, doubted), fresh.get(name)
-            if new is None:
-                self.topics.pop(name, None)
-            if old is not None:  # a topic that was created again has other logs
-                has_lost |= new is None or old.partitions[0].log_id != new.partitions[0].log_id
-        self.topics.update(fresh)
-        if has_lost:
-            self.deletions += 1
+        self.changes.version += 1
+        for name, new in fresh.items():
+            self._put(name, new)
+        if self._unswept and SWEEP_SHARE * self._unswept >= max(
+            len(self.leaders), len(self.topics)
+        ):
+            self._unswept = 0
+            self.sweeps += 1
             known = self.log_ids()
             for nodes in (self.leaders, self._asked, self._failed):
                 for log_id in nodes.keys() - known:
                     del nodes[log_id]
+
+    def _put(self, name: str, new: TopicInfo | None) -> None:
+        doubted = self._doubted.pop(name, None)
+        old = self.topics.get(name, doubted)
+        if new is None:
+            self.topics.pop(name, None)
+        else:
+            self.topics[name] = new
+        if old != new:
+            self.changes.note([name], len(self.topics))
+        # A topic that was created again has other logs.
+        if old is not None and (
+            new is None or old.partitions[0].log_id != new.partitions[0].log_id
+        ):
+            self.deletions += 1
+            self._unswept += len(old.partitions)
 
     def log_ids(self) -> set[LogId]:
         """The Raft logs of all topics that are not known to be deleted."""

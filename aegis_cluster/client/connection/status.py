@@ -24,8 +24,9 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.wire.messages.records import AskMetadata, AskStatus, AskView, StepDown
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
+    from collections.abc import AsyncIterator, Mapping, Sequence
 
+    from aegis_cluster.ids import LogId
     from aegis_cluster.security.keys import LinkKeys
     from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo
 
@@ -70,7 +71,7 @@ async def cluster_status(
     Raises `Unavailable` if no node answers in time, and `WrongCluster`.
     """
     async with _client(bootstrap, timeout, stale_ok=True, **access) as (cluster, deadline):
-        await cluster.connect(deadline)
+        await cluster.refresh(None, deadline)
         infos = sorted(cluster.metadata.nodes.values(), key=lambda info: info.node)
         soon = min(deadline, cluster.now() + SHARD_S)
         _, views, answers = await asyncio.gather(
@@ -147,30 +148,39 @@ async def _hear_of_topics(cluster: ClusterClient, info: NodeInfo, deadline: floa
     """Merge a node's metadata if it is newer. The node that answered first may not have the newest
     topics."""
     with contextlib.suppress(AegisError):
-        endpoint, request = control_endpoint(info.host, info.base_port), AskMetadata(0, None, True)
+        endpoint = control_endpoint(info.host, info.base_port)
+        request = AskMetadata(0, None, True, cluster.metadata.current_at)
         reply = await cluster.ask(endpoint, request, deadline, connect_s=SHARD_S)
         cluster.metadata.merge(reply, None)
 
 
 async def ask_node(
-    cluster: ClusterClient, info: NodeInfo, deadline: float
+    cluster: ClusterClient, info: NodeInfo, deadline: float, logs: Sequence[LogId] | None = None
 ) -> list[ShardStatus | None]:
-    """The status of every shard of a node; None for a shard that does not answer."""
+    """The status of every shard of a node; None for a shard that does not answer. logs: see
+    `AskStatus`; None: the whole status."""
     endpoints = [cluster.metadata.routes.control(info, shard) for shard in range(info.shards)]
-    return await asyncio.gather(*(ask_shard(cluster, endpoint, deadline) for endpoint in endpoints))
+    return await asyncio.gather(
+        *(ask_shard(cluster, endpoint, deadline, logs) for endpoint in endpoints)
+    )
 
 
-async def ask_shard(cluster: ClusterClient, endpoint: str, deadline: float) -> ShardStatus | None:
+async def ask_shard(
+    cluster: ClusterClient, endpoint: str, deadline: float, logs: Sequence[LogId] | None = None
+) -> ShardStatus | None:
     """The status of a shard; None if it does not answer."""
     try:
-        return await _ask_shard(cluster, endpoint, deadline)
+        return await _ask_shard(cluster, endpoint, deadline, logs)
     except AegisError:
         return None
 
 
-async def _ask_shard(cluster: ClusterClient, endpoint: str, deadline: float) -> ShardStatus:
+async def _ask_shard(
+    cluster: ClusterClient, endpoint: str, deadline: float, logs: Sequence[LogId] | None = None
+) -> ShardStatus:
     patience_s = deadline - cluster.now()
-    return asdict(await cluster.ask(endpoint, AskStatus(), deadline, connect_s=patience_s))
+    request = AskStatus() if logs is None else AskStatus(list(logs))
+    return asdict(await cluster.ask(endpoint, request, deadline, connect_s=patience_s))
 
 
 def _release(finalized: int, nodes: dict[NodeInfo, list[ShardStatus | None]]) -> dict[str, Any]:

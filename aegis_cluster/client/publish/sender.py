@@ -468,11 +468,15 @@ class Sender:
     def _locate(self, target: PartitionBuffer) -> None:
         """Refresh the metadata of a topic, because its leaders or the topic itself may have
         changed."""
-        self.tasks.once(("topic", target.info.name), partial(self._refresh, target.info.name))
+        topic, has_leader = target.info.name, target.log_id in self.cluster.metadata.leaders
+        self.tasks.once(("topic", topic), partial(self._refresh, topic, has_leader))
 
-    async def _refresh(self, topic: str) -> None:
+    async def _refresh(self, topic: str, has_leader: bool) -> None:
         with contextlib.suppress(AegisError):
-            await self.cluster.refresh([topic], self.loop.time() + LOCATE_S)
+            if has_leader:  # the leaders of all other partitions are not needed then
+                await self.cluster.catch_up([topic], self.loop.time() + LOCATE_S)
+            else:
+                await self.cluster.refresh([topic], self.loop.time() + LOCATE_S)
             self._check_topic(topic)
 
     def _check_topic(self, topic: str) -> None:

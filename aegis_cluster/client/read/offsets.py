@@ -8,12 +8,12 @@ that was acknowledged before.
 from __future__ import annotations
 
 from collections import defaultdict
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
 from aegis_cluster.basics.backoff import Pauses, asked_s
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.connection.failures import better, is_passing
 from aegis_cluster.client.connection.leaders import why_no_leader
 from aegis_cluster.client.connection.retries import RETRY
@@ -30,11 +30,11 @@ from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import FoundOffsets, ListOffsets
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping
 
     from aegis_cluster.client.connection.cluster import ClusterClient
-    from aegis_cluster.client.connection.metadata import ShardAddress
-    from aegis_cluster.wire.descriptions import PartitionInfo
+    from aegis_cluster.client.connection.metadata import Metadata, ShardAddress
+    from aegis_cluster.ids import LogId
 
 TRY_S: Final = 1.0
 """Seconds to wait for one leader before another replica is asked."""
@@ -45,50 +45,89 @@ async def list_offsets(
 ) -> dict[int, FoundOffsets]:
     """The offsets of each partition. time_ms: also find the first batch with a message from this
     time on. Raises `TopicNotFound`, `RequestTimeout`."""
-    info = await cluster.topic(topic, deadline)
-    count = len(info.partitions)
-    offsets: dict[int, FoundOffsets] = {}
-    failures: dict[int, AegisError] = {}
+    await cluster.topic(topic, deadline)
+    by_topic = await _of_known_topics(cluster, [topic], deadline, time_ms)
+    if topic not in by_topic:
+        raise TopicNotFound(f"There is no topic {topic!r}.", topic=topic)
+    return by_topic[topic]
+
+
+async def offsets_of_topics(
+    cluster: ClusterClient, topics: Collection[str], deadline: float, *, time_ms: int | None = None
+) -> dict[str, dict[int, FoundOffsets]]:
+    """The same as `list_offsets` for those of these topics that exist, with one request to each
+    leader."""
+    await cluster.look_up(topics, deadline)
+    return await _of_known_topics(cluster, topics, deadline, time_ms)
+
+
+async def _of_known_topics(
+    cluster: ClusterClient, topics: Collection[str], deadline: float, time_ms: int | None
+) -> dict[str, dict[int, FoundOffsets]]:
+    known = cluster.metadata.topics
+    counts = {topic: len(known[topic].partitions) for topic in topics if topic in known}
+    missing = [TopicPartition(topic, n) for topic, count in counts.items() for n in range(count)]
+    offsets: dict[TopicPartition, FoundOffsets] = {}
+    failures: dict[TopicPartition, AegisError] = {}
     is_cluster_there = False
     pauses = Pauses(RETRY, deadline)
     while True:
-        by_leader: defaultdict[ShardAddress, list[PartitionInfo]] = defaultdict(list)
-        for described in info.partitions[:count]:
-            if described.partition not in offsets:
-                leader = cluster.metadata.address_of(info, described.partition)
-                if leader is not None:
-                    by_leader[leader].append(described)
-        for leader, partitions in by_leader.items():
-            offsets |= await _ask(cluster, leader, partitions, time_ms, deadline, failures)
-        missing = sorted(set(range(count)) - set(offsets))
+        asks = _by_leader(cluster.metadata, missing).items()
+        for answer in await together(
+            lambda ask: _ask(cluster, *ask, time_ms, deadline, failures), asks
+        ):
+            offsets |= answer
+        missing = [partition for partition in missing if partition not in offsets]
         if not missing:
-            return dict(sorted(offsets.items()))
+            return {
+                topic: {number: offsets[TopicPartition(topic, number)] for number in range(count)}
+                for topic, count in counts.items()
+            }
         await pauses.wait(max(map(failures.get, missing), key=asked_s))
         if cluster.now() >= deadline:
             break
+        waiting = sorted({partition.topic for partition in missing})
         try:
-            await cluster.refresh([topic], deadline)
+            await cluster.refresh(waiting, deadline)
         except Unavailable:
             if is_cluster_there:
                 break
             raise
         is_cluster_there = True
-        info = cluster.metadata.topic(topic)
+        for topic in waiting:
+            if topic not in known:
+                del counts[topic]
+        missing = [partition for partition in missing if partition.topic in counts]
+    topic = missing[0].topic
+    numbers = [partition.partition for partition in missing if partition.topic == topic]
     best = failures.get(missing[0], Unavailable("The cluster's nodes are not known yet."))
-    why = why_no_leader(cluster, f"{topic}/{missing[0]}", best)
-    raise RequestTimeout(f"The leaders of partitions {missing} of {topic} do not answer. {why}")
+    why = why_no_leader(cluster, str(missing[0]), best)
+    raise RequestTimeout(f"The leaders of partitions {numbers} of {topic} do not answer. {why}")
+
+
+def _by_leader(
+    metadata: Metadata, partitions: Iterable[TopicPartition]
+) -> dict[ShardAddress, dict[TopicPartition, LogId]]:
+    by_leader: defaultdict[ShardAddress, dict[TopicPartition, LogId]] = defaultdict(dict)
+    for partition in partitions:
+        info, number = metadata.topics[partition.topic], partition.partition
+        is_there = number < len(info.partitions)  # the topic may have been created again
+        if is_there and (leader := metadata.address_of(info, number)) is not None:
+            by_leader[leader][partition] = info.partitions[number].log_id
+    return by_leader
 
 
 async def offsets_of(
     cluster: ClusterClient, partitions: Collection[TopicPartition], deadline: float
 ) -> dict[TopicPartition, FoundOffsets]:
     """The offsets of these partitions, without those that were deleted. Raises `RequestTimeout`."""
-    by_partition = {}
-    for topic in sorted({partition.topic for partition in partitions}):
-        with suppress(TopicNotFound):
-            for number, offsets in (await list_offsets(cluster, topic, deadline)).items():
-                by_partition[TopicPartition(topic, number)] = offsets
-    return {known: by_partition[known] for known in partitions if known in by_partition}
+    topics = sorted({partition.topic for partition in partitions})
+    by_topic = await offsets_of_topics(cluster, topics, deadline) if topics else {}
+    return {
+        known: by_topic[known.topic][known.partition]
+        for known in partitions
+        if known.partition in by_topic.get(known.topic, ())
+    }
 
 
 async def lag_of(
@@ -107,41 +146,40 @@ async def lag_of(
 async def _ask(
     cluster: ClusterClient,
     leader: ShardAddress,
-    partitions: Sequence[PartitionInfo],
+    logs: Mapping[TopicPartition, LogId],
     time_ms: int | None,
     deadline: float,
-    failures: dict[int, AegisError],
-) -> dict[int, FoundOffsets]:
+    failures: dict[TopicPartition, AegisError],
+) -> dict[TopicPartition, FoundOffsets]:
     """The offsets of the partitions that one shard leads. The others are missing in the result, and
     get their best reason in `failures`."""
 
-    def failed(described: PartitionInfo, error: AegisError) -> None:
-        failures[described.partition] = better(failures.get(described.partition), error)
+    def failed(partition: TopicPartition, error: AegisError) -> None:
+        failures[partition] = better(failures.get(partition), error)
 
     metadata = cluster.metadata
-    logs = [described.log_id for described in partitions]
-    request = ListOffsets(logs, UNSET if time_ms is None else time_ms)
+    request = ListOffsets(list(logs.values()), UNSET if time_ms is None else time_ms)
     until = min(deadline, cluster.now() + TRY_S)
     try:
         results = (await cluster.ask(leader.endpoint, request, until, connect_s=TRY_S)).results
     except AegisError as error:
         if not is_passing(error):
             raise
-        for described in partitions:
-            metadata.forget_leader(described.log_id)
-            failed(described, error)
+        for partition, log_id in logs.items():
+            metadata.forget_leader(log_id)
+            failed(partition, error)
         return {}
-    by_number = {}
-    for described, fields in zip(partitions, results, strict=False):
+    answered = {}
+    for (partition, log_id), fields in zip(logs.items(), results, strict=False):
         try:
-            offsets = by_number[described.partition] = read_result(FoundOffsets, fields)
+            offsets = answered[partition] = read_result(FoundOffsets, fields)
             if time_ms is not None and offsets.at_time is None:
                 offsets.at_time = offsets.high_watermark
         except NotLeader as error:
-            metadata.note_leader(described.log_id, error.details.get("leader"))
-            failed(described, error)
+            metadata.note_leader(log_id, error.details.get("leader"))
+            failed(partition, error)
         except AegisError as error:
             if not error.retriable and not isinstance(error, PeerViolation):
                 raise
-            failed(described, error)
-    return by_number
+            failed(partition, error)
+    return answered

@@ -570,6 +570,8 @@ class Subscriber(EarlierCalls):
     async def _follow(self) -> None:
         cluster = self._session.cluster
         deadline = cluster.deadline(self._timeout)
+        if len(self._topics.names) > 1:
+            await cluster.look_up(self._topics.names, deadline)
         infos = {name: await cluster.topic(name, deadline) for name in self._topics.names}
         if self._closed:  # meanwhile
             raise Misuse("This subscriber is closed; subscribe again.")

@@ -9,7 +9,8 @@ import asyncio
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.changes import Follower
+from aegis_cluster.basics.tasks import Tasks, together
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
@@ -51,6 +52,8 @@ class TopicWatch:
         self._config = config
         self._timeout = timeout
         self._tasks = Tasks()
+        self._follower = Follower()
+        self._matched: set[str] = set()
 
     async def open(self, named: dict[str, TopicInfo], deadline: float) -> Fetcher:
         """A fetcher at the start of these topics, and of those that match a pattern."""
@@ -58,9 +61,9 @@ class TopicWatch:
         if self._patterns:
             await cluster.refresh(None, deadline)
         infos = (named | self._matching()).values()
-        starts = [(info, await self._positions_of(info, start, deadline)) for info in infos]
+        starts = await together(lambda info: self._positions_of(info, start, deadline), infos)
         fetcher = Fetcher(cluster, required=self.names, isolation=self._config.sees)
-        for info, positions in starts:
+        for info, positions in zip(infos, starts, strict=True):
             fetcher.add(info, positions, skip_before_ms=start.time_ms)
         return fetcher
 
@@ -79,13 +82,17 @@ class TopicWatch:
 
     def _matching(self) -> dict[str, TopicInfo]:
         """Known topics whose names match one of the patterns."""
-        topics = self._session.cluster.metadata.topics
-        return {
-            name: topics[name]
-            for name in sorted(topics)
-            if not is_internal_topic(name)
-            and any(fnmatchcase(name, pattern) for pattern in self._patterns)
-        }
+        if not self._patterns:
+            return {}
+        metadata = self._session.cluster.metadata
+        topics, changed = metadata.topics, self._follower.take(metadata.changes)
+        for name in [*self._matched, *topics] if changed is None else changed:
+            is_wanted = name in topics and not is_internal_topic(name)
+            if is_wanted and any(fnmatchcase(name, pattern) for pattern in self._patterns):
+                self._matched.add(name)
+            else:
+                self._matched.discard(name)
+        return {name: topics[name] for name in sorted(self._matched) if name in topics}
 
     async def _positions_of(
         self, info: TopicInfo, start: Offset, deadline: float
@@ -111,7 +118,7 @@ class TopicWatch:
     async def _look_for_topics(self, fetcher: Fetcher) -> None:
         cluster = self._session.cluster
         deadline = cluster.deadline(self._timeout)
-        await cluster.refresh(None if self._patterns else self.names, deadline)
+        await cluster.catch_up(None if self._patterns else self.names, deadline)
         known = cluster.metadata.topics
         followed = {name: known[name] for name in self.names if name in known} | self._matching()
         for name, info in followed.items():

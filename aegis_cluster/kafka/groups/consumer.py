@@ -136,6 +136,8 @@ class ConsumerGroup(Group[ConsumerMember]):
     def __init__(self, heading: Heading, rows: Iterable[HostedMember], now_ms: int) -> None:
         super().__init__(heading, rows, now_ms)
         self._topics: Topics | None = None
+        self._followed: dict[tuple[tuple[str, ...], str], dict[str, int]] = {}
+        """The topics of each subscription when the targets were computed."""
         """Those for which the targets were computed; None: the next heartbeat computes them."""
         self._reported: dict[str, Owned] = {}
         self._revokes_until_ms = {
@@ -344,6 +346,10 @@ class ConsumerGroup(Group[ConsumerMember]):
         members = self.members.values()
         kinds = {(member.topics, member.regex) for member in members}
         followed = {kind: _followed(*kind, topics) for kind in kinds}
+        if self._topics is not None and followed == self._followed:  # others' topics have changed
+            self._topics = topics
+            return
+        self._followed = followed
         counts = {key: count for sizes in followed.values() for key, count in sizes.items()}
         ordered = sorted(members, key=lambda member: member.instance or member.name)
         wanted = {
@@ -371,7 +377,7 @@ def _followed(names: Iterable[str], regex: str, topics: Topics) -> dict[str, int
     """Return the number of partitions of each topic of a subscription, by `topic_key`."""
     followed = [name for name in names if name in topics]
     if regex:
-        followed += filter(pattern(regex).matches, topics)
+        followed += pattern(regex).among(topics)
     return {topic_key(name, topics[name][0]): topics[name][1] for name in followed}
 
 

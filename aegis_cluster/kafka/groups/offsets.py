@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, GroupNotEmpty, MemberFenced, OutcomeUnknown
 from aegis_cluster.ids import TopicPartition
@@ -322,7 +323,7 @@ async def offset_fetch(
     stable, deadline = request.require_stable, gateway.cluster.now() + COORDINATOR_S
     if caller.version >= 8:
         each = {group.group_id: group for group in request.groups}.values()
-        groups = [await _fetch(gateway, group, deadline, stable=stable) for group in each]
+        groups = await together(lambda group: _fetch(gateway, group, deadline, stable=stable), each)
         return OffsetFetchResponse(groups=groups)
     asked = OffsetFetchRequestGroup(request.group_id, topics=request.topics)
     fetched = await _fetch(gateway, asked, deadline, stable=stable)

@@ -14,9 +14,12 @@ import string
 import warnings
 from functools import lru_cache
 from re import _parser  # type: ignore[attr-defined]
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.limits import TOPIC_PATTERN_CHARS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 STEPS_MAX: Final = 2_000
 """The size of an expression once its counted repeats are written out."""
@@ -63,6 +66,8 @@ class Pattern:
         self._steps = [_Step([], is_free=False)]
         self._takers = dict.fromkeys(_ALL, 0)
         """The steps that take each character."""
+        self._tried: set[str] = set()
+        self._matching: set[str] = set()
         self._next = lru_cache(MOVES_KEPT)(self._following)
         try:
             with warnings.catch_warnings(action="ignore"):
@@ -79,6 +84,13 @@ class Pattern:
             kind = "w" if char in _WORD else "-"
             taken, before = self._next(taken, before, kind) & self._takers.get(char, 0), kind
         return bool(self._next(taken, before, "") >> _MATCHED & 1)
+
+    def among(self, names: Iterable[str]) -> list[str]:
+        """Return the names that match, sorted. Those of the last call are not tried again."""
+        tried, self._tried = self._tried, set(names)
+        self._matching &= self._tried
+        self._matching.update(filter(self.matches, self._tried - tried))
+        return sorted(self._matching)
 
     def _following(self, taken: int, before: str, after: str) -> int:
         """Return the steps that follow without a character, between two such ones ("": none)."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import NodeId
@@ -96,16 +97,18 @@ def _listed(group: native.ListedGroup) -> ListedGroup:
 async def describe_groups(
     gateway: Gateway, _: Caller, request: DescribeGroupsRequest
 ) -> DescribeGroupsResponse:
-    deadline, groups = gateway.cluster.now() + COORDINATOR_S, []
-    for name in dict.fromkeys(request.groups):
+    deadline = gateway.cluster.now() + COORDINATOR_S
+
+    async def describe(name: str) -> DescribedGroup:
         try:
             group = await _describe(gateway, name, deadline)
         except (Refusal, AegisError) as error:
             group = DescribedGroup(coordinator_code_of(error), name)
         if request.include_authorized_operations:
             group.authorized_operations = ON_GROUPS
-        groups.append(group)
-    return DescribeGroupsResponse(groups=groups)
+        return group
+
+    return DescribeGroupsResponse(groups=await together(describe, dict.fromkeys(request.groups)))
 
 
 async def _describe(gateway: Gateway, name: str, deadline: float) -> DescribedGroup:
@@ -154,15 +157,18 @@ def _as_consumer(topics: tuple[str, ...], assigned: native.NumbersByTopic) -> tu
 async def consumer_group_describe(
     gateway: Gateway, _: Caller, request: ConsumerGroupDescribeRequest
 ) -> ConsumerGroupDescribeResponse:
-    deadline, groups = gateway.cluster.now() + COORDINATOR_S, []
-    for name in dict.fromkeys(request.group_ids):
+    deadline = gateway.cluster.now() + COORDINATOR_S
+
+    async def describe(name: str) -> DescribedConsumerGroup:
         try:
             group = _consumer_group(name, await _members(gateway, name, deadline))
         except (Refusal, AegisError) as error:
             group = DescribedConsumerGroup(coordinator_code_of(error), refusal_of(error)[1], name)
         if request.include_authorized_operations:
             group.authorized_operations = ON_GROUPS
-        groups.append(group)
+        return group
+
+    groups = await together(describe, dict.fromkeys(request.group_ids))
     return ConsumerGroupDescribeResponse(groups=groups)
 
 
@@ -206,12 +212,15 @@ def _assignment(partitions: native.NumbersByTopic) -> DescribedAssignment:
 async def delete_groups(
     gateway: Gateway, _: Caller, request: DeleteGroupsRequest
 ) -> DeleteGroupsResponse:
-    results = []
     is_down = False
-    for name in dict.fromkeys(request.groups_names):
+
+    async def delete(name: str) -> DeletableGroupResult:
+        nonlocal is_down
         code = ErrorCode.NOT_COORDINATOR if is_down else await _delete(gateway, name)
-        is_down = code == ErrorCode.NOT_COORDINATOR  # waiting for each would outlast the client
-        results.append(DeletableGroupResult(name, code))
+        is_down |= code == ErrorCode.NOT_COORDINATOR  # waiting for each would outlast the client
+        return DeletableGroupResult(name, code)
+
+    results = await together(delete, dict.fromkeys(request.groups_names))
     return DeleteGroupsResponse(results=results)
 
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.kafka.offsets_topic import visible
+from aegis_cluster.basics.changes import Follower
+from aegis_cluster.kafka.offsets_topic import visible_changes
 from aegis_cluster.kafka.topic_ids import topic_id
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ class Topics:
         self._infos: dict[str, TopicInfo] = {}
         self._cluster = gateway.cluster
         self._index = -1
+        self._follower = Follower()
         self._fresh_until = 0.0
         self._loading = asyncio.Lock()
 
@@ -60,7 +62,17 @@ class Topics:
         await self._cluster.refresh(None, deadline)
         metadata = self._cluster.metadata
         self._index = metadata.index
-        self._infos = {info.name: info for info in visible(metadata.topics.values())}
-        known = {name: (topic_id(info), len(info.partitions)) for name, info in self._infos.items()}
-        if known != self.known:
+        changed = visible_changes(metadata, self._follower, self._infos)
+        sizes = {
+            name: info and (topic_id(info), len(info.partitions)) for name, info in changed.items()
+        }
+        is_same = all(self.known.get(name) == size for name, size in sizes.items())
+        known = {} if is_same else dict(self.known)
+        for name, info in changed.items():
+            if info is None:
+                self._infos.pop(name, None)
+                known.pop(name, None)
+            else:
+                self._infos[name], known[name] = info, (topic_id(info), len(info.partitions))
+        if not is_same:
             self.known = known

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, InvalidTopic, RequestTimeout, TopicNotFound
 from aegis_cluster.ids import TopicPartition
@@ -80,10 +81,14 @@ async def describe_producers(
         ]
         return PartitionResponse(partition_index=partition.partition, active_producers=producers)
 
-    topics = []
-    for topic in request.topics:
-        reply = [await describe(TopicPartition(topic.name, at)) for at in topic.partition_indexes]
-        topics.append(TopicResponse(name=topic.name, partitions=reply))
+    asked = [
+        TopicPartition(topic.name, at) for topic in request.topics for at in topic.partition_indexes
+    ]
+    in_order = iter(await together(describe, asked))
+    topics = [
+        TopicResponse(name=topic.name, partitions=[next(in_order) for _ in topic.partition_indexes])
+        for topic in request.topics
+    ]
     return DescribeProducersResponse(topics=topics)
 
 
@@ -113,10 +118,14 @@ async def delete_records(
             partition_index=partition.partition, low_watermark=start, error_code=code
         )
 
-    topics = []
-    for topic in request.topics:
-        results = [await delete(topic.name, row) for row in topic.partitions]
-        topics.append(DeleteRecordsTopicResult(name=topic.name, partitions=results))
+    rows = [(topic.name, row) for topic in request.topics for row in topic.partitions]
+    in_order = iter(await together(lambda row: delete(*row), rows))
+    topics = [
+        DeleteRecordsTopicResult(
+            name=topic.name, partitions=[next(in_order) for _ in topic.partitions]
+        )
+        for topic in request.topics
+    ]
     return DeleteRecordsResponse(topics=topics)
 
 

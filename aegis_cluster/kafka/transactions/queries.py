@@ -6,6 +6,7 @@ import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import AegisError, NoOpenTransaction
 from aegis_cluster.kafka.errors import ErrorCode, coordinator_code_of
@@ -42,11 +43,10 @@ async def describe_transactions(
     """Describe each of the transactional ids."""
     cluster = gateway.cluster
     deadline = cluster.now() + TRANSACTION_STEP_S
-    return DescribeTransactionsResponse(
-        transaction_states=[
-            await _describe(cluster, name, deadline) for name in request.transactional_ids
-        ]
+    states = await together(
+        lambda name: _describe(cluster, name, deadline), request.transactional_ids
     )
+    return DescribeTransactionsResponse(transaction_states=states)
 
 
 async def _describe(cluster: ClusterClient, name: str, deadline: float) -> TransactionState:

@@ -1,5 +1,6 @@
 """Requests about topics and their records, and about the nodes that hold them."""
 
+from enum import IntEnum
 from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, UnsetType
@@ -35,11 +36,21 @@ class LedTopic(Message):
     terms: tuple[Number, ...] = ()
 
 
+class Listed(IntEnum):
+    """Which topics a reply has."""
+
+    ASKED = 0
+    CHANGED = 1
+    """Those that have changed since the index in the request."""
+    ALL = 2
+    NONE = 3
+
+
 class Metadata(Message):
     """The cluster's nodes and topics.
 
     controller: number of its node, 0 if unknown. nodes: see `wire.descriptions`. release: the
-    release at which the cluster is finalized.
+    release at which the cluster is finalized. deleted: the changed topics that do not exist now.
     """
 
     cluster_id: Text
@@ -48,19 +59,25 @@ class Metadata(Message):
     nodes: list[list[Any]]
     topics: list[LedTopic]
     release: Number = versions.FIRST
+    listed: Listed | UnsetType = UNSET
+    deleted: list[Text] | UnsetType = UNSET
 
 
 class AskMetadata(Request[Metadata]):
     """Request metadata at least as new as `least_index`.
 
     topics: None for all. stale_ok: also accept it from a node that has not caught up since it
-    started.
+    started. since: send all topics that have changed after this index instead, or else all topics.
+    partitions_max: send no topics if the cluster has more partitions. The releases up to 0.2 pass
+    over these two.
     """
 
     api = Api.METADATA
     least_index: Number
     topics: list[Text] | None
     stale_ok: bool = False
+    since: Number | UnsetType | None = UNSET
+    partitions_max: Number | UnsetType = UNSET
 
 
 class Changed(Message):
@@ -139,7 +156,11 @@ class Status(Message):
 
 
 class AskStatus(Request[Status]):
+    """logs: report only on their replicas, and leave out what takes a look at all the others. The
+    releases up to 0.2 pass over this."""
+
     api = Api.STATUS
+    logs: list[Log] | UnsetType = UNSET
 
 
 class SteppedDown(Message):
