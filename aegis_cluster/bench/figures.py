@@ -32,10 +32,11 @@ SHARE: Final = "% of at least once"
 OF_ALONE: Final = "of its transactions/s alone"
 BEHIND_S: Final = "s until caught up"
 STOP_LONGER_S: Final = "s longer to stop"
+FAILED_TOPICS: Final = "of 1,000 topics in one request fail"
 SMALLER_IS_BETTER: Final = frozenset(
     {
         P50_MS, P99_MS, CREATE_S, READY_S, RELED_S, SETTLED_S, PAUSE_S, IDLE_CPU, RSS_MB, ELECTIONS,
-        BEHIND_S, STOP_LONGER_S,
+        BEHIND_S, STOP_LONGER_S, FAILED_TOPICS,
     }
 )  # fmt: skip
 

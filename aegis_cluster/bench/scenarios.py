@@ -12,6 +12,7 @@ from aegis_cluster.bench import (
     events,
     groups,
     machine,
+    metadata,
     pipeline,
     scale,
     stream,
@@ -20,6 +21,7 @@ from aegis_cluster.bench.figures import (
     BEHIND_S,
     CREATE_S,
     ELECTIONS,
+    FAILED_TOPICS,
     FSYNC,
     IDLE_CPU,
     MB_S,
@@ -47,6 +49,9 @@ GROWTH: Final = (
     Scenario("compaction", "compaction of 2,000,000 keys", compaction.compaction, {
         FSYNC: (Goal(compaction.GROWTH, None, 12.0),),
     }, apart=True),
+    Scenario("new_topics", "a new topic beside 10,000 partitions", metadata.new_topics, {
+        FSYNC: (Goal(metadata.GROWTH, None, 2.0), Goal(FAILED_TOPICS, None, 0.0)),
+    }, apart=True, kafka=True),
 )
 """They show that work follows what has changed, and not all that there is."""
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.basics.changes import Changes
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.reconcile.members import MemberReconciler
 from aegis_cluster.broker.reconcile.replicas import ReplicaReconciler
@@ -502,6 +503,24 @@ def failed_recovery_leaves_a_marker(patch: pytest.MonkeyPatch) -> None:
 def deleted_replicas_stay(patch: pytest.MonkeyPatch) -> None:
     """The files of a deleted topic stay on the disks."""
     patch.setattr(ReplicaReconciler, "_is_gone", lambda self, log_id: False)
+
+
+def moves_are_not_noted(patch: pytest.MonkeyPatch) -> None:
+    """A command changes partitions without saying so, and their new replicas are never opened."""
+    right = MetadataTable._move
+
+    def move(self: MetadataTable, placements: Any) -> None:
+        with patch.context() as meanwhile:
+            meanwhile.setattr(MetadataTable, "_note", lambda *_: None)
+            right(self, placements)
+
+    patch.setattr(MetadataTable, "_move", move)
+
+
+def dropped_changes_count_as_none(patch: pytest.MonkeyPatch) -> None:
+    """A follower that is behind the changes which the table keeps does not look at everything."""
+    right = Changes.since
+    patch.setattr(Changes, "since", lambda self, version: right(self, version) or [])
 
 
 def numbers_of_deleted_partitions_are_given_out_again(patch: pytest.MonkeyPatch) -> None:

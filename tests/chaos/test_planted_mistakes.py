@@ -90,6 +90,8 @@ MISTAKES: Final[list[tuple[Mistake, Faults]]] = [
     (planted.the_oldest_event_that_is_shown_goes_too, SCAVENGING),
     (planted.emptied_frames_are_not_folded, SCAVENGING_BEFORE_GAPS),
     (planted.deleted_replicas_stay, PASSING),
+    (planted.moves_are_not_noted, MOVES),
+    (planted.dropped_changes_count_as_none, WIPED),
     (planted.numbers_of_deleted_partitions_are_given_out_again, PASSING),
     (planted.snapshots_do_not_tell_who_was_used_last, FULL_TABLES),
     (planted.old_epochs_are_let_in, LEASE),

@@ -657,7 +657,7 @@ def test_a_reader_can_start_while_its_topic_gets_more_partitions() -> None:
             node.answers[Api.LIST_OFFSETS] = after_a_while
             subscriber = engine.subscribe(["a", "b"], EARLIEST)
             entering = asyncio.create_task(subscriber.__aenter__())
-            await until(lambda: node.count(Api.LIST_OFFSETS) == 1)
+            await until(lambda: node.count(Api.LIST_OFFSETS) >= 1)
             node.topics["b"] = topic_info("b", first_log=5, partitions=2)
             await engine.describe_topic("b")
             gate.set()

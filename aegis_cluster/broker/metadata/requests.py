@@ -121,7 +121,7 @@ class MetadataRequests:
 
     def _reply(self, exchange: Exchange, request: messages.AskMetadata) -> None:
         table, key = self._env.table, self._env.controller
-        listed, wanted = _to_list(table, request)
+        listed, wanted = to_list(table, request)
         known = [table.topics[name] for name in wanted if name in table.topics]
         reply = messages.Metadata(
             self._env.context.cluster_id,
@@ -288,7 +288,7 @@ class MetadataRequests:
         self._controller.submit(controller.grant_producer_ids, answer)
 
 
-def _to_list(
+def to_list(
     table: MetadataTable, request: messages.AskMetadata
 ) -> tuple[messages.Listed, list[str]]:
     """Return the topics for a reply, which need not exist."""

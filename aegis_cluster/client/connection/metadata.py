@@ -33,8 +33,8 @@ NO_NODE: Final = NodeId(0)
 NAMES_MAX: Final = 3_000
 """More of the longest names would not fit a request, so all topics are asked for instead."""
 SWEEP_SHARE: Final = 8
-"""The leaders of deleted logs are forgotten when they are an eighth of all, because that takes a
-look at all."""
+"""Late answers name the leaders of deleted logs again. All logs are looked through for these
+whenever an eighth of them has been deleted."""
 
 
 class ShardAddress(NamedTuple):
@@ -103,7 +103,7 @@ class Metadata:
     deletions: int = 0
     """Rises whenever a topic turns out to be deleted."""
     sweeps: int = 0
-    """Rises whenever the leaders of deleted logs are forgotten."""
+    """Rises with each look for the leaders of deleted logs; see `SWEEP_SHARE`."""
     _unswept: int = 0
     _doubted: dict[str, TopicInfo] = field(default_factory=dict)
     """Topics that have left `topics` only because their description is outdated."""
@@ -198,6 +198,9 @@ class Metadata:
         ):
             self.deletions += 1
             self._unswept += len(old.partitions)
+            for partition in old.partitions:
+                for nodes in (self.leaders, self._asked, self._failed):
+                    nodes.pop(partition.log_id, None)
 
     def log_ids(self) -> set[LogId]:
         """The Raft logs of all topics that are not known to be deleted."""

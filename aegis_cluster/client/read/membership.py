@@ -16,7 +16,7 @@ import logging
 from typing import TYPE_CHECKING, Final, Protocol
 
 from aegis_cluster.basics.backoff import Backoff
-from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.basics.tasks import Tasks, together
 from aegis_cluster.basics.waiting import held, is_set_within
 from aegis_cluster.client.connection.coordinators import commit_positions, positions_of
 from aegis_cluster.client.message import Offset, offset_in
@@ -501,6 +501,8 @@ class Membership:
     ) -> None:
         """Find the logs of partitions. Raises `NotReady` if the metadata does not have them yet, or
         if the coordinator has assigned partitions of an older topic with that name."""
+        partitions = list(partitions)
+        await self._cluster.look_up((partition.topic for partition in partitions), deadline)
         for partition in partitions:
             info = await self._cluster.topic(partition.topic, deadline)
             if not _holds(info, partition, logs):
@@ -514,24 +516,25 @@ class Membership:
         """Whether the topic is still the one that was looked up. If it was deleted, the coordinator
         will change the assignment soon."""
         info = self._cluster.metadata.topics.get(partition.topic)
-        logs = [] if info is None else [described.log_id for described in info.partitions]
-        return self._logs[partition] in logs
+        now = () if info is None else info.partitions[partition.partition : partition.partition + 1]
+        return [described.log_id for described in now] == [self._logs[partition]]
 
     async def _starts_of(
         self, partitions: set[TopicPartition], start: Offset, deadline: float
     ) -> dict[TopicPartition, int]:
         """The first offset to read in partitions without a position of the group."""
         starts = {}
-        for topic in sorted({partition.topic for partition in partitions}):
-            ends = await offsets_at(self._cluster, topic, deadline, time_ms=start.time_ms)
-            for partition in sorted(
-                partition for partition in partitions if partition.topic == topic
-            ):
-                offsets = ends[partition.partition]
-                # The messages of an open transaction are either all read or all skipped.
-                starts[partition] = offset_in(offsets, start, offsets.last_stable_offset)
-                if starts[partition] > offsets.high_watermark:
-                    self._sought[partition] = starts[partition]
+        topics = sorted({partition.topic for partition in partitions})
+        answers = await together(
+            lambda topic: offsets_at(self._cluster, topic, deadline, time_ms=start.time_ms), topics
+        )
+        ends = dict(zip(topics, answers, strict=True))
+        for partition in sorted(partitions):
+            offsets = ends[partition.topic][partition.partition]
+            # The messages of an open transaction are either all read or all skipped.
+            starts[partition] = offset_in(offsets, start, offsets.last_stable_offset)
+            if starts[partition] > offsets.high_watermark:
+                self._sought[partition] = starts[partition]
         return starts
 
     # ---- in transactions
