@@ -243,6 +243,12 @@ MOVES: Final = Addition(
     "nodes that join, are drained, leave or were removed; moves of replicas, and their limit",
     3,
 )
+RESTORED_TOPICS: Final = Addition(
+    "requests, and frames of a log", "the batches of a topic that is restored from a backup", 3
+)
+RESTORED_FEEDS: Final = Addition(
+    "the writer of a feed's position", "where the feed was in the backup that it is from", 3, True
+)
 GAPS: Final = Addition(
     "frames of a log, and its segments",
     "`GAP` frames in the place of what compaction has removed; segments that it has joined",

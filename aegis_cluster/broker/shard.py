@@ -40,7 +40,7 @@ from aegis_cluster.broker.reconcile import members
 from aegis_cluster.broker.reconcile.repair import Repairs
 from aegis_cluster.broker.reconcile.replicas import ReplicaReconciler
 from aegis_cluster.broker.reconcile.snapshot_transfer import SnapshotCopies, SnapshotServer
-from aegis_cluster.broker.records import admin
+from aegis_cluster.broker.records import admin, restoring
 from aegis_cluster.broker.records.elections import Elections
 from aegis_cluster.broker.records.fetch import Fetches
 from aegis_cluster.broker.records.offsets import Offsets
@@ -202,6 +202,7 @@ class Shard:
         self.offsets = Offsets(env)
         Produce(env, clients, self.admission.admit, self.elections)
         admin.register(env)
+        restoring.register(env, clients)
         self.topics = MetadataRequests(
             env, metadata, controller, finalizing, self.fetches, self.backend.waiting
         )

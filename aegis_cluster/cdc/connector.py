@@ -40,6 +40,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import origin_of
 from aegis_cluster.wire.batch import BatchBuilder
+from aegis_cluster.wire.feed_writers import is_as_restored
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
@@ -218,7 +219,7 @@ class Connector:
         if lease is not None:
             epoch = max(epoch, lease.token)
         fenced = await feed.fence(epoch, uuid.uuid4().hex, self._engine.deadline(None))
-        points = [PartitionPoint(point.position, point.mark) for point in fenced]
+        points = [PartitionPoint(at.position, at.mark, is_as_restored(at)) for at in fenced]
         identity = f"{origin_of(self._engine.cluster.metadata.cluster_id)}/{self._info.name}"
         await self._load_copies()
         try:

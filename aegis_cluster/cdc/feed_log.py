@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import StalePosition
+from aegis_cluster.wire.feed_writers import Restored, restored_of
 from aegis_cluster.wire.messages.base import Message, Request
 from aegis_cluster.wire.messages.records import AppendToFeed, FeedPosition, FenceFeed, ReadFeed
 
@@ -37,17 +38,29 @@ class FeedLog:
         self._cluster = cluster
         self._epoch = 0
         self._writer = ""
+        self._restored: dict[LogId, Restored] = {}
 
     async def read(self, deadline: float) -> list[FeedPosition]:
         """Return the current position of every partition. Raises `RequestTimeout`,
         `TopicNotFound`."""
-        return await self._ask_all(ReadFeed, deadline)
+        points = await self._ask_all(ReadFeed, deadline)
+        for placed, point in zip(self.info.partitions, points, strict=True):
+            if (restored := restored_of(point.writer)) is not None:
+                self._restored[placed.log_id] = restored
+        return points
+
+    def _writer_in(self, log: LogId) -> str:
+        """Our name, with what `read` has seen of a restore."""
+        restored = self._restored.get(log)
+        return self._writer if restored is None else restored.with_writer(self._writer)
 
     async def fence(self, epoch: int, writer: str, deadline: float) -> list[FeedPosition]:
         """Take over every partition, so that frames of an older connector are refused. Returns the
         positions. Raises `FeedFenced`, `RequestTimeout`, `OutcomeUnknown`."""
         self._epoch, self._writer = epoch, writer
-        return await self._ask_all(lambda log: FenceFeed(log, epoch, writer), deadline)
+        return await self._ask_all(
+            lambda log: FenceFeed(log, epoch, self._writer_in(log)), deadline
+        )
 
     async def append(
         self,
@@ -65,7 +78,7 @@ class FeedLog:
         `RequestTimeout`, `OutcomeUnknown`.
         """
         log = self.info.partitions[partition].log_id
-        request = AppendToFeed(log, self._epoch, self._writer, *position, mark)
+        request = AppendToFeed(log, self._epoch, self._writer_in(log), *position, mark)
         parts = () if batch is None else (batch,)
         with suppress(StalePosition):  # we are the only writer, so an earlier attempt was stored
             await self._ask(partition, request, deadline, parts)

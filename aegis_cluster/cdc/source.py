@@ -60,6 +60,9 @@ class PartitionPoint(NamedTuple):
 
     position: tuple[int, int]
     mark: bytes
+    is_restored: bool = False
+    """Whether it is still as a backup had it. The database may have been told since that the feed
+    has more."""
 
 
 class Room(NamedTuple):

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import sys
-import time
-from contextlib import contextmanager
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -19,18 +16,15 @@ from aegis_cluster.backup.summary import summary_of
 from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.cli import tables
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.bars import Bars
+from aegis_cluster.cli.backup_progress import progress
 from aegis_cluster.cli.connection import Output, json_option, on_cluster, prints
-from aegis_cluster.cli.terminal import note, say, write_json
+from aegis_cluster.cli.restore_command import restore
+from aegis_cluster.cli.terminal import say, write_json
 from aegis_cluster.errors import CorruptLog, UnsupportedVersion
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from aegis_cluster import StreamingEngine
     from aegis_cluster.backup.remove import Removed
-
-LINE_EVERY_S: Final = 5.0
 
 location_argument = click.argument("location", metavar="PLACE")
 
@@ -40,20 +34,7 @@ def backup() -> None:
     """Take, check and restore backups."""
 
 
-@contextmanager
-def progress(doing: str) -> Iterator[Callable[[int, int], None]]:
-    """Yield a function that shows bytes of a total: as a bar, or else in a line now and then."""
-    due_s = time.monotonic() + LINE_EVERY_S
-
-    def show(done: int, total: int) -> None:
-        nonlocal due_s
-        bars.show(doing, done, total)
-        if time.monotonic() >= due_s and not sys.stderr.isatty():
-            due_s = time.monotonic() + LINE_EVERY_S
-            note(f"{doing}: {tables.size(done)} of {tables.size(total)}")
-
-    with Bars("bytes") as bars:
-        yield show
+backup.add_command(restore)
 
 
 @backup.command()

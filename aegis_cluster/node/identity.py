@@ -50,6 +50,8 @@ IDENTITY_NAME: Final = "identity"
 HOME_NAME: Final = "home"
 LOCK_NAME: Final = "lock"
 PLAN_NAME: Final = "format-plan"
+RESTORE_NAME: Final = "unfinished-restore"
+"""The folder in which a backup is restored; see `backup.restore.staging`."""
 _NO_DATA: Final = {HOME_NAME, LOCK_NAME, LOG_NAME, OLD_LOG_NAME, RUN_NAME}
 """Files that do not matter for voting. A directory with only these counts as empty."""
 
@@ -171,7 +173,18 @@ def load_identity(disk: Disk, config: NodeConfig) -> Identity:
     return identity
 
 
+def require_no_restore(disk: Disk, directory: str) -> None:
+    """Raise `ConfigError` instead of beginning an empty cluster where a restored one is meant."""
+    if disk.exists(f"{directory}/{RESTORE_NAME}"):
+        raise ConfigError(
+            f"A restore into {directory} has not finished, so nothing is started there. Wait for"
+            " it, or run `aegis backup restore` again.",
+            path=directory,
+        )
+
+
 def _require_empty(disk: Disk, directory: str) -> None:
+    require_no_restore(disk, directory)
     names = disk.list_dir(directory) if disk.exists(directory) else []
     data = [n for n in names if n not in _NO_DATA and not n.endswith(TEMPORARY_SUFFIX)]
     nodes = [name for name in data if disk.exists(f"{directory}/{name}/{IDENTITY_NAME}")]

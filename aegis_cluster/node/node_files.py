@@ -29,9 +29,10 @@ from aegis_cluster.config import (
     port_span,
 )
 from aegis_cluster.errors import ConfigError, NotReady
-from aegis_cluster.node.identity import IDENTITY_NAME
+from aegis_cluster.node.identity import IDENTITY_NAME, require_no_restore
 from aegis_cluster.node.local_keys import KEYS_DIRECTORY, NODE_KEY, key_settings, write_keys
 from aegis_cluster.node.toml_text import with_settings
+from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -185,6 +186,7 @@ def new_nodes(directory: Path, wanted: Wanted) -> list[NodeConfig]:
     """Return the nodes that `ensure_nodes` would create; empty if there are node files."""
     if _files_in(directory / NODES_DIRECTORY):
         return []
+    require_no_restore(RealDisk(), str(directory))
     if (directory / "data" / IDENTITY_NAME).exists():
         raise ConfigError(
             f"{directory / 'data'} belongs to a program that opened it with `StreamingEngine.open`."

@@ -81,8 +81,11 @@ _PADDING: Final = bytes(PADDING_BYTES)
 # --- the broker's side -------------------------------------------------------------------------
 
 
-def check_client_batch(batch: Bytes) -> BatchHeader:
-    """Check a client's batch and return its header. Raises `InvalidBatch`, `MessageTooLarge`."""
+def check_client_batch(batch: Bytes, was_stored: bool = False) -> BatchHeader:
+    """Check a client's batch and return its header. Raises `InvalidBatch`, `MessageTooLarge`.
+
+    was_stored: it comes from a backup, so it may lack records, and have the time of its append.
+    """
     size = len(batch)
     if size > limits.BATCH_BYTES_MAX:
         raise MessageTooLarge(
@@ -107,13 +110,22 @@ def check_client_batch(batch: Bytes) -> BatchHeader:
             have=header.size,
             want=size,
         )
-    _check_claims(header)
+    _check_claims(_as_sent(header) if was_stored else header)
     crc = crc32c(memoryview(batch)[BATCH_UNCOVERED_BYTES:])
     if crc != header.crc:
         raise InvalidBatch(
             "A batch fails its checksum: it was damaged on its way.", have=crc, want=header.crc
         )
     return header
+
+
+def _as_sent(stored: BatchHeader) -> BatchHeader:
+    """Return the header without what leaders and compaction may have changed."""
+    if stored.is_transactional or not -1 <= stored.count - 1 <= stored.last_offset_delta >= 0:
+        raise InvalidBatch("A restored batch is in a transaction, or has too few offsets.")
+    count = max(stored.count, 1)
+    attributes = stored.attributes & ~APPEND_TIME_BIT
+    return stored._replace(attributes=attributes, count=count, last_offset_delta=count - 1)
 
 
 def _check_claims(header: BatchHeader) -> None:

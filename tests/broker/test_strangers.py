@@ -87,6 +87,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.HOSTED_COMMIT: ["k", "", "", 0, 1, [["t", 0, 1, 1, 1, "note"]]],
     Api.DESCRIBE_PRODUCERS: [1],
     Api.DELETE_RECORDS: [1, 0],
+    Api.RESTORE_BATCHES: [1],
     Api.EVENT_APPEND: [[[1, [["s", -2, bytes(16), None]]]]],
     Api.EVENT_READ: [1, "s", None, 10, False, 1_000],
     Api.FEED_FENCE: [1, 1, "writer"],

@@ -23,7 +23,6 @@ from aegis_cluster.broker.transactions.decisions import Unfinished
 from aegis_cluster.broker.transactions.markers import MarkerToSend
 from aegis_cluster.broker.transactions.table import TransactionFold
 from aegis_cluster.errors import AegisError, NoOpenTransaction, NotReady, Refused
-from aegis_cluster.wire.markers import Marker
 from aegis_cluster.wire.messages.transactions import Phase, VerifyTransaction
 
 if TYPE_CHECKING:
@@ -313,14 +312,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
             self._endings.pop(name, None)
             return
         ending.retry_ms = self._now_ms + RETRY_MS
-        serial = (txn.serial or 0) if txn.follower == txn.identity else 0
-        marker = Marker(
-            txn.identity.producer,
-            txn.identity.epoch + (0 if serial else 1),
-            txn.phase is Phase.COMMITTING,
-            self.term % 2**31,
-            serial,
-        )
+        marker = txn.marker(self.term % 2**31)
         markers = [
             MarkerToSend(participant, marker, self._note(name, ending, participant))
             for participant in sorted(ending.left - ending.under_way)

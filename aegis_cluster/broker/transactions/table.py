@@ -28,6 +28,7 @@ from aegis_cluster.broker.transactions.commands import (
 )
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import ProducerId  # noqa: TC001 - msgspec reads the annotations
+from aegis_cluster.wire.markers import Marker
 from aegis_cluster.wire.messages.transactions import Identity, Phase
 
 if TYPE_CHECKING:
@@ -86,6 +87,12 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     def last_committed(self) -> bool | None:
         """Whether the last transaction was committed; None if there has been none."""
         return self.outcomes[-1].committed if self.outcomes and self.serial != 0 else None
+
+    def marker(self, term: int) -> Marker:
+        """Return the marker of a decided transaction. term: that of its coordinator."""
+        serial = (self.serial or 0) if self.follower == self.identity else 0
+        epoch = self.identity.epoch + (0 if serial else 1)
+        return Marker(self.identity.producer, epoch, self.phase is Phase.COMMITTING, term, serial)
 
     def includes(self, participant: Participant) -> bool:
         at = bisect_left(self.participants, participant)

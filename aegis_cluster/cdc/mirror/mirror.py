@@ -22,6 +22,7 @@ from aegis_cluster.cdc.bad_changes import Skips, bad_record, how_to_skip
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Position, Truncate, Update
 from aegis_cluster.cdc.feed_follower import LOOK_S, FeedFollower
+from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.cdc.mirror.owners import NOBODY, WRITTEN, other_owner, schema_number
 from aegis_cluster.cdc.mirror.postgres import PostgresTarget
 from aegis_cluster.cdc.mirror.sqlite import SQLiteTarget
@@ -31,8 +32,10 @@ from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES
 from aegis_cluster.cdc.values import UNCHANGED
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
+from aegis_cluster.client.topics import TOPIC_KIND
 from aegis_cluster.errors import AegisError, Misuse, SourceError
 from aegis_cluster.ids import origin_of
+from aegis_cluster.wire.feed_writers import restored_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -49,6 +52,8 @@ EMPTIED_LSN, EMPTIED_SEQUENCE = -1, -2
 position at which a table was last emptied."""
 FEED_NUMBER: Final = -3
 """This number stores the id of the feed, which distinguishes feeds of one name."""
+RESTORED_IN: Final = -5
+"""This number stores the restored cluster whose feed the target was last compared with."""
 START: Final = Position(0, 0)
 
 
@@ -124,13 +129,21 @@ class Mirror(FeedFollower):
             self._thread = ThreadPoolExecutor(1, thread_name_prefix=f"cdc mirror {self._feed}")
         cluster = self._engine.cluster
         await cluster.refresh([self._feed], self._engine.deadline(None))
-        log_id = cluster.metadata.topic(self._feed).partitions[0].log_id
-        name = f"{origin_of(cluster.metadata.cluster_id)}/{log_id}".encode()
-        number = int.from_bytes(hashlib.blake2b(name, digest_size=7).digest())
-        self._next = await self._do(partial(self._opened, number))
+        info, cluster_id = cluster.metadata.topic(self._feed), cluster.metadata.cluster_id
+        number = _number_of(f"{origin_of(cluster_id)}/{info.partitions[0].log_id}")
+        ends = {}
+        if cluster_id != origin_of(cluster_id) and info.settings.kind != TOPIC_KIND:
+            points = await FeedLog(cluster, info).read(self._engine.deadline(None))
+            restored = (restored_of(point.writer) for point in points)
+            ends = {n: then.end_offset for n, then in enumerate(restored) if then is not None}
+        self._next = await self._do(partial(self._opened, number, _number_of(cluster_id), ends))
         self._is_open = True
 
-    def _opened(self, feed_number: int) -> dict[int, int]:
+    def _opened(
+        self, feed_number: int, cluster: int = 0, ends: Mapping[int, int] | None = None
+    ) -> dict[int, int]:
+        """ends: the next offsets of a restored feed in its backup. Later ones mean other changes
+        than in the old cluster."""
         self._written.clear()
         self._target.open()
         with self._target.transaction(self._feed):
@@ -141,6 +154,13 @@ class Mirror(FeedFollower):
                     f" is another cluster's. To start again, empty its tables, also {OFFSETS}."
                 )
             self._target.move_offset(self._feed, FEED_NUMBER, feed_number)
+            if ends and have.get(("*", RESTORED_IN)) != cluster:
+                if any(offset > ends.get(number, offset) for (_, number), offset in have.items()):
+                    raise SourceError(
+                        f"The feed {self._feed} is from a backup, and the target has later changes"
+                        f" of the old cluster. To start again, empty its tables, also {OFFSETS}."
+                    )
+                self._target.move_offset(self._feed, RESTORED_IN, cluster)
         numbers = {number for name, number in have if name in self._tables and number >= 0}
         return {n: min(have.get((name, n), 0) for name in self._tables) for n in numbers}
 
@@ -431,3 +451,7 @@ def _complete(messages: Sequence[ReceivedMessage]) -> int:
         return len(messages)
     has_large = (last.get("source") or {}).get("connector") == "postgresql"
     return end - 1 if has_large else len(messages)
+
+
+def _number_of(name: str) -> int:
+    return int.from_bytes(hashlib.blake2b(name.encode(), digest_size=7).digest())

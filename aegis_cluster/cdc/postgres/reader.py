@@ -60,6 +60,10 @@ soon. The reader then waits `CATCH_UP_S` for them."""
 OLDEST: Final = 14
 WITH_FAILOVER: Final = 17_00_00
 """From this version on, standbys may copy a slot and continue with it."""
+TWO_COMMITS_BYTES: Final = 80
+"""The least that two commits take in the log. A slot that is nearer to the feed's last commit has
+passed no other."""
+
 log = logging.getLogger(__name__)
 
 
@@ -114,6 +118,7 @@ class Reader:
         )
         self.ask_for, self.has_asked = self._snapshots.ask_for, self._snapshots.has_asked
         self.progress = self._snapshots.progress
+        self._is_restored = False
         self.confirm = self._output.confirm
         self._has_slot = False
         self._wal_end = 0
@@ -159,6 +164,14 @@ class Reader:
                 f"The slot or the publication {slot} is lost (dropped or renamed, or it kept more"
                 f" than keeps_max or the server allows), so changes are missing. {READ_AGAIN}"
             )
+        self._is_restored = not is_new and all(point.is_restored for point in points)
+        if self._is_restored and not is_lost:
+            is_lost = lsn_of(confirmed) - output.position[0] >= TWO_COMMITS_BYTES
+            if is_lost and not self._options.again_if_lost:
+                raise SourceError(
+                    f"The feed is from a backup, and the slot {slot} has gone on since, so changes"
+                    f" may be missing. {READ_AGAIN}"
+                )
         self._watch.start()
         if progress is not None and not is_new and not is_lost:
             output.progress = progress
@@ -257,6 +270,9 @@ class Reader:
             return
         if stream.is_between:
             if output.is_settled:
+                if self._is_restored:  # so that the next start knows that the slot is the feed's
+                    self._is_restored = False
+                    output.mark()
                 snapshots.take_requests()
                 self._watch.look()
             snapshots.begin_next()

@@ -100,6 +100,8 @@ _START: Final = "s"
 _GONE: Final = "g"
 _CANDIDATE: Final = "x"
 _NEWS: Final = f"SELECT 1 FROM {LOG} WHERE id > ? AND op <> '{_CANDIDATE}'"
+_READ_TO: Final = "read_to"
+"""The state that holds the position at which the last snapshot had ended."""
 _ORDERED: Final = "ordered"
 """An entry of the file's state: the log was written while our triggers were the newest."""
 
@@ -275,7 +277,8 @@ class _Database:
             for statement in SETUP:
                 self._run(statement)
             released = self._bind(feed)
-            self._reconcile(again=self._is_out_of_step() or released)
+            is_behind = all(point.is_restored for point in points) and self._has_passed_feed()
+            self._reconcile(again=self._is_out_of_step() or released or is_behind)
         rows = self._run(
             f"SELECT id, schema FROM {SNAPSHOTS} WHERE NOT done AND started ORDER BY id"
         )
@@ -309,6 +312,18 @@ class _Database:
             return True
         has_trimmed = self._state("trimmed") is not None
         return self._has_snapshots() and self._floor == (0, 0) and has_trimmed
+
+    def _has_passed_feed(self) -> bool:
+        """Whether the file has given up changes or snapshots that a restored feed lacks."""
+        trimmed = int(self._state("trimmed") or 0)
+        read_to = tuple(map(int, str(self._state(_READ_TO) or "0 0").split()))
+        has_passed = trimmed > self._floor[0] or read_to > self._floor
+        if has_passed:
+            log.warning(
+                "The feed of %s is from a backup, and the file no longer has the changes since;"
+                " its rows are read again.", self._name,
+            )  # fmt: skip
+        return has_passed
 
     def _has_snapshots(self) -> bool:
         return self._one(f"SELECT 1 FROM {SNAPSHOTS} LIMIT 1") is not None
@@ -737,6 +752,7 @@ class _Database:
         if token.snapshots_done > self._done_confirmed:
             with self._transaction():
                 self._run(f"UPDATE {SNAPSHOTS} SET done = 1 WHERE id <= ?", token.snapshots_done)
+                self._set_state(_READ_TO, "{} {}".format(*self._floor))
             self._done_confirmed = token.snapshots_done
         self._trim(force=False)
 

@@ -443,12 +443,13 @@ class ClusterClient:
         replicas: int | None,
         settings: Sequence[Any],
         deadline: float,
+        token: str = "",
     ) -> int:
         """Have the controller create a topic. Returns the index of the change.
 
-        A token lets the controller recognise retries of this call.
+        A token lets the controller recognise retries of this call, or of the caller's if given.
         """
-        request = CreateTopic(name, partitions, replicas, list(settings), uuid.uuid4().hex)
+        request = CreateTopic(name, partitions, replicas, list(settings), token or uuid.uuid4().hex)
         return (await self.ask_controller(request, deadline)).index
 
     async def alter_topic(

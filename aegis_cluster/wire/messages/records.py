@@ -245,6 +245,17 @@ class DeleteRecords(Request[LogStart]):
     before: Number | None
 
 
+class RestoredTo(Message):
+    end: Number
+
+
+class RestoreBatches(Request[RestoredTo]):
+    """Append the batches in the raw parts at their own offsets; see `wire.restored_batches`."""
+
+    api = Api.RESTORE_BATCHES
+    log: Log
+
+
 class KnownProducer(Message):
     """A producer in one partition.
 

@@ -1,0 +1,56 @@
+"""The metadata of a restored cluster: the old topics and users on the new nodes.
+
+The rule it protects: every log keeps its id, because checksums, committed offsets and subscriptions
+contain it. Nothing else about the old nodes is taken over.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from aegis_cluster import versions
+from aegis_cluster.cluster.controller import DEFAULT_REPLICATION
+from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
+from aegis_cluster.cluster.placement import new_partitions
+from aegis_cluster.ids import METADATA_VOTERS, is_internal_topic
+from aegis_cluster.wire.descriptions import topic_to_fields
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo
+
+
+def table_for(old: MetadataTable, nodes: Sequence[NodeInfo], replicas: int | None) -> MetadataTable:
+    """Place the topics on these nodes. replicas: for all topics of users; see `replicas_for`."""
+    loader = TableLoader()
+    table = loader.table
+    table.nodes = {node.node: node for node in nodes}
+    table.users = dict(old.users)
+    table.next_log_id, table.next_producer_id = old.next_log_id, old.next_producer_id
+    table.release = versions.NEWEST  # a new cluster has no older release to go back to
+    for _, topic in sorted(old.topics.items()):
+        if is_internal_topic(topic.name):
+            count = own_replicas(len(nodes))
+        else:
+            count = replicas or replicas_for(topic, len(old.nodes), len(nodes))
+        placed = new_partitions(table, 0, len(topic.partitions), count)
+        partitions = tuple(
+            partition._replace(replicas=new.replicas)
+            for partition, new in zip(topic.partitions, placed, strict=True)
+        )
+        loader.add(["topics", topic_to_fields(replace(topic, partitions=partitions))])
+    return table
+
+
+def replicas_for(topic: TopicInfo, old_nodes: int, nodes: int) -> int:
+    """Return as many replicas as the topic had, and the default if its cluster was too small for
+    that. Never more than there are nodes."""
+    had = topic.replication_factor
+    return min(nodes, max(had, DEFAULT_REPLICATION) if had >= old_nodes else had)
+
+
+def own_replicas(nodes: int) -> int:
+    """Return the number of replicas of the cluster's own logs."""
+    return min(nodes, METADATA_VOTERS)

@@ -1,0 +1,160 @@
+"""The state of one saved log, computed outside a shard, and the frames that a restore adds to it.
+
+The idea: frames keep their bytes, so offsets, terms and checksums stay as they were. What has to
+differ in the new cluster is said by further frames, in a new term. A replica that joins later
+applies the same frames, and so gets the same state.
+
+The rule it protects: the time between the backup and the new cluster's start adds to no age.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aegis_cluster.broker.machine_clock import MachineClock
+from aegis_cluster.broker.replica.log_time import LogTime
+from aegis_cluster.broker.replica.snapshots import Body
+from aegis_cluster.broker.shard import state_of
+from aegis_cluster.errors import CorruptLog
+from aegis_cluster.ids import LogIndex, Term
+from aegis_cluster.raft.codec import membership_to_fields
+from aegis_cluster.storage.files.checked_file import pack_body
+from aegis_cluster.storage.files.snapshot import encode_slice
+from aegis_cluster.storage.log.landmarks import read_log_start
+from aegis_cluster.storage.log.tail_cache import read_meta
+from aegis_cluster.storage.types import Snapshot
+from aegis_cluster.wire.frame import (
+    FrameKind,
+    decode_header,
+    encode_data_frame,
+    encode_frame,
+    frame_annotation,
+    frame_payload,
+    iter_frames,
+)
+from aegis_cluster.wire.layout import batch_header
+from aegis_cluster.wire.protocol import encode_fields
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from aegis_cluster.backup.manifest import SavedLog
+    from aegis_cluster.backup.reader import Backup
+    from aegis_cluster.raft.voters import Membership
+    from aegis_cluster.wire.frame import FrameHeader
+
+
+class Replay:
+    """One log on its way from a backup. Call `frames` or `run` first."""
+
+    def __init__(self, backup: Backup, saved: SavedLog) -> None:
+        package = backup.package(saved)
+        self.log_id, self.name = saved.log_id, saved.name
+        self.state = state_of(saved.name)
+        self.end = saved.begin
+        self.start_offset = saved.begin.offset
+        """The first offset that readers get."""
+        self.time_ms = package.time_ms
+        self.added: list[bytes] = []
+        """The frames behind the saved ones."""
+        self._backup, self._saved = backup, saved
+        self._folded = package.folded
+        self._time = LogTime(MachineClock(read_wall_ms=lambda: 0, steady_ms=lambda: 0))
+        self._time.begin(self.time_ms, package.marks or ())
+
+    def frames(self) -> Iterator[list[bytes]]:
+        """Apply the saved frames, and yield them in runs. Raises `BackupDamaged`."""
+        with self._backup.checking(self._saved):
+            loader = self.state.loader()
+            for data in self._backup.slices(self._saved):
+                loader.add(data)
+            loader.finish()
+            for run in self._backup.frames(self._saved):
+                frames = []
+                for position, header in iter_frames(run):
+                    frames.append(run[position : position + header.size])
+                    self._apply(header, frames[-1])
+                yield frames
+            if self.end.index < self._folded:
+                raise CorruptLog("its state is ahead of its frames")
+
+    def run(self) -> Replay:
+        """Apply the saved frames without keeping them."""
+        for _ in self.frames():
+            pass
+        return self
+
+    def _apply(self, header: FrameHeader, frame: bytes) -> None:
+        self.end = read_meta(frame, self.end.offset, 0, header).after
+        self.time_ms = max(self.time_ms, header.time_ms)
+        if header.kind is FrameKind.LOG_START:
+            self.start_offset = max(self.start_offset, read_log_start(frame))
+        if header.index <= self._folded:
+            return
+        payload = frame_payload(frame, header)
+        if header.kind is FrameKind.DATA:
+            self.state.apply(
+                header, batch_header(payload), payload, frame_annotation(frame, header)
+            )
+        elif header.kind is FrameKind.POSITION:
+            self.state.apply_annotation(header, None, payload)
+        elif header.kind is FrameKind.LOG_START:
+            self.state.producers.forget_below(self.start_offset)
+        elif header.kind is FrameKind.NOOP:
+            self._time.read(header.index, header.time_ms, bytes(payload))
+        elif header.kind is FrameKind.GAP:
+            raise CorruptLog(f"its state lacks frame {header.index}, which compaction has removed")
+
+    # ---- new frames
+
+    def begin_term(self, members: Membership) -> None:
+        """Hand the log to new members, and stop its clock.
+
+        The mark names no clock that has kept running, so the first leader counts all the time
+        since as not known to have passed; see `log_time`.
+        """
+        self.end = self.end._replace(term=Term(self.end.term + 1))
+        self.add(FrameKind.NOOP, pack_body([0, {}]))
+        self.add(FrameKind.MEMBERSHIP, encode_fields(membership_to_fields(members)))
+
+    def add(self, kind: FrameKind, payload: bytes) -> None:
+        """Add a frame without records."""
+        index, term, chain, _ = self.end
+        self._take(
+            encode_frame(
+                log_id=self.log_id,
+                index=LogIndex(index + 1),
+                term=term,
+                kind=kind,
+                time_ms=self.time_ms,
+                previous_chain=chain,
+                payload=payload,
+            )
+        )
+
+    def add_batch(self, batch: bytes, annotation: bytes = b"") -> None:
+        index, term, chain, offset = self.end
+        self._take(
+            encode_data_frame(
+                log_id=self.log_id,
+                index=LogIndex(index + 1),
+                term=term,
+                time_ms=self.time_ms,
+                previous_chain=chain,
+                batch=batch,
+                base_offset=offset,
+                annotation=annotation,
+            )
+        )
+
+    def _take(self, frame: bytes) -> None:
+        self._apply(decode_header(frame), frame)
+        self.added.append(frame)
+
+    def snapshot(self, members: Membership) -> Snapshot:
+        """Return the state at the end, so that no start has to apply the frames again."""
+        last = self.end.index
+        body = Body(last, self.time_ms, members, False, self._time.marks_to(last))
+        slices = enumerate(self.state.slices())
+        blocks = tuple(encode_slice(self.log_id, number, data) for number, data in slices)
+        return Snapshot(self.end, body.to_values(), False, blocks)

@@ -1,0 +1,93 @@
+"""Lets the content of a restored directory appear only when it is complete.
+
+The idea: everything is built in the folder `unfinished-restore`, and then moved out. The name that
+lets the directory start is moved last. While that name is missing and the folder is there, no
+command starts a cluster or an engine in the directory, and the next restore clears it.
+
+The rule it protects: only what a restore has written is ever removed.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.node.identity import IDENTITY_NAME, LOCK_NAME, RESTORE_NAME
+from aegis_cluster.node.node_files import NODES_DIRECTORY
+from aegis_cluster.storage.files.disk import empty_dir, make_dir_durable, remove_tree
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from aegis_cluster.storage.files.disk import Disk
+
+MOVED: Final = "moved"
+"""A folder in that of the restore. It has an empty file for each name that is moved out."""
+_STARTS: Final = (NODES_DIRECTORY, IDENTITY_NAME)
+"""What makes a directory that of a cluster, or that of an embedded engine."""
+_HARMLESS: Final = {RESTORE_NAME, LOCK_NAME, "lost+found"}
+
+
+@contextmanager
+def staged(disk: Disk, directory: str) -> Iterator[str]:
+    """Give the block a folder, whose synced content then becomes that of the directory.
+
+    Raises `ConfigError` unless the directory is empty, or has only an unfinished restore.
+    """
+    folder = f"{directory}/{RESTORE_NAME}"
+    require_empty(disk, directory)
+    _clear(disk, directory)
+    make_dir_durable(disk, folder)
+    try:
+        yield folder
+    except (Exception, KeyboardInterrupt):
+        with suppress(OSError):  # the next restore tries again
+            remove_tree(disk, folder)
+        raise
+    _move_out(disk, folder, directory)
+
+
+def require_empty(disk: Disk, directory: str) -> None:
+    """Raise `ConfigError` if a restore would have to remove or hide something of the user's."""
+    others = sorted({*disk.list_dir(directory)} - _HARMLESS - {*_moved(disk, directory)})
+    if others:
+        raise ConfigError(
+            f"{directory} is not empty: it has {', '.join(others[:5])}. A restore makes a new"
+            " cluster and replaces nothing; run it in an empty directory, or name one with --into.",
+            path=directory,
+        )
+
+
+def _moved(disk: Disk, directory: str) -> list[str]:
+    """Return what an unfinished restore has moved out already."""
+    folder = f"{directory}/{RESTORE_NAME}"
+    present = disk.list_dir(directory)
+    if not disk.exists(f"{folder}/{MOVED}") or any(name in present for name in _STARTS):
+        return []
+    names = {*disk.list_dir(f"{folder}/{MOVED}")} - {*disk.list_dir(folder)}
+    return [name for name in present if name in names]
+
+
+def _clear(disk: Disk, directory: str) -> None:
+    folder = f"{directory}/{RESTORE_NAME}"
+    if disk.exists(folder):
+        for name in _moved(disk, directory):
+            disk.rename(f"{directory}/{name}", f"{folder}/{name}")
+        disk.sync_dir(directory)
+        empty_dir(disk, folder)
+        disk.sync_dir(folder)
+
+
+def _move_out(disk: Disk, folder: str, directory: str) -> None:
+    names = sorted(disk.list_dir(folder), key=lambda name: name in _STARTS)
+    make_dir_durable(disk, f"{folder}/{MOVED}")
+    for name in names:
+        disk.open(f"{folder}/{MOVED}/{name}", create=True).close()
+    disk.sync_dir(f"{folder}/{MOVED}")
+    for name in names:
+        disk.rename(f"{folder}/{name}", f"{directory}/{name}")
+        disk.sync_dir(folder)
+        disk.sync_dir(directory)
+    remove_tree(disk, folder)
+    disk.sync_dir(directory)

@@ -1,0 +1,222 @@
+"""Restores the committed records of one topic into a running cluster, as a new topic.
+
+The idea: batches are sent as they are stored, with their offsets. One without records stands for
+the offsets of markers and of aborted or removed records. A leader takes a batch only at its offset,
+and says how far it has them. So a repeated command goes on where the last one has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections import defaultdict
+from dataclasses import replace
+from difflib import get_close_matches
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+from aegis_cluster.backup.restore.endings import Endings
+from aegis_cluster.client.connection.leaders import ask_leader
+from aegis_cluster.errors import InvalidTopic, TopicExists, TopicNotFound
+from aegis_cluster.ids import SCHEMAS_TOPIC, TRANSACTIONS_TOPIC, is_internal_topic
+from aegis_cluster.limits import MIB
+from aegis_cluster.wire.batch import decode_batch
+from aegis_cluster.wire.descriptions import TopicSettings, settings_to_fields
+from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
+from aegis_cluster.wire.layout import CONTROL_BIT, batch_header
+from aegis_cluster.wire.messages.base import Message
+from aegis_cluster.wire.messages.records import DeleteRecords, RestoreBatches
+from aegis_cluster.wire.restored_batches import BATCHES_MAX, as_restored, empty_batches
+from aegis_cluster.wire.rewrite import with_records
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from aegis_cluster.backup.restore.logs import Progress, SavedCluster
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.layout import BatchHeader
+    from aegis_cluster.wire.messages.base import Request
+
+R = TypeVar("R", bound=Message)
+
+REQUEST_BYTES: Final = 1 * MIB
+TRY_S: Final = 10.0
+
+
+class Kept(NamedTuple):
+    """What readers of committed records get of one saved log.
+
+    aborted: by producer, the last and the first offset of each aborted transaction, in order.
+    """
+
+    log_id: LogId
+    start: int
+    end: int
+    aborted: dict[int, list[tuple[int, int]]]
+
+    def has(self, batch: BatchHeader) -> bool:
+        if (
+            batch.attributes & CONTROL_BIT
+            or batch.base_offset + batch.last_offset_delta < self.start
+        ):
+            return False
+        ranges = self.aborted.get(batch.producer_id, []) if batch.is_transactional else []
+        at = bisect_left(ranges, (batch.base_offset, 0))
+        return at == len(ranges) or batch.base_offset < ranges[at][1]
+
+
+class TopicRestore:
+    """One topic of a backup on its way into a cluster."""
+
+    def __init__(self, saved: SavedCluster, source: str, name: str, progress: Progress) -> None:
+        """Raises `TopicNotFound`, `InvalidTopic`."""
+        self._saved, self._name, self._progress = saved, name, progress
+        self._source = _restorable(saved, source, name)
+        self._done = 0
+        self._total = 2 * sum(saved.log(p.log_id).size for p in self._source.partitions)
+
+    async def run(self, cluster: ClusterClient, timeout: float, replicas: int | None = None) -> int:
+        """Return the number of records. timeout: of each request. Raises `BackupDamaged` before
+        anything is created; `TopicExists`."""
+        # In a thread, so that the client answers its nodes meanwhile.
+        kept = await asyncio.to_thread(self._survey)
+        info = await self._create(cluster, cluster.deadline(timeout), replicas)
+        records = 0
+        for number, log in enumerate(kept):
+            ask = partial(_ask, cluster, info, number, timeout)
+            reached = (await ask(RestoreBatches)).end
+            requests = self._requests(log)
+            while batches := await asyncio.to_thread(next, requests, None):
+                headers = list(map(batch_header, batches))
+                records += sum(header.count for header in headers)
+                if headers[-1].base_offset >= reached:
+                    reached = (await ask(RestoreBatches, batches)).end
+                    if reached <= headers[-1].base_offset:
+                        raise InvalidTopic(
+                            f"{self._name}/{number} has changed while it was restored. Delete the"
+                            " topic, and restore it again."
+                        )
+            if log.start and info.settings.deletes:
+                await ask(partial(DeleteRecords, before=log.start))
+        return records
+
+    def _survey(self) -> list[Kept]:
+        """Read the topic once, which checks it and shows how its transactions end."""
+        saved = self._saved
+        endings = Endings(saved.table.next_producer_id)
+        decisions = saved.table.topics.get(TRANSACTIONS_TOPIC)
+        for placed in decisions.partitions if decisions else ():
+            endings.end(saved.replay(placed.log_id).run())
+        kept = []
+        for placed in self._source.partitions:
+            log = saved.replay(placed.log_id)
+            for frames in log.frames():
+                self._count(sum(map(len, frames)))
+            end, aborted = log.end.offset, defaultdict(list)
+            endings.end(log)
+            for producer, first, last in log.state.producers.aborted:
+                aborted[int(producer)].append((int(last), int(first)))
+            kept.append(Kept(log.log_id, log.start_offset, end, aborted))
+        return kept
+
+    def _count(self, size: int) -> None:
+        self._done += size
+        self._progress(self._done, self._total)
+
+    async def _create(
+        self, cluster: ClusterClient, deadline: float, replicas: int | None
+    ) -> TopicInfo:
+        """Create the topic, unless an earlier run of the same restore has."""
+        source = self._source
+        settings = settings_to_fields(replace(source.settings, kind=TopicSettings().kind))
+        token = f"backup {self._saved.backup.name} {source.partitions[0].log_id}"
+        try:
+            index = await cluster.have_created(
+                self._name, len(source.partitions), replicas, settings, deadline, token
+            )
+        except TopicExists as error:
+            raise TopicExists(
+                f"Topic {self._name!r} exists already, and is not from this backup of"
+                f" {source.name!r}. Choose another name with --as, or delete that topic.",
+                topic=self._name,
+            ) from error
+        await cluster.know([self._name], deadline, index)
+        return await cluster.topic(self._name, deadline)
+
+    def _requests(self, log: Kept) -> Iterator[list[bytes]]:
+        batches: list[bytes] = []
+        size = 0
+        for batch in self._batches(log):
+            if batches and (size + len(batch) > REQUEST_BYTES or len(batches) == BATCHES_MAX):
+                yield batches
+                batches, size = [], 0
+            batches.append(batch)
+            size += len(batch)
+        if batches:
+            yield batches
+
+    def _batches(self, log: Kept) -> Iterator[bytes]:
+        """Yield batches for all offsets from 0 to the end of the log."""
+        offset = 0
+        for run in self._saved.backup.frames(self._saved.log(log.log_id)):
+            for position, frame in iter_frames(run):
+                if frame.kind is not FrameKind.DATA:
+                    continue
+                batch = bytes(frame_payload(run, frame, position))
+                header = batch_header(batch)
+                if not (header.count and log.has(header)):
+                    continue
+                if header.base_offset < log.start:
+                    later = [record for record in decode_batch(batch) if record.offset >= log.start]
+                    batch = with_records(batch, later) or batch
+                yield from empty_batches(offset, header.base_offset)
+                yield as_restored(batch)
+                offset = header.base_offset + header.last_offset_delta + 1
+            self._count(len(run))
+        yield from empty_batches(offset, log.end)
+
+
+def _restorable(saved: SavedCluster, source: str, name: str) -> TopicInfo:
+    topics = {key: info for key, info in saved.table.topics.items() if not is_internal_topic(key)}
+    if source not in topics:
+        near = get_close_matches(source, topics, n=1)
+        hint = f" Did you mean {near[0]!r}?" if near else ""
+        raise TopicNotFound(f"The backup has no topic {source!r}.{hint}", topic=source)
+    if topics[source].settings.holds_events:
+        raise InvalidTopic(
+            f"{source!r} is an event store, whose streams and versions are a state of its logs and"
+            " cannot be sent as records. Restore the backup into a directory with --embedded, and"
+            " read its events there."
+        )
+    if name == SCHEMAS_TOPIC:
+        raise InvalidTopic(f"{name} belongs to the schema registry. Choose another name with --as.")
+    return topics[source]
+
+
+async def _ask(
+    cluster: ClusterClient,
+    info: TopicInfo,
+    partition: int,
+    timeout: float,
+    request_for: Callable[[LogId], Request[R]],
+    parts: Sequence[bytes] = (),
+) -> R:
+    """Ask the leader of a partition, and never that of a later topic with the same name."""
+    deadline, request = cluster.deadline(timeout), request_for(info.partitions[partition].log_id)
+
+    async def find() -> TopicInfo:
+        topic = await cluster.topic(info.name, deadline)
+        if topic.partitions[0].log_id != info.partitions[0].log_id:
+            raise cluster.topic_gone(info.name)
+        return topic
+
+    return await ask_leader(
+        cluster,
+        find,
+        partition,
+        lambda leader, _, until: cluster.ask(leader.endpoint, request, until, parts=parts),
+        deadline,
+        try_s=TRY_S,
+    )

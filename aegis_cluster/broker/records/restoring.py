@@ -1,0 +1,80 @@
+"""Appends the batches of a topic that is restored from a backup; see `wire.restored_batches`.
+
+The rule it protects: a batch is stored at its old offset or not at all, and so never twice.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from aegis_cluster import versions
+from aegis_cluster.broker.records.produce import FEED_KIND
+from aegis_cluster.errors import InvalidBatch, InvalidTopic
+from aegis_cluster.ids import SCHEMAS_TOPIC
+from aegis_cluster.wire.batch import check_client_batch
+from aegis_cluster.wire.messages.records import RestoreBatches
+from aegis_cluster.wire.restored_batches import BATCHES_MAX, RESTORING, SEQUENCES
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.network.clients import Clients
+    from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.wire.layout import BatchHeader
+
+
+def register(env: Environment, clients: Clients) -> None:
+    env.parts.register(handlers={RestoreBatches: partial(restore_batches, env, clients)})
+
+
+def restore_batches(
+    env: Environment, clients: Clients, exchange: Exchange, request: RestoreBatches
+) -> None:
+    """Append the batches that the partition lacks, and reply [end] once they are committed."""
+    size = sum(map(len, exchange.parts))
+    clients.take(exchange.client, size)
+    exchange.on_answer = partial(clients.give_back, exchange.client, size)
+    partition, settings = env.leader(request.log), env.settings_of(request.log)
+    is_plain = not (partition.is_internal or settings.holds_events or settings.kind == FEED_KIND)
+    if not is_plain or partition.name.topic == SCHEMAS_TOPIC:
+        raise InvalidTopic(f"Only a topic of messages can be restored, and not {partition.name}.")
+    release = max(env.table.release, env.context.finalized)
+    if not versions.may_write(versions.RESTORED_TOPICS, release):
+        raise versions.not_finalized("Restored topics", release)
+    if len(exchange.parts) > BATCHES_MAX:
+        raise InvalidBatch(f"A request restores at most {BATCHES_MAX} batches.")
+    batches = list(map(bytes, exchange.parts))
+    headers = list(map(_checked, batches))
+    partition.step()  # the log's end then includes all that was proposed
+    end, restored = int(partition.log.end_offset), _restored_to(partition)
+    for batch, header in zip(batches, headers, strict=True):
+        decision = partition.state.producers.decide(header)
+        if header.base_offset < restored or decision.known or decision.error is not None:
+            continue  # it is stored already, or the one before it is missing
+        if header.base_offset != end:
+            raise InvalidTopic(
+                f"Somebody has published to {partition.name} before it was restored, so the other"
+                " records cannot get their offsets. Delete the topic, and restore it again."
+            )
+        partition.append(batch, header)
+        end += header.last_offset_delta + 1
+    _, index = partition.state.producers.epoch_of(RESTORING)
+    partition.on_commit(index, lambda: exchange.reply([_restored_to(partition)]), exchange.refuse)
+
+
+def _checked(batch: bytes) -> BatchHeader:
+    header = check_client_batch(batch, was_stored=True)
+    producer = (header.producer_id, header.producer_epoch, header.base_sequence)
+    if producer != (RESTORING, 0, header.base_offset % SEQUENCES):
+        raise InvalidBatch("A restored batch has its offset as its sequence number.")
+    return header
+
+
+def _restored_to(partition: Partition) -> int:
+    """Return the offset after the last restored batch that is committed."""
+    state = dict(partition.state.producers.known()).get(RESTORING)
+    if state is None or not state.batches:
+        return 0
+    last = state.batches[-1]
+    return last.offset + (last.last - last.first) % SEQUENCES + 1

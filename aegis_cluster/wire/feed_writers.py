@@ -1,0 +1,35 @@
+"""The name of a feed's writer, which also says where the feed was restored from a backup.
+
+A restore writes that into each partition, and every connector keeps it behind its own name. The
+source and the targets of mirrors may be further than such a feed.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from aegis_cluster.wire.messages.records import FeedPosition
+
+
+class Restored(NamedTuple):
+    """The position and the next offset that a partition of a feed had in the backup."""
+
+    position: tuple[int, int]
+    end_offset: int
+
+    def with_writer(self, name: str) -> str:
+        return f"{name}@{self.position[0]}.{self.position[1]}.{self.end_offset}"
+
+
+def restored_of(writer: str) -> Restored | None:
+    """Return what a writer's name says; None if the feed was never restored."""
+    match = re.search(r"@(\d+)\.(\d+)\.(\d+)$", writer)
+    return Restored((int(match[1]), int(match[2])), int(match[3])) if match else None
+
+
+def is_as_restored(partition: FeedPosition) -> bool:
+    """Whether a partition is from a backup, and no connector has moved it since."""
+    restored = restored_of(partition.writer)
+    return restored is not None and restored.position == partition.position

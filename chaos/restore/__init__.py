@@ -1,0 +1,1 @@
+"""Simulated restores: a backup of a busy cluster becomes a new one, while the restore is killed."""

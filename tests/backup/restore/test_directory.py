@@ -1,0 +1,147 @@
+"""`aegis backup restore` makes a whole new directory, or nothing."""
+
+from __future__ import annotations
+
+import json
+import os
+import tracemalloc
+from dataclasses import replace
+
+import pytest
+
+from aegis_cluster.backup.location import open_archive
+from aegis_cluster.backup.reader import Backup
+from aegis_cluster.backup.restore import staging
+from aegis_cluster.backup.restore.directory import restore_directory
+from aegis_cluster.backup.restore.logs import SavedCluster
+from aegis_cluster.backup.restore.metadata import replicas_for
+from aegis_cluster.errors import ConfigError
+from aegis_cluster.node.identity import cluster_id_in
+from aegis_cluster.node.node_files import Wanted, load_nodes, new_nodes
+from aegis_cluster.storage.files.disk import RealDisk
+
+
+def payloads(site):
+    with site.open(site.new) as engine:
+        return [message.payload for message in engine.history("orders", 10)]
+
+
+def test_the_newest_backup_becomes_a_new_cluster_that_can_be_backed_up_and_restored(orders):
+    said = json.loads(orders.restore_embedded("--json"))
+    assert (said["backup"], said["topics"]) == (2, 1)
+    assert said["cluster_id"] == cluster_id_in(orders.new) != cluster_id_in(orders.old)
+    with orders.open(orders.new) as engine:
+        engine.publish("orders", "third")
+        engine.backup(orders.backups)
+    orders.new = orders.new.with_name("newer")
+    orders.restore_embedded()
+    assert payloads(orders) == ["first", "second", "third"]
+
+
+@pytest.mark.parametrize("damage", [lambda data: data[:-1], lambda data: b"?" + data[1:]])
+def test_a_damaged_backup_leaves_nothing_and_names_the_one_before(orders, damage):
+    first, second = (Backup(open_archive(orders.backups), number).manifest for number in (1, 2))
+    only_its = {chunk.path for chunk in second.chunks()} - {chunk.path for chunk in first.chunks()}
+    assert only_its
+    for name in (f"backups/{second.name}", *only_its):
+        file = orders.backups / name
+        whole = file.read_bytes()
+        file.write_bytes(damage(whole))
+        assert "--backup 1" in orders.restore_embedded(code=1)
+        assert not list(orders.new.glob("*"))
+        file.write_bytes(whole)
+    file.unlink()
+    orders.restore_embedded("--backup", 1)
+    assert payloads(orders) == ["first"]
+
+
+def test_wrong_directories_and_options_are_refused(orders):
+    before = sorted(orders.old.rglob("*"))
+    assert "is not empty" in orders.restore("--into", orders.old, code=2)
+    assert "is not empty" in orders.restore(code=2)
+    assert sorted(orders.old.rglob("*")) == before
+    assert "3 replicas need" in orders.restore_embedded("--replicas", 3, code=1)
+    assert "has no backup 7" in orders.restore_embedded("--backup", 7, code=2)
+    assert "ports" in orders.restore("--into", orders.new, "--base-port", 70_000, code=2)
+    assert "not for --embedded" in orders.restore_embedded("--nodes", 3, code=2)
+    assert "not for --topic" in orders.restore_embedded("--topic", "orders", code=2)
+    assert "needs --topic" in orders.restore("--as", "other", code=2)
+    assert "needs --topic" in orders.restore("--bootstrap", "127.0.0.1:1", code=2)
+    assert not list(orders.new.glob("*"))
+
+
+def test_a_disk_without_room_is_refused_before_anything_is_written(orders, monkeypatch):
+    monkeypatch.setattr(RealDisk, "free_bytes", lambda *_: 10)
+    assert "the disk has 10." in orders.restore_embedded(code=1)
+    assert not list(orders.new.iterdir())
+
+
+class Killed(BaseException):
+    pass
+
+
+def test_nothing_starts_in_an_unfinished_restore_and_the_next_one_clears_it(orders, monkeypatch):
+    rename = RealDisk.rename
+
+    def until_the_last(disk, old, new):
+        if new == str(orders.new / "identity"):
+            raise Killed
+        rename(disk, old, new)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(RealDisk, "rename", until_the_last)
+        with pytest.raises(Killed):
+            orders.restore_embedded()
+    assert (orders.new / "partitions").is_dir()
+    with pytest.raises(ConfigError, match="has not finished"), orders.open(orders.new):
+        pass
+    with pytest.raises(ConfigError, match="has not finished"):
+        new_nodes(orders.new, Wanted())
+    (orders.new / "notes").write_text("the user's")
+    assert "it has notes" in orders.restore_embedded(code=2)
+    (orders.new / "notes").unlink()
+    orders.restore_embedded()
+    assert payloads(orders) == ["first", "second"]
+    with pytest.raises(ConfigError, match="not empty"):
+        staging.require_empty(RealDisk(), str(orders.new))
+
+
+def test_nodes_get_their_files_keys_and_replicas(orders):
+    said = orders.restore("--into", orders.new, "--nodes", 5, "--shards", 2, "--secure")
+    assert "3 replicas instead of 1: 1 topic" in said
+    configs = [node.config for node in load_nodes(orders.new)]
+    assert [(config.shards, config.has_keys) for config in configs] == [(2, True)] * 5
+    assert len({cluster_id_in(config.data) for config in configs}) == 1
+    assert len(list(orders.new.glob("data/*/partitions/orders-0-*"))) == 3
+
+
+def test_topics_keep_their_replicas_as_far_as_the_clusters_allow(orders):
+    topic = SavedCluster(Backup(open_archive(orders.backups))).table.topics["orders"]
+    (partition,) = topic.partitions
+    for had, old_nodes, nodes, has in [(1, 3, 3, 1), (1, 1, 5, 3), (3, 3, 1, 1), (5, 5, 7, 5)]:
+        placed = partition._replace(replicas=partition.replicas * had)
+        assert replicas_for(replace(topic, partitions=(placed,)), old_nodes, nodes) == has
+
+
+@pytest.mark.simulation
+def test_ten_times_the_data_take_the_same_memory(site):
+    peaks = []
+    with site.open(site.old) as engine:
+        engine.create_topic("orders")
+        for megabytes in (12, 108):
+            for _ in range(megabytes):
+                engine.publish_many("orders", [os.urandom(10_000)] * 100)
+            engine.backup(site.backups)
+    for number in (1, 2):
+        steps = []
+        tracemalloc.start()
+        try:
+            backup = Backup(open_archive(site.backups), number)
+            target = site.new / str(number)
+            restore_directory(backup, target, None, progress=lambda *step: steps.append(step))  # noqa: B023
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+    assert peaks[1] < 1.5 * peaks[0]
+    assert len(steps) > 10
+    assert steps == sorted(steps)
