@@ -177,6 +177,9 @@ TAIL_CACHE_BYTES: Final = 128 * MIB
 """Recent frames of all partitions of one shard, kept in memory."""
 
 # Raft
+MOVE_RATE_DEFAULT: Final = 50 * MIB
+"""Bytes per second that a node sends of partitions that move to other nodes."""
+MOVE_RATE_MIN: Final = KIB
 RAFT_TICK_MS: Final = 50
 RAFT_HEARTBEAT_TICKS: Final = 2
 RAFT_ELECTION_TICKS_MIN: Final = 10

@@ -249,6 +249,12 @@ RESTORED_TOPICS: Final = Addition(
 RESTORED_FEEDS: Final = Addition(
     "the writer of a feed's position", "where the feed was in the backup that it is from", 3, True
 )
+DEPARTING: Final = Addition(
+    "replies with metadata; requests to finalize",
+    "the nodes that a moving partition leaves; nodes that need not answer",
+    3,
+    True,
+)
 GAPS: Final = Addition(
     "frames of a log, and its segments",
     "`GAP` frames in the place of what compaction has removed; segments that it has joined",

@@ -31,7 +31,7 @@ MACHINE = (
     "broker.context", "broker.machine_clock", "broker.network", "broker.parts", "broker.replica",
     "broker.environment", "broker.majority", "broker.command_log", "broker.records",
     "broker.reconcile", "broker.metadata", "broker.groups", "broker.subscriptions", "broker.feeds",
-    "broker.events", "broker.transactions", "broker.upkeep", "broker.api", "broker",
+    "broker.events", "broker.transactions", "broker.upkeep", "broker.moves", "broker.api", "broker",
     "node.view", "node",
 )  # fmt: skip
 FRONT = (
@@ -59,6 +59,8 @@ DOORS = {
 CORES = (
     "raft/*.py",
     "cluster/metadata*.py",
+    "cluster/moves.py",
+    "cluster/planner.py",
     "cluster/users.py",
     "broker/*/commands.py",
     "broker/*/decisions.py",

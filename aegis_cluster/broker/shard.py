@@ -28,8 +28,10 @@ from aegis_cluster.broker.metadata.controller import Controller
 from aegis_cluster.broker.metadata.finalizing import Finalizing
 from aegis_cluster.broker.metadata.fold import MetadataFold
 from aegis_cluster.broker.metadata.known import Metadata
+from aegis_cluster.broker.metadata.removal import Removal
 from aegis_cluster.broker.metadata.requests import MetadataRequests
 from aegis_cluster.broker.metadata.users import UserRequests
+from aegis_cluster.broker.moves import parts as moves
 from aegis_cluster.broker.network.clients import Clients
 from aegis_cluster.broker.network.links import Links
 from aegis_cluster.broker.network.transport import Listener, PeerKey
@@ -193,6 +195,7 @@ class Shard:
         self.backend = ReplicaReconciler(env, self.manager, copies)
         self.repairs = Repairs(env, self.manager, copies, clients)
         self.metadata = metadata = Metadata(env, copies, self.metadata_changed)
+        self.removal = Removal(env, metadata)
         self.controller = controller = Controller(env)
         self.finalizing = finalizing = Finalizing(env, controller, note_release)
         self.producer_ids = ProducerIds(env)
@@ -219,6 +222,7 @@ class Shard:
         self.settling = Settling(env, self.compaction)
         self.disks = Disks(env)  # the last to report, so that a full disk is the first problem
         self.leadership = Leadership(env, self.disks)
+        moves.register(env, controller, finalizing, self.leadership, self.manager.pace)
         Status(env, finalizing, self.violations, self.scrub, self.compaction)
         supervisor_requests.register(env, supervisor)
         self._start()
@@ -364,6 +368,7 @@ class Shard:
         return True
 
     def _link_refused(self, key: PeerKey, error: AegisError) -> None:
+        self.removal.refused(error)
         if self._refusals.get(key) != str(error):
             self._refusals[key] = str(error)
             log.warning("Node %s, shard %s refuses us: %s", key.node, key.shard, error)

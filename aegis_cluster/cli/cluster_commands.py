@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from aegis_cluster import limits
+from aegis_cluster.cli import move_commands
 from aegis_cluster.cli.connection import (
     Command,
     Output,
@@ -231,9 +233,19 @@ async def status(with_internal: bool, partitions: bool) -> Output:
     return view, show
 
 
+cluster.add_command(move_commands.rebalance)
+cluster.add_command(move_commands.list_moves)
+
+
 @cluster.command("finalize")
+@click.option(
+    "--without",
+    metavar="NODE",
+    multiple=True,
+    help="Do not wait for this node, which is lost. It can only return with the new program.",
+)
 @on_cluster(with_engine=False)
-async def finalize_command() -> Output:
+async def finalize_command(without: tuple[str, ...]) -> Output:
     """End an upgrade: nodes can no longer go back to the previous release.
 
     Until then the cluster writes only what both releases can read. This fails while a node runs the
@@ -245,6 +257,6 @@ async def finalize_command() -> Output:
     """
     from aegis_cluster.client.connection.status import finalize
 
-    release = await ask_now(finalize)
+    release = await ask_now(partial(finalize, without=without))
     text = f"the cluster is finalized at release {release}; nodes can no longer go back"
     return {"finalized": release}, text

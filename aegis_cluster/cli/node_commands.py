@@ -8,6 +8,7 @@ from typing import Final
 
 import click
 
+from aegis_cluster.cli import move_commands
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, prints, step_down, timeout_option
 from aegis_cluster.cli.explain.findings import counted
@@ -24,6 +25,12 @@ CONFIG_TYPE: Final = UserPath(exists=True, dir_okay=False, path_type=Path)
 @click.group()
 def node() -> None:
     """Format and run single nodes; `aegis cluster` does both for a whole directory."""
+
+
+node.add_command(move_commands.list_nodes)
+node.add_command(move_commands.drain)
+node.add_command(move_commands.undrain)
+node.add_command(move_commands.decommission)
 
 
 @node.command("run")

@@ -85,8 +85,9 @@ def register_node(
 def was_removed(info: NodeInfo) -> WrongCluster:
     """The refusal of a node that has left for good."""
     return WrongCluster(
-        f"{info.name} was decommissioned, and is no part of its cluster any more. Delete its data"
-        " directory; the machine can join as a new node with `aegis node add`.",
+        f"{info.name} was removed from its cluster: decommissioned, or given up by `aegis cluster"
+        " recover`. That is final. Its machine can join as a new node, with an empty data directory"
+        " and `aegis node add`.",
         removed=info.node,
     )
 
@@ -326,11 +327,13 @@ def finalize(
     table: MetadataTable,
     running: Mapping[NodeId, Sequence[Running | None]],
     release: int = versions.NEWEST,
+    without: Container[str] = (),
 ) -> Finalize | None:
     """Finalize the cluster at a release, so that no node can go back to an older one.
 
     Returns None if that is already done. running: the processes of each node, by shard; None for
-    one that does not reply. Raises `NotReady`, `UnsupportedVersion`.
+    one that does not reply. without: names of nodes that need not reply.
+    Raises `NotReady`, `UnsupportedVersion`.
     """
     if table.release >= release:
         return None
@@ -338,11 +341,15 @@ def finalize(
     for node, processes in sorted(running.items()):
         name = table.nodes[node].name
         for process in processes:
+            if process is None and name in without:
+                continue
             if process is None:
                 raise NotReady(
                     f"{name} does not answer. Start it with release {wanted}. If its machine or"
                     f" disk is lost, start a new {name} with an empty data directory (`aegis"
-                    " cluster up`, or `aegis node format --join` first). Then finalize again.",
+                    " cluster up`, or `aegis node format --join` first). Then finalize again."
+                    f" Or give it up: `aegis cluster finalize --without {name}`, then `aegis node"
+                    f" decommission {name}`.",
                     node=name,
                 )
             if process.newest < release:

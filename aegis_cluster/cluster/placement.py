@@ -4,11 +4,12 @@ The idea: each partition goes to the nodes that have the fewest replicas. Leader
 separately, because a leader has more work than its followers. Ties are broken round robin from
 partition to partition, so that the partitions of a single topic are spread evenly too. Nodes that
 are down are chosen only if there are too few others, because a partition with few replicas would
-have no leader until they are back.
+have no leader until they are back. Among the others, the racks that a partition lacks come first.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import NotEnoughReplicas
@@ -16,7 +17,7 @@ from aegis_cluster.ids import LogId
 from aegis_cluster.wire.descriptions import PartitionInfo
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Container, Sequence
 
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import Member, NodeId
@@ -35,7 +36,8 @@ def new_partitions(
     partitions = []
     for number in range(count):
         order = {member: (rank - number) % len(members) for rank, member in enumerate(members)}
-        least = sorted(members, key=lambda m: (m.node in down, holds[m], order[m]))[:replicas]
+        ranked = sorted(members, key=lambda m: (m.node in down, holds[m], order[m]))
+        least = _spread(table, ranked, replicas, down)
         leader = min(least, key=lambda m: (m.node in down, leads[m], order[m]))
         chosen = (leader, *(member for member in least if member != leader))
         leads[leader] += 1
@@ -52,7 +54,7 @@ def resize(
     fewer; empty if all have this number.
 
     Replicas stay where they are if possible, with the preferred leader first. If some are removed,
-    those on nodes that are down go first. Raises `NotEnoughReplicas`.
+    those on nodes that leave or are down go first. Raises `NotEnoughReplicas`.
     """
     if all(len(partition.replicas) == replicas for partition in topic.partitions):
         return ()
@@ -68,11 +70,39 @@ def resize(
         )
         kept = partition.replicas
         if len(kept) > replicas:
-            kept = tuple(sorted(kept, key=lambda member: member.node in down)[:replicas])
-        added = others[: replicas - len(kept)]
+            ranked = sorted(kept, key=lambda member: (member not in members, member.node in down))
+            unfit = {m.node for m in kept if m not in members or m.node in down}
+            kept = tuple(_spread(table, ranked, replicas, unfit))
+        added = _spread(table, others, replicas - len(kept), down, kept)
         holds.update(added)
         resized.append(partition._replace(replicas=(*kept, *added)))
     return tuple(resized)
+
+
+def rack_of(table: MetadataTable, node: NodeId) -> str | NodeId:
+    """Return what fails together with a node. Without a rack, that is only itself."""
+    info = table.nodes.get(node)
+    return info.rack if info is not None and info.rack else node
+
+
+def _spread(
+    table: MetadataTable,
+    ranked: list[Member],
+    count: int,
+    last: Container[NodeId],
+    beside: Sequence[Member] = (),
+) -> list[Member]:
+    """Return the first members of a ranking, but one of each rack before the second of any.
+
+    last: nodes to take only if there are no others. beside: members that are chosen already.
+    """
+    taken = Counter(rack_of(table, member.node) for member in beside)
+    turns = {}
+    for member in ranked:
+        rack = rack_of(table, member.node)
+        turns[member] = member.node in last, taken[rack]
+        taken[rack] += 1
+    return sorted(ranked, key=turns.__getitem__)[:count]
 
 
 def _members(table: MetadataTable, replicas: int) -> list[Member]:

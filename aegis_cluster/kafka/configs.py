@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import limits
@@ -11,6 +12,7 @@ from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.kafka.config_values import (
     BATCH_BYTES,
     CONFIGS,
+    LIST_CHARS_MAX,
     WITHOUT_EFFECT,
     Type,
     items_of,
@@ -33,6 +35,8 @@ from aegis_cluster.kafka.messages.topics import (
     IncrementalAlterConfigsResponse,
 )
 from aegis_cluster.kafka.named_topics import CHANGES_AT_ONCE, NamedTopics
+from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC
+from aegis_cluster.kafka.reassignments import THROTTLES, throttle
 from aegis_cluster.kafka.topic_settings import DEFAULTS, changes_for, configs_of
 from aegis_cluster.kafka.topics import (
     DEFAULT_REPLICAS,
@@ -56,6 +60,7 @@ SET, DELETE, APPEND, SUBTRACT = range(4)
 FROM_FILE: Final = 4
 _OWN: Final = ("advertised.listeners", "broker.id", "node.id")
 """The configs of a broker that have no default."""
+_REPLICA: Final = re.compile(r"[0-9]+:[0-9]+")
 
 
 class _Wanted(NamedTuple):
@@ -210,6 +215,10 @@ async def _alter(
 ) -> AlterConfigsResourceResponse:
     kind, name, steps = wanted
     try:
+        if kind == BROKER and steps and all(step.name in THROTTLES for step in steps):
+            values = {s.name: None if s.config_operation == DELETE else s.value for s in steps}
+            await throttle(gateway, values, dry=dry)
+            return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)
         if kind != TOPIC:
             why = "Only topics can be changed here. A broker's settings are in its node's file."
             raise Refusal(ErrorCode.INVALID_REQUEST, why)
@@ -217,6 +226,8 @@ async def _alter(
             raise Refusal(ErrorCode.INVALID_REQUEST, "The request names a config twice.")
         if any(step.value is None and step.config_operation != DELETE for step in steps):
             raise Refusal(ErrorCode.INVALID_REQUEST, "Only a deletion can be without a value.")
+        if name == OFFSETS_TOPIC and steps and all(map(_is_throttle, steps)):
+            return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)  # so it can move
         topics.require_once(name)
         info = topics.changeable(name)
         configs = {step.name: _after(info, step) for step in steps}
@@ -228,8 +239,19 @@ async def _alter(
     return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)
 
 
+def _is_throttle(step: IncrementalAlterableConfig) -> bool:
+    """Whether it names the replicas to throttle. All that move are, whatever the list says."""
+    return step.name in CONFIGS and step.name.endswith(".throttled.replicas")
+
+
+def _is_long_list(text: str) -> bool:
+    return len(text) > LIST_CHARS_MAX and all(map(_REPLICA.fullmatch, items_of(text)))
+
+
 def _after(info: TopicInfo, step: IncrementalAlterableConfig) -> str | None:
     """Return the value of a config after this step; None: its default."""
+    if step.config_operation == SET and _is_throttle(step) and _is_long_list(step.value or ""):
+        return "*"
     if step.config_operation in (SET, DELETE):
         return step.value if step.config_operation == SET else None
     now = configs_of(info.settings, info.replication_factor).get(step.name, "")

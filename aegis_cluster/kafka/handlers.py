@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.kafka import (
     configs,
+    elections,
     fetch,
     log_dirs,
     login,
     metadata,
     offsets,
+    reassignments,
     rights,
     topics,
 )
@@ -36,6 +38,8 @@ _OTHERS: Final[Handlers] = {
     **topics.HANDLERS,
     **configs.HANDLERS,
     **log_dirs.HANDLERS,
+    **reassignments.HANDLERS,
+    **elections.HANDLERS,
     **login.HANDLERS,
     **rights.HANDLERS,
     **membership.HANDLERS,

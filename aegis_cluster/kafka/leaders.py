@@ -206,8 +206,9 @@ class Leaders:
         wanted: defaultdict[str, set[str]] = defaultdict(set)
         for info in topics:
             for partition in info.partitions:
-                for member in () if partition.log_id in leads else partition.replicas:
-                    node = metadata.nodes.get(member.node)
+                is_led = partition.log_id in leads
+                for number in () if is_led else metadata.nodes_of(info, partition.partition):
+                    node = metadata.nodes.get(number)
                     if node is not None and not self._gateway.brokers.is_down(node.node):
                         endpoint = metadata.routes.control(node, node.shard_of(partition.log_id))
                         wanted[endpoint].add(info.name)

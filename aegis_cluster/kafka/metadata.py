@@ -66,12 +66,17 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
     for topic in topics if request.include_topic_authorized_operations else ():
         topic.topic_authorized_operations = ON_TOPICS
     return MetadataResponse(
-        brokers=[MetadataResponseBroker(*broker) for broker in brokers],
+        brokers=[MetadataResponseBroker(*broker, _rack(gateway, broker[0])) for broker in brokers],
         cluster_id=gateway.cluster.metadata.cluster_id,
         controller_id=_controller(gateway, listener),
         topics=topics,
         cluster_authorized_operations=_operations(request),
     )
+
+
+def _rack(gateway: Gateway, node: NodeId) -> str | None:
+    info = gateway.cluster.metadata.nodes.get(node)
+    return info.rack if info is not None and info.rack else None
 
 
 def _hide_leaders(topics: list[MetadataResponseTopic], reached: set[NodeId], version: int) -> None:
@@ -135,15 +140,15 @@ def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:
 
 
 def _topic(gateway: Gateway, info: TopicInfo, leads: Mapping[LogId, Lead]) -> MetadataResponseTopic:
-    partitions = [_partition(gateway, row, leads.get(row.log_id)) for row in info.partitions]
+    partitions = [_partition(gateway, info, row, leads.get(row.log_id)) for row in info.partitions]
     is_internal = info.name == OFFSETS_TOPIC
     return MetadataResponseTopic(ErrorCode.NONE, info.name, topic_id(info), is_internal, partitions)
 
 
 def _partition(
-    gateway: Gateway, info: PartitionInfo, lead: Lead | None
+    gateway: Gateway, topic: TopicInfo, info: PartitionInfo, lead: Lead | None
 ) -> MetadataResponsePartition:
-    replicas = [member.node for member in info.replicas]
+    replicas = gateway.cluster.metadata.nodes_of(topic, info.partition)
     leader = None if lead is None else lead.node
     down = [node for node in replicas if gateway.brokers.is_down(node) and node != leader]
     up = [node for node in replicas if node not in down]
@@ -178,7 +183,10 @@ async def describe_cluster(
     return DescribeClusterResponse(
         cluster_id=gateway.cluster.metadata.cluster_id,
         controller_id=_controller(gateway, listener),
-        brokers=[DescribeClusterBroker(*broker) for broker in gateway.brokers.reached_by(listener)],
+        brokers=[
+            DescribeClusterBroker(*broker, _rack(gateway, broker[0]))
+            for broker in gateway.brokers.reached_by(listener)
+        ],
         cluster_authorized_operations=_operations(request),
     )
 

@@ -35,6 +35,7 @@ from aegis_cluster.node.node_security import listening_host, new_operator, opera
 from aegis_cluster.node.polling import tries_for
 from aegis_cluster.node.processes import mark_of
 from aegis_cluster.node.python_command import python_command
+from aegis_cluster.node.removal import require_member
 from aegis_cluster.node.run_file import remove_run_file, write_run_file
 from aegis_cluster.node.supervisor import Supervisor
 from aegis_cluster.node.view_host import ViewHost
@@ -65,6 +66,7 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
     config = load_node_config(config_file)
     disk, directory, boot_id = RealDisk(), str(config.data), uuid.uuid4().hex
     load_identity(disk, config)
+    require_member(config.data)
     lock = lock_directory(disk, directory)
     log = NodeLog(config.data, also=sys.stderr.buffer if config.log_to_stderr else None)
     say = partial(log.write, "supervisor")
@@ -107,6 +109,8 @@ def run_node(config_file: Path, *, step_down: StepDown) -> bool:
         if lock.holds():
             remove_run_file(config.data)
         say(f"{config.name} has ended")
+        if not was_asked:
+            require_member(config.data)
         return was_asked
     except BaseException as error:
         say(f"ends: {error}")

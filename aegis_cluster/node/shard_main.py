@@ -2,7 +2,7 @@
 
 The exit code tells the supervisor what to do: 0 means that the shard was asked to stop; 3 that its
 settings or ports are wrong, so another start would fail too; 4 that the disk failed; 5 and 6 that
-it lacks space or descriptors. Any other code is a crash.
+it lacks space or descriptors; 7 and 8 that its node was removed. Any other code is a crash.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from aegis_cluster.basics import system
 from aegis_cluster.basics.orphans import die_with_parent
 from aegis_cluster.broker.context import ShardContext
 from aegis_cluster.broker.loop import CHECKPOINT, COMPACT, READ, SYNC, ShardLoop, monotonic_ms
+from aegis_cluster.broker.metadata.removal import NodeRemoved
 from aegis_cluster.broker.network.plain_sockets import PlainSockets
 from aegis_cluster.broker.network.supervisor_line import SupervisorLine
 from aegis_cluster.broker.network.transport import Listener
@@ -41,10 +42,13 @@ from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.node.compaction_child import ChildCompactor
 from aegis_cluster.node.identity import load_identity, note_release
 from aegis_cluster.node.node_security import listening_host, node_keys
+from aegis_cluster.node.removal import note_removed
 from aegis_cluster.node.supervision import (
     EXIT_CONFIG,
+    EXIT_LEFT,
     EXIT_NO_DESCRIPTORS,
     EXIT_NO_ROOM,
+    EXIT_REMOVED,
     EXIT_STORAGE,
 )
 from aegis_cluster.security.keys import PublicKey
@@ -198,13 +202,18 @@ def main(arguments: list[str] | None = None) -> int:
     system.raise_open_files_limit()  # each partition keeps segments open
     try:
         die_with_parent(options.parent_pid)
+        config = load_node_config(options.config)
         run(
-            load_node_config(options.config),
+            config,
             ShardId(options.shard),
             options.boot_id,
             None if inherited is None else SupervisorLine(socket.socket(fileno=inherited)),
             options.operator and PublicKey(options.operator),
         )
+    except NodeRemoved as removed:
+        log.warning("%s", removed)
+        note_removed(config.data, str(removed))
+        return EXIT_LEFT if removed.has_served else EXIT_REMOVED
     except (ConfigError, StorageFailed) as error:
         log.error("%s", error)  # noqa: TRY400 - people get the sentence
         return EXIT_CONFIG if isinstance(error, ConfigError) else _storage_code(error)

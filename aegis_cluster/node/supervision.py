@@ -35,6 +35,10 @@ EXIT_STORAGE: Final = 4
 EXIT_NO_ROOM: Final = 5
 EXIT_NO_DESCRIPTORS: Final = 6
 
+EXIT_LEFT: Final = 7
+EXIT_REMOVED: Final = 8
+"""The node was removed from its cluster: while it ran, or before it started."""
+
 RESTARTS: Final = Backoff(
     limits.RESTART_BACKOFF_MS_MIN / 1_000, limits.RESTART_BACKOFF_MS_MAX / 1_000, jitter=0
 )
@@ -114,7 +118,11 @@ class Supervision:
         state = self._shards[shard]
         invariant(state.running, "a process ends once", shard=shard)
         state.running = False
-        if self.phase is Phase.RUNNING:
+        if self.phase is Phase.RUNNING and code in (EXIT_LEFT, EXIT_REMOVED):
+            self.actions.report("this node was removed from its cluster, and ends")
+            self.failed = code == EXIT_REMOVED
+            self.stop(now_ms)
+        elif self.phase is Phase.RUNNING:
             self._crashed(shard, state, code, now_ms)
         else:
             self._finish_step(now_ms)

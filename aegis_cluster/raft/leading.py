@@ -316,7 +316,9 @@ class Leadership:
                 self.replicate_due = True
             return
         in_memory = progress.matched >= self._log.tail_first - 1
-        progress.become(Following.REPLICATE if in_memory else Following.CATCH_UP)
+        # A new learner gets what was there before it one append at a time, so it can be slowed.
+        is_new = matched < self._core.membership_index and progress.member not in self._core.voters
+        progress.become(Following.REPLICATE if in_memory and not is_new else Following.CATCH_UP)
         progress.next_index = LogIndex(progress.matched + 1)
         progress.had_all = progress.matched == self._log.last_index
 

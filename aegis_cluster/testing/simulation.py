@@ -55,6 +55,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.testing.load.workload import Workload
+    from aegis_cluster.testing.simulator.process import SimulatedProcess
 
 
 BOOTSTRAP_US: Final = 30 * SECOND
@@ -197,11 +198,15 @@ class Simulation:
             network=self.network,
             limits=self.plan.limits,
             finalized=self.plan.finalized,
-            on_turn=self.watch.look,
+            on_turn=self.look,
         )
         for node, traits in zip(nodes, self.plan.machines, strict=False):
             node.traits = traits
         return nodes
+
+    def look(self, node: SimulatedNode, process: SimulatedProcess) -> None:
+        """Check what a turn of a process has done."""
+        self.watch.look(node, process)
 
     def _new_workload(self, name: str) -> Workload:
         rng = random.Random(f"workload {name} {self.seed}")

@@ -6,13 +6,21 @@ from collections.abc import Sequence
 from types import NoneType
 from typing import TYPE_CHECKING, Annotated, Any, get_args, get_origin, get_type_hints
 
-from aegis_cluster.kafka.messages import cluster, groups, records, security, topics, transactions
+from aegis_cluster.kafka.messages import (
+    cluster,
+    groups,
+    moves,
+    records,
+    security,
+    topics,
+    transactions,
+)
 from aegis_cluster.kafka.messages.base import Fixed, Part, Request, versions
 
 if TYPE_CHECKING:
     from random import Random
 
-MODULES = (cluster, records, groups, transactions, topics, security)
+MODULES = (cluster, records, groups, transactions, topics, security, moves)
 REQUESTS = sorted(
     (
         kind

@@ -37,7 +37,8 @@ NOT_OFFERED: Final = (
     " `aegis user`, not by Kafka's tools.",
     "Share groups, Kafka Streams' `group.protocol=streams`, configs of groups, fetch sessions, and"
     " reading from followers.",
-    "Moving partitions, electing leaders, and changing a broker's configs.",
+    "Unclean elections, moves between a broker's directories, and changing a broker's configs apart"
+    " from the throttle of [moves](nodes.md#kafkas-tools).",
     "Transactions with two-phase commits (KIP-939), and the feature `metadata.version`.",
     "Delegation tokens, telemetry, and records in the formats before Kafka 0.11.",
     "Tiered storage, and so `kafka-get-offsets --time earliest-local`.",

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster import versions
 from aegis_cluster.broker.context import ShardContext
 from aegis_cluster.broker.machine_clock import MachineClock
+from aegis_cluster.broker.metadata.removal import NodeRemoved
 from aegis_cluster.broker.network.clients import Client as Standing
 from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.broker.shard import Shard
@@ -423,7 +424,10 @@ class Cluster:
             for _ in range(len(self._queue)):
                 self._queue.popleft()()
             for host in self.alive:
-                busy |= host.move()
+                try:
+                    busy |= host.move()
+                except NodeRemoved:
+                    host.end()
             if not busy and not self._queue:
                 return
 

@@ -364,7 +364,7 @@ def test_metadata_names_nodes_topics_and_leaders(
     assert controller == cluster.elect(0).key.node
     assert release == client.host.alive.table.release
     assert [node[0] for node in nodes] == [1, 2, 3]
-    _, leaders, terms = topics[0]
+    _, leaders, terms, _departing = topics[0]
     assert leaders == [client.host.key.node]
     assert terms == [client.host.alive.manager.partitions[log_id].replica.term]
     assert list(metadata_of(reply)) == ["t"]

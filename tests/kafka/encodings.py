@@ -89,4 +89,10 @@ ENCODINGS = {
     "ConsumerGroupHeartbeatResponse": 2166958270,
     "ConsumerGroupDescribeRequest": 2300102584,
     "ConsumerGroupDescribeResponse": 1031565289,
+    "ElectLeadersRequest": 351598346,
+    "ElectLeadersResponse": 1118861237,
+    "AlterPartitionReassignmentsRequest": 3828793290,
+    "AlterPartitionReassignmentsResponse": 1526057054,
+    "ListPartitionReassignmentsRequest": 4110742575,
+    "ListPartitionReassignmentsResponse": 2789365573,
 }

@@ -17,7 +17,9 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker.network.clients import Client
 from aegis_cluster.broker.network.exchange import Exchange, OwnExchange
 from aegis_cluster.broker.network.transport import Listener
+from aegis_cluster.cluster.controller import was_removed
 from aegis_cluster.errors import AegisError, NotReady, PeerViolation, StorageFailed, WrongCluster
+from aegis_cluster.ids import NodeId
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.hello import Hello, agree
 from aegis_cluster.wire.protocol import API_VERSION, Api, Request, check_version, decode_request
@@ -163,6 +165,8 @@ class PeerListener(_Listeners):
                 f"This node belongs to cluster {cluster_id}, the caller to {hello.cluster_id}."
                 " Check the peers in the node files.",
             )
+        if (removed := self._env.table.removed.get(NodeId(hello.node))) is not None:
+            raise was_removed(removed)
         client.hello, client.greeted = hello, True
         self._peers[client.origin] = client
         if len(self._peers) > PEERS_MAX:

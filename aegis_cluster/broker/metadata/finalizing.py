@@ -6,7 +6,8 @@ was founded by this release has the note from the start, and its first controlle
 log.
 
 The rule it protects: no node loses its way back to the older release without its operator's
-consent. Every process of every node has to answer and run the new program. A node that is alone in
+consent. Every process of every node has to run the new program, and to answer unless the operator
+has given the node up. A node that is alone in
 its cluster may finalize by itself, once it is asked for something that the older program can't
 read, and only as far as that needs.
 """
@@ -23,7 +24,7 @@ from aegis_cluster.errors import AegisError, NotReady
 from aegis_cluster.ids import LogIndex, ShardId
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.controller import Controller
@@ -104,11 +105,13 @@ class Finalizing:
 
     # ---- on the controller
 
-    def finalize(self, answer: Answer, release: int = versions.NEWEST) -> None:
+    def finalize(
+        self, answer: Answer, release: int = versions.NEWEST, without: Sequence[str] = ()
+    ) -> None:
         """Finalize the cluster at a release, however many lie between.
 
         `answer` is called once this node has noted the release, or with the reason why that is
-        impossible. After `NotReady` the caller may try again.
+        impossible. After `NotReady` the caller may try again. without: see `controller.finalize`.
         """
 
         def decided(result: Command | AegisError | None, index: LogIndex) -> None:
@@ -118,7 +121,10 @@ class Finalizing:
 
         self._controller.submit(
             lambda table: controller.finalize(
-                table, {node: self._running(info) for node, info in table.nodes.items()}, release
+                table,
+                {node: self._running(info) for node, info in table.nodes.items()},
+                release,
+                without,
             ),
             decided,
         )

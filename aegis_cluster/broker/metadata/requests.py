@@ -138,7 +138,13 @@ class MetadataRequests:
     def _led(self, info: TopicInfo) -> messages.LedTopic:
         leads = [self._leader_of(partition.log_id) for partition in info.partitions]
         leaders, terms = zip(*leads, strict=True)
-        return messages.LedTopic(topic_to_fields(info), list(leaders), terms)
+        moves = self._env.table.moves
+        departing = tuple(
+            (number, tuple(member.node for member in moves[log_id] if member not in replicas))
+            for number, log_id, replicas in (info.partitions if moves else ())
+            if log_id in moves
+        )
+        return messages.LedTopic(topic_to_fields(info), list(leaders), terms, departing)
 
     def _leader_of(self, log_id: LogId) -> tuple[int, int]:
         """Return the node that leads the log, and its term; zeros if this shard knows neither."""
@@ -253,7 +259,8 @@ class MetadataRequests:
         hello = exchange.client.hello
         needed = versions.needed_for(request.wanted, hello.newest if hello else versions.NEWEST)
         if not request.wanted:
-            self._finalizing.finalize(answer)
+            without = request.without if isinstance(request.without, list) else ()
+            self._finalizing.finalize(answer, without=without)
         elif self._finalizing.begins_for(request.wanted, needed):
             exchange.reply([0, _FINALIZES])
         else:

@@ -54,19 +54,22 @@ def next_step(
     *,
     gone: Collection[Member] = (),
     caught_up: Collection[Member] = (),
+    silent: Collection[Member] = (),
 ) -> Membership | None:
     """Return the next single change towards these voters, or None if there is nothing to do now.
 
-    gone: members whose node has a new data directory.
+    gone: members whose node has a new data directory. silent: voters that do not answer; of those
+    that leave they go first, or the others might be no majority.
 
-    They are removed before their successor becomes a voter. If the successor came first, there
-    would be four voters, and all three live ones would be needed until the removal is committed.
-    But they are only removed once it has caught up, or the log could remain at two voters.
+    Members that are gone are removed before their successor becomes a voter. If the successor came
+    first, there would be four voters, and all three live ones would be needed until the removal is
+    committed. But they are only removed once it has caught up, or the log could remain at two.
     """
     for member in sorted(wanted):
         if member not in now.members:
             return now.with_learner(member)
     leaving = [member for member in now.voters if member not in wanted]
+    leaving.sort(key=lambda member: member not in silent)
     dead = [member for member in leaving if member in gone]
     for member in now.learners:
         if member not in wanted:
@@ -112,9 +115,15 @@ def has_left(env: Environment, partition: Partition, members: Membership) -> boo
     return is_elsewhere(env, partition.log_id) and env.context.me not in members.members
 
 
+def preferred_of(env: Environment, log_id: LogId) -> Member | None:
+    """Return the first replica whose node is neither drained nor leaving."""
+    table = env.table
+    return next((member for member in env.replicas_of(log_id) if table.may_lead(member.node)), None)
+
+
 def prefers_us(env: Environment, partition: Partition) -> bool:
     """Whether this node should lead the partition by placement."""
-    return env.replicas_of(partition.log_id)[:1] == (env.context.me,)
+    return preferred_of(env, partition.log_id) == env.context.me
 
 
 def succeeds(env: Environment, partition: Partition, lost: Member) -> bool:
@@ -123,6 +132,7 @@ def succeeds(env: Environment, partition: Partition, lost: Member) -> bool:
     If all nodes did so at once, they would split the votes of hundreds of partitions.
     """
     others = [member for member in env.replicas_of(partition.log_id) if member != lost]
+    others.sort(key=lambda member: not env.table.may_lead(member.node))
     return others[:1] == [env.context.me]
 
 
@@ -175,8 +185,9 @@ class MemberReconciler:
             wanted,
             gone=[member for member in now.voters if self._is_replaced(member)],
             caught_up=[member for member in now.learners if replica.is_caught_up(member)],
+            silent=[member for member in now.voters if not self._answers(member, partition)],
         )
-        if following is None:
+        if following is None or self._hands_over(partition, following):
             return True
         with suppress(Refused):  # not yet: an earlier change or a learner is not ready
             partition.change_membership(following)
@@ -187,6 +198,24 @@ class MemberReconciler:
                 _names(following.learners),
             )
         return True
+
+    def _answers(self, member: Member, partition: Partition) -> bool:
+        env = self._env
+        key = env.shard_of(member.node, partition.log_id)
+        return key == env.here or env.links.is_up(key)
+
+    def _hands_over(self, partition: Partition, following: Membership) -> bool:
+        """Leave it to a successor to remove this leader in a move. Writes then wait for one round
+        trip, and none is left in doubt."""
+        env, replica = self._env, partition.replica
+        if env.context.me in following.voters or partition.log_id not in env.table.moves:
+            return False
+        for member in env.replicas_of(partition.log_id):
+            is_able = replica.is_caught_up(member) and replica.progress[member].takes_entries
+            if is_able and member in following.voters:
+                partition.step_aside(member)
+                return True
+        return False
 
     def _is_replaced(self, member: Member) -> bool:
         """Whether the member's node is registered with a new data directory."""

@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker.reconcile.members import is_elsewhere
 from aegis_cluster.broker.replica.partition import JOINING
 from aegis_cluster.errors import AegisError, Corruption
-from aegis_cluster.ids import NO_INDEX, LogId, LogIndex
+from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, Member, NodeId
 from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX
 from aegis_cluster.storage.types import HardState
 from aegis_cluster.wire.frame import FrameKind, decode_header, iter_frames
@@ -50,10 +50,10 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.clients import Clients
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.reconcile.snapshot_transfer import SnapshotCopies
+    from aegis_cluster.broker.replica.pace import Pace
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.replicas import ReplicaManager
     from aegis_cluster.broker.replica.snapshots import Copied
-    from aegis_cluster.ids import Member
     from aegis_cluster.storage.journal.tickets import SnapshotTicket
     from aegis_cluster.storage.types import ReadResult
 
@@ -70,21 +70,28 @@ log = logging.getLogger(__name__)
 # The leader's part
 
 
-def copy_log(env: Environment, clients: Clients, exchange: Exchange, request: CopyLog) -> None:
+def copy_log(
+    env: Environment, clients: Clients, pace: Pace, exchange: Exchange, request: CopyLog
+) -> None:
     clients.check_room(exchange.client)
     partition, first = env.leader(request.log), LogIndex(request.first)
-    last = partition.applied
-    if first > last:
+    last, hello = partition.applied, exchange.client.hello
+    asker = None if hello is None else Member(NodeId(hello.node), hello.incarnation)
+    is_paced = first <= last and asker is not None and partition.is_paced(asker, first)
+    if is_paced and asker is not None:
+        partition.copying[asker] = first
+    piece = pace.take() if is_paced else RAFT_APPEND_BYTES_MAX
+    if first > last or not piece:
         exchange.reply([last], [b""])
         return
 
     def done(result: ReadResult | None) -> None:
+        if is_paced:
+            pace.used(piece, 0 if result is None else len(result.data))
         if result is not None:
             exchange.reply([last], [result.data])
 
-    partition.read_later(
-        partial(partition.log.read_range, first, last, RAFT_APPEND_BYTES_MAX), done
-    )
+    partition.read_later(partial(partition.log.read_range, first, last, piece), done)
 
 
 # The damaged replica's part
@@ -127,7 +134,7 @@ class Repairs:
         self._handing_over: dict[LogId, tuple[LogIndex, float]] = {}
         """For each damaged leader: the last index of its best successor, and when it must rise."""
         env.parts.register(
-            peer_handlers={CopyLog: partial(copy_log, env, clients)},
+            peer_handlers={CopyLog: partial(copy_log, env, clients, replicas.pace)},
             tick=self.tick,
             report=self.report,
         )
@@ -287,7 +294,7 @@ class Repairs:
             repair.stage = Stage.ASK
             return
         if not frames:
-            return  # the remaining frames are not committed yet
+            return  # the remaining frames are not committed yet, or a move has to wait
         if repair.copied is None or _last_gap(frames) > repair.copied.package.folded:
             repair.stage = Stage.ASK_AGAIN
             return

@@ -73,6 +73,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from aegis_cluster.broker.machine_clock import MachineClock
+    from aegis_cluster.broker.replica.pace import Pace
     from aegis_cluster.broker.replica.settled import Settled
     from aegis_cluster.broker.replica.snapshots import Body, Copied
     from aegis_cluster.broker.replica.state import PartitionState
@@ -98,6 +99,10 @@ T = TypeVar("T")
 
 class Manager(Protocol):
     """The part of the shard that a replica depends on for group commit and snapshots."""
+
+    @property
+    def pace(self) -> Pace:
+        """The limit for copies of partitions that move."""
 
     def wait_for_round(self, partition: Partition) -> int:
         """Return the number of the round that will write what is staged. `round_done` follows."""
@@ -157,6 +162,8 @@ class Partition:
         """The newest round on disk that has writes of this replica."""
         self.damage: str | None = None
         """A description of the damage; None while the replica is intact."""
+        self.copying: dict[Member, LogIndex] = {}
+        """The next index of the new members that copy this log by themselves; see `repair`."""
         self._frames = Frames(log, self.time)
         self._waiters = Waiters()
         self._offers = Offers(replica, log, send)
@@ -629,6 +636,7 @@ class Partition:
                 self.applier.read_last_time()
             except Corruption as error:
                 self.damage_met(error)
+        self.copying.clear()
         self.state.leadership_lost()
         self._frames.begin_term()
         self._fail_waiters()
@@ -701,10 +709,37 @@ class Partition:
 
     def _send_all(self, envelopes: tuple[Envelope, ...]) -> None:
         for to, message in envelopes:
-            if isinstance(message, AppendRequest) and message.last_index > message.prev_index:
-                self._send_append(to, message)
-            else:
+            if not isinstance(message, AppendRequest) or message.last_index <= message.prev_index:
                 self._send(self.log_id, to, message, None)
+            elif self.replica.membership.learners and self.is_paced(to, message.prev_index + 1):
+                self._manager.pace.wait(self.log_id, to, partial(self._send_piece, to, message))
+            else:
+                self._send_append(to, message)
+
+    def is_paced(self, to: Member, first: int) -> bool:
+        """Whether the frames from `first` on are a part of a move; see `pace`."""
+        replica = self.replica
+        is_old = to in replica.membership.learners and first < replica.membership_index
+        return is_old and self._manager.pace.moves(self.log_id)
+
+    def _send_piece(self, to: Member, message: AppendRequest, piece: int) -> None:
+        """Send the beginning of an append that has waited for its turn."""
+        first, pace = LogIndex(message.prev_index + 1), self._manager.pace
+
+        def is_current() -> bool:
+            return self.stands and self.leads and self.replica.term == message.term
+
+        def done(result: ReadResult | None) -> None:
+            pace.used(piece, 0 if result is None else len(result.data))
+            if result is not None and is_current():
+                self._send(self.log_id, to, message._replace(last_index=result.last), result.data)
+
+        if not is_current() or first < self.log.first_index:
+            done(None)
+        elif (cached := self.log.read_cached(first, message.last_index, piece)) is not None:
+            done(cached)
+        else:
+            self.read_later(partial(self.log.read_range, first, message.last_index, piece), done)
 
     def _send_append(self, to: Member, message: AppendRequest) -> None:
         """Send an append request with its frames, from memory or, later, from disk."""
@@ -808,5 +843,6 @@ class Partition:
         if header.kind is FrameKind.POSITION:
             self._check_settled(settled)
         elif header.kind is FrameKind.MEMBERSHIP and self.leads:
+            self.copying.clear()
             self._offers.membership_applied(header.index)
         return True

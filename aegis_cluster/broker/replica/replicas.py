@@ -11,6 +11,7 @@ import random
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.broker.replica.pace import Pace
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.broker.replica.slow_commits import SlowCommits
@@ -83,6 +84,7 @@ class ReplicaManager:
         self.snapshots = SnapshotMaker(self.store, self.read_later)
         self.want_snapshot = self.snapshots.want
         self.hurry = SlowCommits()
+        self.pace = Pace()
         self._patrol = Patrol(self.partitions)
         self._due: dict[LogId, Partition] = {}
         self._awake: dict[LogId, Partition] = {}

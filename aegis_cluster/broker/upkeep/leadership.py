@@ -1,11 +1,12 @@
 """Moves the leadership of partitions to other nodes.
 
-There are four reasons:
+There are five reasons:
 - The disk here is full, so users' partitions move to nodes that have space.
 - The disk here is far slower than the others. Heartbeats do not show this, yet every write waits
   for it (a *gray failure*).
 - A node has returned after a failure. Partitions move back to the replica that placement prefers,
   once it has kept up for a while.
+- This node is drained or leaves the cluster, or a partition moves.
 - An operator is about to stop the node.
 
 The rule it protects: balance never costs availability. The new leader has kept up, and its disk has
@@ -18,7 +19,9 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.broker.reconcile.members import preferred_of
 from aegis_cluster.broker.replica.patrol import Patrol
+from aegis_cluster.wire.messages.moves import Elected, Election, ElectPreferred
 from aegis_cluster.wire.protocol import Api
 
 if TYPE_CHECKING:
@@ -34,6 +37,8 @@ STEADY_MS: Final = 5_000
 SLOW_FOR_MS: Final = 3_000
 HANDOVERS_MAX: Final = 20
 """The limit for one check, so that a node does not get hundreds of partitions at once."""
+ORDERED_HANDOVERS_MAX: Final = 200
+"""The same while an operator waits for them."""
 STEP_DOWN_MS: Final = 3_000
 
 log = logging.getLogger(__name__)
@@ -50,7 +55,7 @@ class Leadership:
         self._slow_since_ms: int | None = None
         self._stepping_down: list[tuple[int, Exchange]] = []
         env.parts.register(
-            handlers={Api.STEP_DOWN: self.step_down},
+            handlers={Api.STEP_DOWN: self.step_down, ElectPreferred: self._elect},
             tick=self.tick,
             jobs=[(LOOK_EVERY_MS, self.look)],
         )
@@ -58,8 +63,11 @@ class Leadership:
     def look(self) -> None:
         """Move partitions that other nodes should lead."""
         is_full, is_slow = self._env.store.space.is_full, self._is_slow()
-        left = HANDOVERS_MAX
-        for partition in self._patrol.due(everyone=is_full or is_slow, also=self._steady_since_ms):
+        table = self._env.table
+        is_drained = not table.may_lead(self._env.here.node)
+        left = ORDERED_HANDOVERS_MAX if is_drained or table.moves else HANDOVERS_MAX
+        everyone, also = is_full or is_slow or is_drained, {*self._steady_since_ms, *table.moves}
+        for partition in self._patrol.due(everyone=everyone, also=also):
             if not partition.serving:
                 self._steady_since_ms.pop(partition.log_id, None)
             elif partition.lacks_room:
@@ -103,24 +111,49 @@ class Leadership:
     def _successor(self, partition: Partition, *, is_slow: bool) -> Member | None:
         """Return the member that should lead instead now, or None."""
         log_id, me, now_ms = partition.log_id, self._env.context.me, self._env.now_ms
-        voters = partition.replica.membership.voters
-        preferred = next(iter(self._env.replicas_of(log_id)), me)
+        voters, table = partition.replica.membership.voters, self._env.table
+        preferred = preferred_of(self._env, log_id) or me
+        must_go = is_slow or not table.may_lead(me.node)
         if preferred != me and preferred in voters and self._may_lead(preferred, partition):
             since_ms = self._steady_since_ms.setdefault(log_id, now_ms)
-            if is_slow or now_ms - since_ms >= STEADY_MS:
+            if must_go or log_id in table.moves or now_ms - since_ms >= STEADY_MS:
                 return preferred
         else:
             self._steady_since_ms.pop(log_id, None)
         others = (voter for voter in voters if voter != me and self._may_lead(voter, partition))
-        return next(others, None) if is_slow else None
+        return next(others, None) if must_go else None
+
+    def is_passing_on(self, partition: Partition) -> bool:
+        """Whether this leader is about to hand over, for a move or because its node is drained."""
+        table = self._env.table
+        is_ordered = partition.log_id in table.moves or not table.may_lead(self._env.here.node)
+        return is_ordered and self._successor(partition, is_slow=False) is not None
 
     def _may_lead(self, member: Member, partition: Partition) -> bool:
         """Whether a replica can take over at once, and has a disk that is neither full nor slow."""
         return (
             partition.replica.is_caught_up(member)
+            and self._env.table.may_lead(member.node)
             and not self._disks.is_full(member, partition)
             and not self._disks.is_slow(member, partition)
         )
+
+    # ---- an operator's elections
+
+    def _elect(self, exchange: Exchange, request: ElectPreferred) -> None:
+        exchange.reply(Elected([self._hand_to_first(log_id).value for log_id in request.logs]))
+
+    def _hand_to_first(self, log_id: LogId) -> Election:
+        partition, replicas = self._env.partitions.get(log_id), self._env.replicas_of(log_id)
+        if partition is None or not partition.serving or not replicas:
+            return Election.NOT_LED
+        first = replicas[0]
+        if first == self._env.context.me:
+            return Election.LEADS
+        if first not in partition.replica.membership.voters or not self._may_lead(first, partition):
+            return Election.UNABLE
+        partition.step_aside(first)
+        return Election.HANDED_OVER
 
     # ---- before an operator stops the node
 

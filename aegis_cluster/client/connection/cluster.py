@@ -384,6 +384,7 @@ class ClusterClient:
         deadline: float,
         *,
         before_again: Callable[[Failures], Awaitable[None]] | None = None,
+        reply_s: float = NODE_REPLY_S,
     ) -> R:
         """Have the controller execute a change.
 
@@ -394,7 +395,7 @@ class ClusterClient:
         async def ask(_: Failures) -> R:
             try:
                 endpoint = await self._controller_endpoint(deadline)
-                return await self.ask(endpoint, request, min(deadline, self.now() + NODE_REPLY_S))
+                return await self.ask(endpoint, request, min(deadline, self.now() + reply_s))
             except AegisError as error:
                 if is_undecided(error):
                     leader = error.details.get("leader")  # only `NotLeader` may name one
@@ -535,7 +536,7 @@ class ClusterClient:
             return self.metadata.index
         return done.index
 
-    async def finalize(self, wanted: str, deadline: float) -> int:
+    async def finalize(self, wanted: str, deadline: float, without: Sequence[str] = ()) -> int:
         """Finalize the cluster at the newest release. Returns the release at which it is then.
 
         wanted: the feature that needs this; such a call goes no further than to its release, and
@@ -546,7 +547,9 @@ class ClusterClient:
         pauses = Pauses(RETRY, deadline)
         while True:
             try:
-                reply = await self.ask_controller(Finalize(wanted), deadline)
+                reply = await self.ask_controller(
+                    Finalize(wanted, list(without) or UNSET), deadline
+                )
             except UnsupportedVersion as error:
                 info = self.metadata.nodes.get(self.metadata.controller)
                 if "api" not in error.details or info is None:

@@ -105,6 +105,8 @@ class Metadata:
     sweeps: int = 0
     """Rises with each look for the leaders of deleted logs; see `SWEEP_SHARE`."""
     _unswept: int = 0
+    _departing: dict[str, dict[int, tuple[int, ...]]] = field(default_factory=dict)
+    """By topic and partition, the nodes that it is moving away from."""
     _doubted: dict[str, TopicInfo] = field(default_factory=dict)
     """Topics that have left `topics` only because their description is outdated."""
     _asked: dict[LogId, NodeId] = field(default_factory=dict)
@@ -167,6 +169,9 @@ class Metadata:
         for led in answered:
             info = topic_from_fields(led.topic)
             fresh[info.name] = info
+            self._departing.pop(info.name, None)
+            if led.departing:
+                self._departing[info.name] = dict(led.departing)
             for partition, leader in zip(info.partitions, led.leaders, strict=False):
                 if leader:
                     self.leaders[partition.log_id] = NodeId(leader)
@@ -188,6 +193,7 @@ class Metadata:
         old = self.topics.get(name, doubted)
         if new is None:
             self.topics.pop(name, None)
+            self._departing.pop(name, None)
         else:
             self.topics[name] = new
         if old != new:
@@ -237,6 +243,12 @@ class Metadata:
             for partition in partitions
         }
 
+    def nodes_of(self, info: TopicInfo, partition: int) -> list[NodeId]:
+        """The nodes of a partition's replicas, and during a move also those that it leaves."""
+        nodes = [replica.node for replica in info.partitions[partition].replicas]
+        departing = self._departing.get(info.name, {}).get(partition, ())
+        return nodes + [NodeId(n) for n in departing if n in self.nodes and n not in nodes]
+
     def address_of(self, info: TopicInfo, partition: int) -> ShardAddress | None:
         """Our best guess at the leader's address for a partition: the last known leader, or else
         the replica after the one that has failed, which is the first to stand for election.
@@ -246,7 +258,7 @@ class Metadata:
         described = info.partitions[partition]
         leader = self.leaders.get(described.log_id)
         if leader is None or leader not in self.nodes:
-            replicas = [replica.node for replica in described.replicas]
+            replicas = self.nodes_of(info, partition)
             failed = self._failed.get(described.log_id)
             following = replicas.index(failed) + 1 if failed in replicas else 0
             leader = replicas[following % len(replicas)]

@@ -52,7 +52,7 @@ class Access(TypedDict, total=False):
 
 
 @asynccontextmanager
-async def _client(
+async def client_for(
     bootstrap: str, timeout: float, *, stale_ok: bool = False, **access: Unpack[Access]
 ) -> AsyncIterator[tuple[ClusterClient, float]]:
     """A client for one call, and the deadline of the call."""
@@ -70,7 +70,7 @@ async def cluster_status(
 
     Raises `Unavailable` if no node answers in time, and `WrongCluster`.
     """
-    async with _client(bootstrap, timeout, stale_ok=True, **access) as (cluster, deadline):
+    async with client_for(bootstrap, timeout, stale_ok=True, **access) as (cluster, deadline):
         await cluster.refresh(None, deadline)
         infos = sorted(cluster.metadata.nodes.values(), key=lambda info: info.node)
         soon = min(deadline, cluster.now() + SHARD_S)
@@ -101,28 +101,30 @@ async def topics_status(cluster: ClusterClient, deadline: float) -> list[dict[st
 
 async def shard_status(endpoint: str, timeout: float, **access: Unpack[Access]) -> ShardStatus:
     """The status of the shard at this control endpoint. Raises the errors of `cluster_status`."""
-    async with _client(endpoint, timeout, **access) as (cluster, deadline):
+    async with client_for(endpoint, timeout, **access) as (cluster, deadline):
         return await _ask_shard(cluster, endpoint, deadline)
 
 
 async def step_down(endpoint: str, timeout: float, **access: Unpack[Access]) -> int:
     """Have a shard transfer its leaderships to other nodes. Returns the number that it could not
     transfer."""
-    async with _client(endpoint, timeout, **access) as (cluster, deadline):
+    async with client_for(endpoint, timeout, **access) as (cluster, deadline):
         return (await cluster.ask(endpoint, StepDown(), deadline, connect_s=timeout)).left
 
 
-async def finalize(bootstrap: str, timeout: float, **access: Unpack[Access]) -> str:
+async def finalize(
+    bootstrap: str, timeout: float, without: Sequence[str] = (), **access: Unpack[Access]
+) -> str:
     """Finalize the cluster at the newest release, so that no node can go back to an older one.
-    Returns the name of the release.
+    Returns the name of the release. without: names of nodes that need not answer.
 
     Raises `UnsupportedVersion` if a node runs an older release; `NotReady`, which names a node that
     does not answer; `Unavailable`, `WrongCluster`, `RequestTimeout`, `OutcomeUnknown`.
     """
-    async with _client(bootstrap, timeout, **access) as (cluster, deadline):
+    async with client_for(bootstrap, timeout, **access) as (cluster, deadline):
         await cluster.connect(deadline)
         await _require_one_release(cluster, deadline)
-        return versions.name_of(await cluster.finalize("", deadline))
+        return versions.name_of(await cluster.finalize("", deadline, without))
 
 
 async def _require_one_release(cluster: ClusterClient, deadline: float) -> None:

@@ -60,6 +60,7 @@ class Machine:
         self.supervisor: SupervisorLine | None = None
         self.listeners: tuple[Listener, ...] = ()
         """Where Kafka's clients reach it, from its next start on."""
+        self.rack = ""
         self.run_job: Callable[[Any, Callable[[], None]], None] = lambda _process, job: job()
         """Runs a job of a process's helper thread; `Interruptions` may pause it."""
         self.keeps_settled = False
@@ -115,6 +116,7 @@ class Machine:
             peers=tuple(self.address_of(number) for number in range(1, len(self._founders) + 1)),
             finalized=self.finalized,
             listeners=self.listeners,
+            rack=self.rack,
         )
 
     def note_release(self, release: int) -> None:

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.ids import Member
     from aegis_cluster.raft.voters import Membership
 
 
@@ -37,6 +38,11 @@ class Members:
     def changed(self, index: LogIndex, payload: bytes | memoryview) -> None:
         """Note a committed MEMBERSHIP frame."""
         self._steps.append((index, membership_from_fields(decode_fields(payload))))
+
+    @property
+    def newest(self) -> tuple[Member, ...]:
+        """The committed members; none before the first change."""
+        return self._steps[-1][1].members if self._steps else ()
 
     def wrong(self, partition: Partition) -> Iterator[str]:
         """Sentences about a wrong membership of a replica. All changes that it has applied must be

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 from aegis_cluster import versions
+from aegis_cluster.broker.metadata.removal import NodeRemoved
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import Corruption, StorageFailed
 from aegis_cluster.ids import LogId, Member, NodeId
@@ -51,6 +52,7 @@ class SimulatedNode(Machine):
         self.up = False
         self.held_down = False
         """While this is True, `start` does nothing, since a fault keeps the node down."""
+        self.is_destroyed = False
         self.ends: list[str] = []
         """The reasons why its processes ended, for the report."""
         self.restart_after_us: Callable[[], int | None] = lambda: None
@@ -95,7 +97,7 @@ class SimulatedNode(Machine):
 
     def start(self) -> None:
         """Prepare the directory and start every shard."""
-        if self.up or self.held_down:
+        if self.up or self.held_down or self.is_destroyed:
             return
         self.up, self.paused = True, False
         self.guarded(None, self._prepare)
@@ -117,6 +119,11 @@ class SimulatedNode(Machine):
         if self.up:
             self.disk.restart()
             self._ended(why, silent=False)
+
+    def destroy(self, why: str) -> None:
+        """End it for good."""
+        self.is_destroyed = True
+        self.kill(why)
 
     def lose_power(self, why: str = "power lost") -> None:
         """End all processes; any subset of the unsynced data is lost."""
@@ -207,6 +214,8 @@ class SimulatedNode(Machine):
             call(*arguments)
         except SimulatedCrash:
             self.lose_power("power lost within a disk operation")
+        except NodeRemoved as removed:
+            self.destroy(str(removed))
         except (StorageFailed, Corruption) as error:
             why = f"{type(error).__name__}: {error}"
             if shard is None:

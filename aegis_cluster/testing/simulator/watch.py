@@ -139,6 +139,10 @@ class ReplicaWatch:
         for log_id in log_ids:
             self._logs[log_id].retention_ms = retention_ms
 
+    def committed_members(self, log_id: LogId) -> tuple[Member, ...]:
+        """The members of a log; none while they are its founders."""
+        return self._logs[log_id].members.newest
+
     def look(self, node: SimulatedNode, process: SimulatedProcess) -> None:
         """Check everything that the last turn of a process may have changed."""
         node.disk.inspected = True

@@ -3,11 +3,13 @@
 The controller answers them, apart from `AskHeld` and `ElectPreferred`. Each may be repeated.
 """
 
+from enum import StrEnum
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from aegis_cluster.wire.messages.base import Log, Message, Number, Request, Results, Text
+from aegis_cluster.ids import Member, NodeId
+from aegis_cluster.wire.messages.base import Log, Message, Number, Request, Text
 from aegis_cluster.wire.messages.records import Changed
 from aegis_cluster.wire.protocol import Api
 
@@ -15,6 +17,25 @@ ROWS_MAX: Final = 10_000
 """The most partitions that one of these requests or replies lists."""
 
 Act = Literal["drain", "undrain", "decommission", "recommission"]
+
+
+class Refusal(StrEnum):
+    """Why a partition is not reassigned."""
+
+    NO_PARTITION = "no partition"
+    WRONG_NODES = "wrong nodes"
+    RESIZED = "resized"
+    NOT_MOVING = "not moving"
+    TOO_MANY = "too many"
+
+
+class Election(StrEnum):
+    """What a shard does about the preferred replica of a log."""
+
+    NOT_LED = "not led"
+    LEADS = "leads"
+    HANDED_OVER = "handed over"
+    UNABLE = "unable"
 
 
 class MoveRow(Message):
@@ -26,8 +47,8 @@ class MoveRow(Message):
 
     topic: Text
     partition: Number
-    origin: list[Number]
-    target: list[Number]
+    origin: list[NodeId]
+    target: list[NodeId]
     size: Number
     left: Number
     stuck: Text = ""
@@ -71,7 +92,7 @@ class NodeRow(Message):
     """state: a `NodeState`, or "removed". replicas: those that the metadata places there. waits:
     what keeps a leaving node in the cluster, apart from moves."""
 
-    node: Number
+    node: NodeId
     name: Text
     rack: Text
     state: Text
@@ -96,7 +117,10 @@ class Moves(Message):
 
 
 class AskMoves(Request[Moves]):
+    """is_brief: no node is asked, so only the partitions and their nodes are known."""
+
     api = Api.MOVES
+    is_brief: bool = False
 
 
 class Assignment(Message):
@@ -104,11 +128,11 @@ class Assignment(Message):
 
     topic: Text
     partition: Number
-    nodes: Annotated[list[int], Meta(max_length=1_000)] | None
+    nodes: list[NodeId] | None
 
 
 class Reassigned(Message):
-    """results: for each partition an empty list, or the kind of the refusal and its sentence."""
+    """results: for each partition an empty list, or a `Refusal` and its sentence."""
 
     index: Number
     results: list[list[Text]]
@@ -130,8 +154,14 @@ class LimitMoves(Request[Changed]):
     rate: Number
 
 
-class ElectPreferred(Request[Results]):
-    """Ask the leader of these logs to hand over to their preferred replicas."""
+class Elected(Message):
+    """For each log an `Election`."""
+
+    results: list[Text]
+
+
+class ElectPreferred(Request[Elected]):
+    """Ask a shard to hand these logs over to their preferred replicas, where it leads them."""
 
     api = Api.ELECT
     logs: Annotated[list[Log], Meta(max_length=ROWS_MAX)]
@@ -140,37 +170,39 @@ class ElectPreferred(Request[Results]):
 class Led(Message):
     """What a leader knows of its log.
 
-    is_settled: its committed voters are those of the metadata, and it has no learner. left, stuck:
-    as in `MoveRow`.
+    voters: its committed voters; empty while members or the leader are about to change. left,
+    stuck: as in `MoveRow`.
     """
 
     log: Log
     size: Number
-    is_settled: bool
+    voters: list[Member]
     left: Number
     stuck: Text
 
 
 class Tie(Message):
-    """Something that still needs a leaving node. what: a sentence."""
+    """Something that still needs a node that leaves or is drained. what: a sentence."""
 
-    node: Number
+    node: NodeId
     what: Text
 
 
 class Held(Message):
-    """index: of the shard's metadata. is_full: its disk."""
+    """index: of the shard's metadata. room: the bytes that its disk can take. led: in lists of
+    `ROWS_MAX`."""
 
     index: Number
-    is_full: bool
+    room: Number
     led: list[list[Led]]
     ties: list[Tie]
 
 
 class AskHeld(Request[Held]):
     """The controller asks a shard about those of these logs that it leads, and about the nodes that
-    leave. logs: None for all. The rows of the reply come in lists of `ROWS_MAX`."""
+    leave or are drained. logs: None for all."""
 
     api = Api.HELD
     logs: Annotated[list[Log], Meta(max_length=ROWS_MAX)] | None
-    leaving: list[Number]
+    leaving: list[NodeId]
+    drained: list[NodeId]

@@ -28,12 +28,14 @@ class LedTopic(Message):
     """A topic and its leaders.
 
     topic: see `wire.descriptions`. leaders: node number for each partition, 0 if unknown. terms:
-    the term of each leader; the releases up to 0.1 send none.
+    the term of each leader; the releases up to 0.1 send none. departing: the numbers of the
+    partitions that move, each with the nodes that it leaves, one of which may still lead it.
     """
 
     topic: list[Any]
     leaders: list[Number]
     terms: tuple[Number, ...] = ()
+    departing: tuple[tuple[Number, tuple[Number, ...]], ...] = ()
 
 
 class Listed(IntEnum):
@@ -129,11 +131,13 @@ class Finalized(Message):
 class Finalize(Request[Finalized]):
     """Finalize the cluster at its new release.
 
-    wanted: the feature that needs it; empty if an operator asks.
+    wanted: the feature that needs it; empty if an operator asks. without: names of nodes that need
+    not answer.
     """
 
     api = Api.FINALIZE
     wanted: Annotated[str, Meta(max_length=1_000)]
+    without: list[Text] | UnsetType = UNSET
 
 
 class FreshProducer(Message):

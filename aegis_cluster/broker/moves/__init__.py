@@ -1,0 +1,1 @@
+"""Moves replicas and leaders between nodes, as the metadata asks for."""

@@ -1,0 +1,116 @@
+"""A shard's answers about what it holds: for the controller's surveys, and for elections."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from aegis_cluster.broker.reconcile.members import is_elsewhere, wanted_members
+from aegis_cluster.cluster.moves import listed, name_of
+from aegis_cluster.ids import METADATA_LOG, NodeId
+from aegis_cluster.wire.messages.moves import ROWS_MAX, AskHeld, Held, Led, Tie
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.upkeep.leadership import Leadership
+    from aegis_cluster.ids import Member
+
+
+class Holdings:
+    """Tells the controller of the logs that are led here, and of what still needs a node."""
+
+    def __init__(self, env: Environment, leadership: Leadership) -> None:
+        self._env = env
+        self._leadership = leadership
+        env.parts.register(peer_handlers={AskHeld: self._answer})
+
+    def _answer(self, exchange: Exchange, request: AskHeld) -> None:
+        env, partitions = self._env, self._env.partitions
+        logs = partitions if request.logs is None else request.logs
+        asked = (partitions[log_id] for log_id in logs if log_id in partitions)
+        led = [self._led(partition) for partition in asked if partition.serving]
+        pieces = [led[start : start + ROWS_MAX] for start in range(0, len(led), ROWS_MAX)]
+        ties = [*self._members_among(set(request.leaving))]
+        if env.context.me.node in request.drained:
+            ties += self._leaderships()
+        room = env.store.space.free_bytes - env.store.limits.reserve_bytes
+        room = 0 if env.store.space.is_full else max(0, room)
+        exchange.reply(Held(env.table.index, room, pieces, ties))
+
+    def _led(self, partition: Partition) -> Led:
+        replica, table = partition.replica, self._env.table
+        size = sum(segment.end for segment in partition.log.segments)
+        if partition.log_id not in table.moves:
+            return Led(partition.log_id, size, self._settled(partition), 0, "")
+        voters = replica.membership.voters
+        new = [member for member in wanted_members(partition, table) if member not in voters]
+        left = sum(round(size * _share_left(partition, member)) for member in new)
+        stuck = next(filter(None, (self._why_stuck(partition, member) for member in new)), "")
+        return Led(partition.log_id, size, self._settled(partition), left, stuck)
+
+    def _settled(self, partition: Partition) -> list[Member]:
+        """Return the voters, or none while they or the leader are about to change."""
+        replica = partition.replica
+        is_changing = replica.membership.learners or replica.membership_index > replica.commit_index
+        if is_changing or self._leadership.is_passing_on(partition):
+            return []
+        return list(replica.membership.voters)
+
+    def _why_stuck(self, partition: Partition, member: Member) -> str:
+        env, progress = self._env, partition.replica.progress.get(member)
+        name = name_of(env.table, member.node)
+        if progress is not None and progress.held:
+            return f"the disk of {name} is full"
+        if progress is not None and not env.links.is_up(
+            env.shard_of(member.node, partition.log_id)
+        ):
+            return f"{name} does not answer {env.context.name}, which leads it"
+        return ""
+
+    def _members_among(self, nodes: set[NodeId]) -> Iterator[Tie]:
+        """Yield for each of these nodes the logs in which it is a member, as far as is known here.
+
+        Followers count, because a log may be between two leaders. Former members do not, for they
+        may never hear of a later change.
+        """
+        env, names = self._env, defaultdict(list)
+        for log_id, partition in env.partitions.items() if nodes else ():
+            replica = partition.replica
+            is_former = log_id == METADATA_LOG or is_elsewhere(env, log_id)
+            if partition.leads or not (is_former or replica.damaged):
+                committed = replica.membership_at(replica.commit_index)
+                members = (*committed.members, *replica.membership.members)
+                for node in nodes.intersection(member.node for member in members):
+                    names[node].append(str(partition.name))
+        for node, logs in sorted(names.items()):
+            yield Tie(node, f"{env.context.name} has it as a member of {listed(logs)}")
+
+    def _leaderships(self) -> list[Tie]:
+        env, me = self._env, self._env.context.me
+        led = [
+            partition
+            for partition in env.partitions.values()
+            if partition.leads
+            and any(
+                voter != me and env.table.may_lead(voter.node)
+                for voter in partition.replica.membership.voters
+            )
+        ]
+        kept = [str(p.name) for p in led if not self._leadership.is_passing_on(p)]
+        if kept and not env.table.may_lead(me.node):
+            why = f"it leads {listed(kept)}, where no other replica is up, in sync and has room"
+            return [Tie(me.node, why)]
+        return [Tie(me.node, f"it leads {listed([str(p.name) for p in led])}")] if led else []
+
+
+def _share_left(partition: Partition, member: Member) -> float:
+    """Return how much of the log's frames a new member lacks."""
+    progress, log = partition.replica.progress.get(member), partition.log
+    if progress is None:
+        return 1.0
+    lacks = log.last_index - max(progress.matched, partition.copying.get(member, 0))
+    return max(0.0, min(1.0, lacks / max(1, log.last_index - log.first_index + 1)))

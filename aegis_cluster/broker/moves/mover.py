@@ -1,0 +1,184 @@
+"""Carries out what the metadata asks for, while this shard is the controller.
+
+The idea: each round takes a survey, and appends what follows from it (`cluster.moves`): moves end,
+planned ones begin, an empty node is removed, a rebalance begins or ends. The plan is only a cache
+of this controller. Its successor makes a new one from the same table.
+
+The rule it protects: a node is removed only after a survey that began when it was already empty,
+and in which every node that answers knew that. A leader with older metadata could add it again.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.cluster import moves, planner
+from aegis_cluster.cluster.metadata import NodeState, RemoveNode, SetNodeState
+from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex, NodeId
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.metadata.controller import Controller
+    from aegis_cluster.broker.moves.survey import Survey, Surveyor
+    from aegis_cluster.cluster.metadata import Command
+    from aegis_cluster.cluster.metadata_table import MetadataTable
+
+EVERY_MS: Final = 250
+PLAN_AGAIN_MS: Final = 2_000
+"""The least time between two plans for the same intent. It is longer with many partitions."""
+PLANS_MAX: Final = 3
+"""A rebalance ends after so many plans, even if sizes keep changing."""
+STALLED_MS: Final = 30_000
+
+log = logging.getLogger(__name__)
+
+
+class Mover:
+    """Drives moves, decommissions and rebalances."""
+
+    def __init__(self, env: Environment, controller: Controller, surveyor: Surveyor) -> None:
+        self._env = env
+        self._controller = controller
+        self._surveyor = surveyor
+        self._is_busy = False
+        self._intent: object = None
+        """What the plan was made for."""
+        self._forget()
+        env.parts.register(jobs=[(EVERY_MS, self.tick)])
+
+    def _forget(self) -> None:
+        self.plan = planner.Plan([], {}, set())
+        """Its steps are those that have not begun."""
+        self._plans = 0
+        self._plan_at_ms = 0
+        self._is_stale = True
+        """Whether no step of the plan can begin, so that another plan may do better."""
+        self._empty_since: dict[NodeId, LogIndex] = {}
+        self._progress: dict[LogId, tuple[int, int]] = {}
+        """For each running move the bytes that it lacks, and since when."""
+
+    @property
+    def is_controller(self) -> bool:
+        partition = self._env.partitions.get(METADATA_LOG)
+        return partition is not None and partition.serving
+
+    def tick(self) -> None:
+        table = self._env.table
+        joins = NodeState.JOINING in table.states.values()
+        intent = self._intent_of(table) if table.is_moving or joins else None
+        if self._is_busy:
+            return
+        if intent != self._intent:
+            self._intent = intent
+            self._forget()
+        if intent is None:
+            return
+        self._empty_since = {
+            node: self._empty_since.get(node, table.index)
+            for node, state in sorted(table.states.items())
+            if state is NodeState.LEAVING and moves.is_empty(table, node)
+        }
+        self._is_busy = True
+        if self._needs_plan(table):
+            self._surveyor.ask(None, self._make_plan)
+        else:
+            self._surveyor.ask(sorted(table.moves), self._act)
+
+    def _intent_of(self, table: MetadataTable) -> object:
+        if not self.is_controller:
+            return None
+        term = self._env.partitions[METADATA_LOG].replica.term
+        return term, dict(table.states), table.is_rebalancing
+
+    # ---- plans
+
+    def _needs_plan(self, table: MetadataTable) -> bool:
+        if not self._is_stale or self._env.now_ms < self._plan_at_ms:
+            return False
+        if any(table.state_of(member.node) is NodeState.LEAVING for member in table.holds):
+            return True
+        return table.is_rebalancing and not (table.moves and self._plans)
+
+    def _make_plan(self, survey: Survey) -> None:
+        env, table = self._env, self._env.table
+        if not survey.is_sure:
+            self._act(survey)
+            return
+        copied, facts = table.copy(), survey.facts
+
+        def planned(plan: planner.Plan) -> None:
+            self.plan, self._is_stale = plan, False
+            self._plans += 1
+            self._plan_at_ms = env.now_ms + PLAN_AGAIN_MS + len(facts.sizes) // 2
+            is_even = not plan.steps or self._plans > PLANS_MAX
+            if is_even and copied.is_rebalancing and not copied.moves:
+                self.plan = plan._replace(steps=[])
+                self._submit(partial(moves.set_rebalancing, is_on=False))
+            self._act(survey)
+
+        # In a thread, because tens of thousands of partitions would delay heartbeats.
+        env.transport.read_later(lambda: planner.plan(copied, facts), planned)
+
+    # ---- one round
+
+    def _act(self, survey: Survey) -> None:
+        self._is_busy = False
+        table = self._env.table
+        self._note_progress(survey)
+        self._submit(partial(self._advance, survey))
+        for node in self._empty_since:
+            if survey.is_sure and not self.waits_of(node, survey):
+                self._submit(partial(moves.remove_node, node=node))
+        for node, state in sorted(table.states.items()):
+            if state is NodeState.JOINING and node in survey.room and table.nodes[node].boot_id:
+                self._submit(partial(_welcome, node))
+
+    def _submit(self, decide: Any) -> None:
+        """Append a command, unless an operator or an election has come between."""
+
+        def decide_for_intent(table: MetadataTable) -> Command | None:
+            return decide(table) if self._intent_of(table) == self._intent else None
+
+        self._controller.submit(decide_for_intent, self._say)
+
+    def _say(self, result: object, _index: LogIndex) -> None:
+        if isinstance(result, RemoveNode):
+            log.info("%s is decommissioned.", moves.name_of(self._env.table, result.node))
+
+    def _advance(self, survey: Survey, table: MetadataTable) -> Command | None:
+        settled = {log_id: led.voters for log_id, led in survey.led.items()}
+        command = moves.advance(table, settled, self.plan.steps, survey.room)
+        begun = {placement.log_id for placement in command.begun} if command else set()
+        steps = [step for step in self.plan.steps if step.log_id not in begun]
+        self.plan = self.plan._replace(steps=steps)
+        # Steps may wait for running moves. If those are stuck, another node may do.
+        is_stuck = any(led.stuck for led in survey.led.values())
+        self._is_stale = not steps or not (begun or (table.moves and not is_stuck))
+        return command
+
+    def waits_of(self, node: NodeId, survey: Survey) -> list[str]:
+        """Return what keeps a node from being removed or drained, apart from moves."""
+        table, since = self._env.table, self._empty_since.get(node, 0)
+        return survey.ties.get(node, []) + [
+            f"{moves.name_of(table, other)} has not heard yet that it is empty"
+            for other, index in sorted(survey.indexes.items())
+            if index < since and other != node
+        ]
+
+    def _note_progress(self, survey: Survey) -> None:
+        now_ms, before, self._progress = self._env.now_ms, self._progress, {}
+        for log_id in self._env.table.moves.keys() & survey.led.keys():
+            left, known = survey.led[log_id].left, before.get(log_id)
+            self._progress[log_id] = known if known and known[0] == left else (left, now_ms)
+
+    def is_stalled(self, log_id: LogId) -> bool:
+        """Whether a running move has not got on for `STALLED_MS`."""
+        known = self._progress.get(log_id)
+        return known is not None and self._env.now_ms - known[1] >= STALLED_MS
+
+
+def _welcome(node: NodeId, table: MetadataTable) -> Command:
+    """Begin the rebalance that is due for a new node, and in the next round note that."""
+    return moves.set_rebalancing(table, is_on=True) or SetNodeState(node, NodeState.ACTIVE)

@@ -1,0 +1,36 @@
+"""Makes the parts of a shard that move replicas."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aegis_cluster.broker.moves.held import Holdings
+from aegis_cluster.broker.moves.mover import Mover
+from aegis_cluster.broker.moves.requests import MoveRequests
+from aegis_cluster.broker.moves.survey import Surveyor
+from aegis_cluster.limits import MOVE_RATE_DEFAULT
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.metadata.controller import Controller
+    from aegis_cluster.broker.metadata.finalizing import Finalizing
+    from aegis_cluster.broker.replica.pace import Pace
+    from aegis_cluster.broker.upkeep.leadership import Leadership
+
+
+def register(
+    env: Environment,
+    controller: Controller,
+    finalizing: Finalizing,
+    leadership: Leadership,
+    pace: Pace,
+) -> None:
+    def keep_pace() -> None:
+        rate = env.table.move_rate or MOVE_RATE_DEFAULT
+        pace.tick(env.now_ms, max(1, rate // env.context.shards))
+
+    pace.moves = lambda log_id: log_id in env.table.moves
+    env.parts.register(tick=keep_pace)
+    Holdings(env, leadership)
+    surveyor = Surveyor(env)
+    MoveRequests(env, controller, finalizing, surveyor, Mover(env, controller, surveyor))

@@ -1,0 +1,278 @@
+"""Handles an operator's requests about nodes, balance and moves. Only the controller answers."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.broker.metadata.requests import with_index
+from aegis_cluster.broker.moves.mover import STALLED_MS
+from aegis_cluster.broker.moves.survey import Survey
+from aegis_cluster.cluster import moves, planner
+from aegis_cluster.cluster.metadata import NodeState
+from aegis_cluster.errors import AegisError, NotLeader, NotReady, Refused
+from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
+from aegis_cluster.limits import MOVE_RATE_DEFAULT
+from aegis_cluster.wire.messages.moves import (
+    ROWS_MAX,
+    AskMoves,
+    ChangeNode,
+    LimitMoves,
+    MoveRow,
+    Moves,
+    NodeRow,
+    Planned,
+    Reassign,
+    Reassigned,
+    Rebalance,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.metadata.controller import Controller, Decide
+    from aegis_cluster.broker.metadata.finalizing import Finalizing
+    from aegis_cluster.broker.moves.mover import Mover
+    from aegis_cluster.broker.moves.survey import Surveyor
+    from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.cluster.metadata import Command
+    from aegis_cluster.cluster.metadata_table import MetadataTable
+    from aegis_cluster.ids import Member, NodeId
+
+_NO_PLAN: Final = planner.Plan([], {}, set())
+
+
+class MoveRequests:
+    """Checks a request against the plan that it leads to, and stores its intent."""
+
+    def __init__(
+        self,
+        env: Environment,
+        controller: Controller,
+        finalizing: Finalizing,
+        surveyor: Surveyor,
+        mover: Mover,
+    ) -> None:
+        self._env = env
+        self._controller = controller
+        self._finalizing = finalizing
+        self._surveyor = surveyor
+        self._mover = mover
+        env.parts.register(
+            handlers={
+                ChangeNode: self._change_node,
+                Rebalance: self._rebalance,
+                AskMoves: self._ask_moves,
+                Reassign: self._reassign,
+                LimitMoves: self._limit,
+            }
+        )
+
+    def _table(self) -> MetadataTable:
+        """Return the metadata. Raises `NotLeader` unless this is the controller, `NotReady`."""
+        env = self._env
+        if not self._mover.is_controller:
+            key = env.controller
+            leader = None if key is None or key == env.here else key.node
+            raise NotLeader("This shard is not the controller.", leader=leader)
+        if env.table.release < self._finalizing.release:  # in a new cluster's first second
+            raise NotReady("The controller is still recording the cluster's release.")
+        return env.table
+
+    # ---- intents
+
+    def _change_node(self, exchange: Exchange, request: ChangeNode) -> None:
+        table, up = self._table(), {key.node for key in self._env.links.ups()}
+        moves.require_finalized(table, table.nodes.keys() - up - {self._env.here.node})
+        decide = partial(moves.change_node, name=request.name, act=request.act, force=request.force)
+        is_new, node = decide(table) is not None, moves.node_named(table, request.name).node
+        decides: list[Decide] = [decide]
+        notes = []
+        if request.act == "decommission" and node in table.nodes:
+            self._plan(exchange, request, decide, leaving=node if is_new else None)
+            return
+        if request.act == "recommission":
+            decides.append(partial(moves.take_back, away_from=node))
+        elif request.act == "drain" and (alone := moves.led_only_by(table, node)):
+            notes.append(f"No other node may lead {moves.listed(alone)}: they stop if it stops.")
+        self._store(exchange, [] if request.dry_run else decides, _planned(table, _NO_PLAN, notes))
+
+    def _rebalance(self, exchange: Exchange, request: Rebalance) -> None:
+        table = self._table()
+        moves.require_finalized(table)
+        decide = partial(moves.set_rebalancing, is_on=not request.cancel)
+        if request.cancel:
+            decides: list[Decide] = [] if request.dry_run else [decide, moves.take_back]
+            self._store(exchange, decides, _planned(table, _NO_PLAN, []))
+        else:
+            self._plan(exchange, request, decide, leaving=None)
+
+    def _plan(
+        self,
+        exchange: Exchange,
+        request: ChangeNode | Rebalance,
+        decide: Decide,
+        *,
+        leaving: NodeId | None,
+    ) -> None:
+        """Plan for the table as it will be. leaving: refuse if this node cannot be emptied."""
+
+        def surveyed(survey: Survey) -> None:
+            if not survey.is_sure:
+                raise NotReady("The controller waits for the answers of all nodes.")
+            table, facts = self._table().copy(), survey.facts
+            if (command := decide(table)) is not None:
+                table.apply(LogIndex(table.index + 1), command)
+            done = _refusing(exchange, partial(planned, table, survey))
+            self._env.transport.read_later(lambda: planner.plan(table, facts), done)
+
+        def planned(table: MetadataTable, survey: Survey, plan: planner.Plan) -> None:
+            if leaving is not None and leaving in table.nodes:
+                moves.check_can_leave(table, leaving, plan, survey.room)
+            notes = [
+                f"{info.name} {'is drained' if info.node in survey.room else 'does not answer'},"
+                " and is left as it is."
+                for info in (table.holders() if table.is_rebalancing else ())
+                if info.node not in survey.room or not table.may_lead(info.node)
+            ]
+            decides: list[Decide] = [decide]
+            if request.rate:
+                decides.append(lambda t: moves.set_rate(t, request.rate) if t.is_moving else None)
+            self._store(exchange, [] if request.dry_run else decides, _planned(table, plan, notes))
+
+        self._surveyor.ask(None, _refusing(exchange, surveyed))
+
+    def _store(self, exchange: Exchange, decides: Sequence[Decide], reply: Planned) -> None:
+        """Commit one decision after the other. If that is cut short, the request is repeated."""
+        if not decides:
+            exchange.reply(reply)
+            return
+
+        def answer(result: Command | AegisError | None, index: LogIndex) -> None:
+            if isinstance(result, AegisError):
+                exchange.refuse(result)
+            else:
+                reply.index = index
+                self._store(exchange, decides[1:], reply)
+
+        self._controller.submit(decides[0], answer)
+
+    def _reassign(self, exchange: Exchange, request: Reassign) -> None:
+        self._table()
+        results: list[list[str]] = []
+
+        def decide(table: MetadataTable) -> Command | None:
+            command, results[:] = moves.reassign(
+                table, request.assignments, may_resize=request.may_resize
+            )
+            return command
+
+        def answer(result: Command | AegisError | None, index: LogIndex) -> None:
+            if isinstance(result, AegisError):
+                exchange.refuse(result)
+            else:
+                exchange.reply(Reassigned(index, results))
+
+        self._controller.submit(decide, answer)
+
+    def _limit(self, exchange: Exchange, request: LimitMoves) -> None:
+        self._table()
+        self._controller.submit(partial(moves.set_rate, rate=request.rate), with_index(exchange))
+
+    # ---- progress
+
+    def _ask_moves(self, exchange: Exchange, request: AskMoves) -> None:
+        def surveyed(survey: Survey) -> None:
+            # A deposed controller would say that nothing moves.
+            self._env.leader(METADATA_LOG).on_read(
+                lambda: exchange.reply(self._moves(survey)), exchange.refuse
+            )
+
+        logs = sorted(self._table().moves)
+        if request.is_brief:
+            surveyed(Survey())
+        else:
+            self._surveyor.ask(logs, _refusing(exchange, surveyed))
+
+    def _moves(self, survey: Survey) -> Moves:
+        table, plan = self._env.table, self._mover.plan
+        rows = [self._running(survey, *move) for move in sorted(table.moves.items())]
+        rows += _blocked(table, plan)
+        nodes = [
+            NodeRow(
+                node,
+                info.name,
+                info.rack,
+                "removed" if node in table.removed else table.state_of(node).value,
+                node in survey.room,
+                sum(count for member, count in table.holds.items() if member.node == node),
+                self._waits(node, survey),
+            )
+            for node, info in sorted((table.nodes | table.removed).items())
+        ]
+        waiting = sum(step.size * len(step.receivers) for step in plan.steps)
+        rate = table.move_rate or MOVE_RATE_DEFAULT
+        return Moves(nodes, rows[:ROWS_MAX], len(plan.steps), waiting, table.is_rebalancing, rate)
+
+    def _running(self, survey: Survey, log_id: LogId, origin: tuple[Member, ...]) -> MoveRow:
+        table, led = self._env.table, survey.led.get(log_id)
+        row = _row(table, log_id, origin, moves.replicas_of(table, log_id))
+        if led is None:
+            row.stuck = "it has no leader that answers"
+            return row
+        row.size, row.left, row.stuck = led.size, led.left, led.stuck
+        if not led.stuck and self._mover.is_stalled(log_id):
+            row.stuck = f"no progress for {STALLED_MS // 1_000} s; see `aegis cluster status`"
+        return row
+
+    def _waits(self, node: NodeId, survey: Survey) -> list[str]:
+        table = self._env.table
+        state = table.state_of(node)
+        if state is NodeState.LEAVING and not moves.is_empty(table, node):
+            return []
+        if state is NodeState.DRAINING and node not in survey.room and not survey.is_sure:
+            return ["it has not answered yet"]
+        if state is NodeState.JOINING and node not in survey.room:
+            return ["it does not answer; start it"]
+        return self._mover.waits_of(node, survey)
+
+
+def _refusing(exchange: Exchange, then: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Return a callback whose error is the answer to the request."""
+
+    def guarded(value: Any) -> None:
+        try:
+            then(value)
+        except Refused as error:
+            exchange.refuse(error)
+
+    return guarded
+
+
+def _planned(table: MetadataTable, plan: planner.Plan, notes: list[str]) -> Planned:
+    rows = _blocked(table, plan)
+    for step in plan.steps[:ROWS_MAX]:
+        rows.append(row := _row(table, step.log_id, step.before, step.after))
+        row.size, row.left = step.size, step.size * len(step.receivers)
+    left = sum(step.size * len(step.receivers) for step in plan.steps)
+    return Planned(0, rows[:ROWS_MAX], len(plan.steps) + len(plan.blocked), left, notes)
+
+
+def _blocked(table: MetadataTable, plan: planner.Plan) -> list[MoveRow]:
+    rows = []
+    for log_id, why in plan.blocked.items():
+        replicas = moves.replicas_of(table, log_id)
+        if replicas and log_id not in table.moves:
+            rows.append(row := _row(table, log_id, replicas, ()))
+            row.stuck = why
+    return rows
+
+
+def _row(
+    table: MetadataTable, log_id: LogId, origin: Iterable[Member], target: Iterable[Member]
+) -> MoveRow:
+    placed = table.partition_of(log_id)
+    assert placed is not None, "only logs of the table move"
+    before, after = [member.node for member in origin], [member.node for member in target]
+    return MoveRow(placed[0].name, placed[1].partition, before, after, 0, 0)

@@ -1,0 +1,98 @@
+"""The controller asks all shards for what the metadata does not know.
+
+The rule it protects: a node counts as down only once it has missed surveys for a while. A link
+that is only just being opened says nothing about it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.broker.network.transport import PeerKey
+from aegis_cluster.cluster.metadata import NodeState
+from aegis_cluster.cluster.planner import Facts
+from aegis_cluster.errors import AegisError
+from aegis_cluster.ids import LogId, LogIndex, NodeId, ShardId
+from aegis_cluster.wire.messages.base import read
+from aegis_cluster.wire.messages.moves import AskHeld, Held, Led
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.wire.protocol import Reply
+
+ANSWER_MS: Final = 2_500
+DOWN_MS: Final = 1_000
+
+
+@dataclass(slots=True)
+class Survey:
+    """The answers of all shards.
+
+    room: for each node of which all shards answer, the bytes that it can take. indexes: the oldest
+    metadata of each node that answers. ties: what still needs a node that leaves or is drained.
+    is_sure: each shard has answered, or is known to be down.
+    """
+
+    led: dict[LogId, Led] = field(default_factory=dict)
+    room: dict[NodeId, int] = field(default_factory=dict)
+    indexes: dict[NodeId, LogIndex] = field(default_factory=dict)
+    ties: dict[NodeId, list[str]] = field(default_factory=dict)
+    is_sure: bool = True
+
+    @property
+    def facts(self) -> Facts:
+        return Facts({log_id: led.size for log_id, led in self.led.items()}, self.room)
+
+    def add(self, node: NodeId, held: Held) -> None:
+        self.led |= {led.log: led for piece in held.led for led in piece}
+        self.room[node] = min(held.room, self.room.get(node, held.room))
+        self.indexes[node] = LogIndex(min(held.index, self.indexes.get(node, held.index)))
+        for tie in held.ties:
+            self.ties.setdefault(tie.node, []).append(tie.what)
+
+
+class Surveyor:
+    """Takes the surveys of one shard."""
+
+    def __init__(self, env: Environment) -> None:
+        self._env = env
+        self._silent_since_ms: dict[PeerKey, int] = {}
+
+    def ask(self, logs: list[LogId] | None, done: Callable[[Survey], None]) -> None:
+        """Ask about these logs, or with None about all."""
+        env, table = self._env, self._env.table
+        leaving, drained = (
+            sorted(node for node, state in table.states.items() if state is wanted)
+            for wanted in (NodeState.LEAVING, NodeState.DRAINING)
+        )
+        keys = [
+            PeerKey(node, ShardId(shard))
+            for node, info in sorted(table.nodes.items())
+            for shard in range(info.shards)
+        ]
+        survey, waiting, silent = Survey(), set(keys), set[NodeId]()
+
+        def answered(key: PeerKey, reply: Reply | AegisError) -> None:
+            try:
+                if isinstance(reply, AegisError):
+                    raise reply
+                survey.add(key.node, read(Held, reply.fields))
+                self._silent_since_ms.pop(key, None)
+            except AegisError:
+                silent.add(key.node)
+                since_ms = self._silent_since_ms.setdefault(key, env.now_ms)
+                survey.is_sure &= env.now_ms - since_ms >= DOWN_MS
+            waiting.remove(key)
+            if not waiting:
+                survey.room = {n: room for n, room in survey.room.items() if n not in silent}
+                done(survey)
+
+        if not keys:
+            done(Survey(is_sure=False))
+        request = AskHeld(logs, leaving, drained)
+        for key in keys:
+            env.call(key, request, partial(answered, key), wait_ms=ANSWER_MS)
