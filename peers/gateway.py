@@ -61,11 +61,11 @@ class Gateways(KafkaClient, OurNodes):
         """
         self._queued_max = QUEUED_BATCHES * records
         full = {"batch.num.messages": records, "linger.ms": 100}
-        self._producer = confluent_kafka.Producer({**self._at, **PRODUCER, **full})
+        self._producer = confluent_kafka.Producer({**self.at, **PRODUCER, **full})
 
     def cpu_s(self) -> float:
         """User and system time of the gateways' processes."""
-        processes = [one for node in self._stage.nodes for one in family(node)]
+        processes = [one for node in self.stage.nodes for one in family(node)]
         times = [one.cpu_times() for one in processes if KAFKA_MODULE in one.cmdline()]
         return sum(one.user + one.system for one in times)
 

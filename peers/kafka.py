@@ -90,6 +90,8 @@ async def running(place: Path, *, synced: bool, encrypted: bool = False) -> Asyn
             "log.dirs": place / f"kafka-{node}",
             "min.insync.replicas": 2,
             "offsets.topic.num.partitions": 1,  # 50 would be made during the measurement
+            "transaction.state.log.num.partitions": 1,
+            "group.initial.rebalance.delay.ms": 0,
             **({"log.flush.interval.messages": 1} if synced else {}),
             **of_servers,
         }
@@ -139,9 +141,9 @@ class KafkaClient:
 
     def __init__(self, bootstrap: str, **settings: str) -> None:
         # Lost connections are expected, so they are not logged.
-        self._at: dict[str, Any] = {"bootstrap.servers": bootstrap, "log_level": 2, **settings}
-        self._producer = confluent_kafka.Producer({**self._at, **PRODUCER})
-        self._single = confluent_kafka.Producer({**self._at, **SINGLE_PRODUCER})
+        self.at: dict[str, Any] = {"bootstrap.servers": bootstrap, "log_level": 2, **settings}
+        self._producer = confluent_kafka.Producer({**self.at, **PRODUCER})
+        self._single = confluent_kafka.Producer({**self.at, **SINGLE_PRODUCER})
         self.writers: Mapping[str, Writer] = {
             "batches": self._write_batch,
             "calls": self._write_each,
@@ -184,7 +186,7 @@ class KafkaClient:
     # Reading
 
     async def read(self, topic: str, count: int) -> AsyncGenerator[int, None]:
-        consumer = confluent_kafka.Consumer({**self._at, **CONSUMER})
+        consumer = confluent_kafka.Consumer({**self.at, **CONSUMER})
         consumer.assign(list(self._partitions(topic)))
         try:
             while count > 0:
@@ -203,7 +205,7 @@ class KafkaClient:
             yield confluent_kafka.TopicPartition(topic, number, confluent_kafka.OFFSET_BEGINNING)
 
     async def stored(self, topic: str) -> int:
-        consumer = confluent_kafka.Consumer({**self._at, **CONSUMER})
+        consumer = confluent_kafka.Consumer({**self.at, **CONSUMER})
         try:
             ends = [consumer.get_watermark_offsets(one) for one in self._partitions(topic)]
         finally:
@@ -217,15 +219,19 @@ class Kafka(KafkaClient):
     def __init__(self, found: Servers, bootstrap: str, settings: dict[str, str]) -> None:
         super().__init__(bootstrap, **settings)
         self._servers = found
-        self._admin = AdminClient(self._at)
+        self._admin = AdminClient(self.at)
 
     async def make_topics(self) -> None:
         """Create the topics when all nodes are there."""
         await self._until(lambda: len(self._admin.list_topics(timeout=1).brokers) == NODES)
-        wanted = [NewTopic(name, count, NODES) for name, count in TOPICS.items()]
+        await self.create(TOPICS)
+        await self.leader()
+
+    async def create(self, partitions: Mapping[str, int]) -> None:
+        """Create topics with these numbers of partitions."""
+        wanted = [NewTopic(name, count, NODES) for name, count in partitions.items()]
         for made in self._admin.create_topics(wanted).values():
             await asyncio.wrap_future(made)
-        await self.leader()
 
     async def _until(self, condition: Any) -> None:
         """Wait until the cluster answers, and the condition is true."""

@@ -19,11 +19,12 @@ from aegis_cluster.versions import PROGRAM
 from peers.system import SINGLE, TOPICS
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+    from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
     from pathlib import Path
 
     from aegis_cluster.bench.stage import Stage
     from aegis_cluster.client.publish.producer import Producer
+    from peers.system import Writer
 
 DRAIN_AFTER: Final = 1_000
 """Messages from one `drain` to the next, as the documentation advises."""
@@ -53,14 +54,14 @@ class OurNodes:
     """The nodes of a cluster, whichever client uses them."""
 
     def __init__(self, stage: Stage) -> None:
-        self._stage = stage
+        self.stage = stage
 
     async def leader(self) -> int:
-        leaders = await leaders_when_in_sync(self._stage, SINGLE)
-        return process_group(self._stage, leaders[0])
+        leaders = await leaders_when_in_sync(self.stage, SINGLE)
+        return process_group(self.stage, leaders[0])
 
     async def restart(self) -> None:
-        await asyncio.to_thread(self._stage.cluster.up, Wanted())
+        await asyncio.to_thread(self.stage.cluster.up, Wanted())
 
 
 class Ours(OurNodes):
@@ -73,7 +74,7 @@ class Ours(OurNodes):
         self._engine = stage.engine
         self._producer = producer
         self._calls: deque[asyncio.Task[Any]] = deque()
-        self.writers = {
+        self.writers: Mapping[str, Writer] = {
             "batches": self._write_batch, "calls": self._post, "awaited": self._send
         }  # fmt: skip
 

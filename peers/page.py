@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.bench import machine
 from aegis_cluster.bench.failover import pause_leader
 from aegis_cluster.bench.figures import FSYNC, MEMORY
-from aegis_cluster.bench.report import markdown
+from aegis_cluster.bench.report import markdown, number
 from aegis_cluster.bench.run import Plan, run
 from aegis_cluster.bench.stage import running_stage
 from aegis_cluster.cli.bench import run_until_sigterm
@@ -87,6 +87,20 @@ def _listed(heads: tuple[str, ...], rows: Sequence[tuple[str, float, str]]) -> s
     return _right(markdown(heads, [(name, f"{n:,}", unit) for name, n, unit in wholes]), 1, 1)
 
 
+def ratios_table(ratios: Sequence[Mapping[str, Any]]) -> str:
+    """A table with the figures of `peers.ratios`."""
+    rows: list[tuple[str, ...]] = [
+        (
+            f"`{ratio['name']}`: {ratio['title']}",
+            number(ratio["value"]),
+            "" if ratio["goal"] is None else f"{'≥≤'[ratio['less_is_better']]} {ratio['goal']:g}",
+            ratio["machine"]["commit"],
+        )
+        for ratio in ratios
+    ]
+    return _right(markdown(("row", "figure", "goal", "commit"), rows), 1, 2)
+
+
 def parts(found: Mapping[str, Any]) -> dict[str, str]:
     """The text of each part, by its name."""
     at, own = found["machine"], found["scenarios"]
@@ -99,11 +113,12 @@ def parts(found: Mapping[str, Any]) -> dict[str, str]:
     ours, kafka = ({row: _figure(found, row, name) for row in LOAD} for name in (OURS, KAFKA))
     return {
         "run": (
-            f"All figures are of one run of commit {at['commit']} on {at['at'][:10]}:"
-            f" {at['cores']} cores of an {at['processor']}, Python {at['python']};"
+            f"All figures but the ratios are of one run of commit {at['commit']} on"
+            f" {at['at'][:10]}: {at['cores']} cores of an {at['processor']}, Python {at['python']};"
             f" {'; '.join(found['versions'])}. A figure of the comparison is the median of"
             f" {found['repeats']} rounds of {found['seconds']:g} s."
         ),
+        "ratios": ratios_table(found["ratios"]),
         "plain": _table(found, LOAD, plain),
         "encrypted": _table(found, LOAD, [name for name in ORDER if name not in plain]),
         "memory": (
@@ -153,15 +168,24 @@ def with_parts(page: str, texts: Mapping[str, str]) -> str:
     return page
 
 
+def kept() -> dict[str, Any]:
+    """The figures that the pages have."""
+    return dict(json.loads(RUN.read_text(encoding="utf-8")))
+
+
 def write(found: dict[str, Any]) -> None:
-    """Keep a run, and write the pages and the picture from it."""
+    """Keep a run, and write the pages and the picture from it. The ratios stay."""
+    write_text(kept() | found)
+    plot(kept(), RUN.with_suffix(".png"))
+
+
+def write_text(found: dict[str, Any]) -> None:
+    """Keep all figures, and write the pages from them."""
     text = json.dumps(found, indent=1, ensure_ascii=False)
     RUN.write_text(re.sub(r"(\.\d{6})\d+", r"\1", text) + "\n", encoding="utf-8")
-    kept = json.loads(RUN.read_text(encoding="utf-8"))
     for page in PAGES:
-        page.write_text(filled(page.read_text(encoding="utf-8"), kept), encoding="utf-8")
-    plot(kept, RUN.with_suffix(".png"))
+        page.write_text(filled(page.read_text(encoding="utf-8"), kept()), encoding="utf-8")
 
 
 if __name__ == "__main__":
-    write(json.loads(RUN.read_text(encoding="utf-8")))
+    write(kept())

@@ -29,7 +29,7 @@ from aegis_cluster.node.processes import wait_for_end
 from peers.system import LARGE, SMALL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from peers.system import System, Writer
 
@@ -91,17 +91,13 @@ async def measure(
     seconds: for each row of a round. loaded_s: the least time of that load.
     """
     written: Counter[str] = Counter()
-    speeds: list[float] = []
-    begun = time.perf_counter()
-    while (loaded := time.perf_counter() - begun) < loaded_s or is_rising(speeds):
-        if loaded > WARM_S_MAX:
-            raise NotReady(f"Its rate still rises after {loaded:.0f} s of load.")
+
+    async def load() -> float:
         one = await _round(system, min(seconds, WARM_ROW_S), written)
         rates = (one["batches"], one["calls"], one["large"], one["read"], 1 / one["p50"])
-        speeds.append(statistics.geometric_mean(rates))
-        tell(
-            f"after {time.perf_counter() - begun:.0f} s: {speeds[-1] / speeds[0]:.2f} times as fast"
-        )
+        return statistics.geometric_mean(rates)
+
+    loaded = await warm_up(load, loaded_s, tell)
     measured = [await _round(system, seconds, written) for _ in range(rounds)]
     found = {name: [one[name] for one in measured] for name in measured[0]}
     values = data_path.values_of(data_path.SMALL)
@@ -109,6 +105,22 @@ async def measure(
     await system.restart()
     found["killed"] = [await _pause(system, values, signal.SIGKILL)]
     return found | {LOADED_S: [loaded]}
+
+
+async def warm_up(
+    load: Callable[[], Awaitable[float]], least_s: float, tell: Callable[[str], None]
+) -> float:
+    """Repeat a load until the speed that it returns has stopped rising; return the seconds."""
+    speeds: list[float] = []
+    begun = time.perf_counter()
+    while (loaded := time.perf_counter() - begun) < least_s or is_rising(speeds):
+        if loaded > WARM_S_MAX:
+            raise NotReady(f"Its rate still rises after {loaded:.0f} s of load.")
+        speeds.append(await load())
+        tell(
+            f"after {time.perf_counter() - begun:.0f} s: {speeds[-1] / speeds[0]:.2f} times as fast"
+        )
+    return loaded
 
 
 def is_rising(speeds: Sequence[float]) -> bool:

@@ -83,18 +83,20 @@ async def fill(engine: StreamingEngine, replicas: int) -> None:
         await engine.publish_many(SOURCE, records, keys=[r["customer_id"] for r in records])
 
 
-async def processed(engine: StreamingEngine, name: str, build: Build, folder: Path) -> float:
+async def processed(
+    engine: StreamingEngine, name: str, build: Build, folder: Path, records: int = RECORDS
+) -> float:
     """Records per second. Raises `WrongCount` unless all of them were processed."""
     processor = build(StreamProcessor(engine, name, state_dir=folder))
     begin = time.perf_counter()
     async with asyncio.timeout(LIMIT_S), await processor.start() as running:
-        while running.stats.processed < RECORDS:  # noqa: ASYNC110 - there is no event for it
+        while running.stats.processed < records:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(0.02)
     took = time.perf_counter() - begin
     lag = sum((await (engine.group(name)).lag()).values())
     if lag:
-        raise WrongCount(f"{lag} of {RECORDS} records were not processed.")
-    return RECORDS / took
+        raise WrongCount(f"{lag} of {records} records were not processed.")
+    return records / took
 
 
 async def restored(engine: StreamingEngine, folder: Path) -> float:

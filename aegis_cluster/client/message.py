@@ -411,7 +411,7 @@ def to_row(
             if type(headers) is KafkaHeaders
             else _headers(headers)
         )
-    return now_ms if timestamp is None else to_ms(timestamp), encoded, value, rows
+    return now_ms if timestamp is None else to_ms(timestamp), encoded, value, rows or ()
 
 
 def _headers(headers: Mapping[str, str | bytes]) -> list[tuple[str, bytes | None]]:

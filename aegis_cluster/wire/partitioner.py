@@ -11,6 +11,7 @@ number and length of keys bound the cache's memory.
 from __future__ import annotations
 
 from functools import lru_cache
+from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import Misuse
@@ -24,6 +25,7 @@ CACHED_KEY_BYTES_MAX: Final = 128
 _SEED: Final = 0x9747B28C
 _MULTIPLIER: Final = 0x5BD1E995
 _MASK: Final = 0xFFFFFFFF
+_WORD: Final = Struct("<I")
 
 
 def murmur2(data: bytes) -> int:
@@ -31,8 +33,8 @@ def murmur2(data: bytes) -> int:
     length = len(data)
     whole = length & ~3
     h = _SEED ^ length
-    for position in range(0, whole, 4):
-        k = int.from_bytes(data[position : position + 4], "little") * _MULTIPLIER & _MASK
+    for (word,) in _WORD.iter_unpack(data[:whole]):
+        k = word * _MULTIPLIER & _MASK
         k = (k ^ k >> 24) * _MULTIPLIER & _MASK
         h = h * _MULTIPLIER & _MASK ^ k
     if length != whole:
@@ -46,8 +48,7 @@ _remembered: Final = lru_cache(maxsize=CACHED_KEYS_MAX)(murmur2)
 
 def key_hash(key: bytes) -> int:
     """Return the 31 bits of the hash that determine a key's partition."""
-    hashed = _remembered(key) if len(key) <= CACHED_KEY_BYTES_MAX else murmur2(key)
-    return hashed & 0x7FFFFFFF
+    return partition_for(key, 2**31)
 
 
 def partitions_for(keys: Sequence[bytes], partitions: int) -> list[int]:
@@ -61,4 +62,5 @@ def partition_for(key: bytes, partitions: int) -> int:
     """Return the partition of `key` among `partitions`, as Kafka's default partitioner does."""
     if partitions < 1:
         raise Misuse("a topic has at least one partition", have=partitions)
-    return key_hash(key) % partitions
+    hashed = _remembered(key) if len(key) <= CACHED_KEY_BYTES_MAX else murmur2(key)
+    return (hashed & 0x7FFFFFFF) % partitions
