@@ -203,13 +203,15 @@ class Core:
     @property
     def _has_collected(self) -> bool:
         """Whether there are new effects, besides those that a leader adds when they are taken."""
+        if self._append or self._send or self._reply:
+            return True
+        if self.read_ready or self.read_failed or self.snapshots:
+            return True
         return (
-            len(self._append) + len(self._send) + len(self._reply) > 0
-            or self._hard_state_due
+            self._hard_state_due
             or self.commit_index != self._commit_handed
             or self._truncate_from is not None
             or self._install is not None
-            or len(self.read_ready) + len(self.read_failed) + len(self.snapshots) > 0
         )
 
     def take_effects(self) -> Effects:

@@ -26,6 +26,7 @@ determines the windows, so a replay gives other windows."""
 TIME_MS_MIN = -62_135_596_800_000
 TIME_MS_MAX = 253_402_300_799_999
 """The years 1 to 9999, which a `datetime` can represent."""
+_NUMBERS: Final = (float, int)
 
 
 def time_reader(timestamp: object) -> Callable[[Any], int] | None:
@@ -37,18 +38,22 @@ def time_reader(timestamp: object) -> Callable[[Any], int] | None:
     if timestamp is None or timestamp is PROCESSING_TIME:
         return None
     if isinstance(timestamp, str):
-        what = f"field {timestamp!r}"
-        return lambda value: milliseconds(_field(value, timestamp), what)
+        return _field_reader(timestamp)
     if callable(timestamp):
         function: Callable[[Any], Any] = timestamp
         return lambda value: milliseconds(function(value), "what timestamp() returned")
     raise refusal("timestamp", timestamp, "the name of a field, or a function of the value")
 
 
-def _field(value: Any, name: str) -> Any:
-    if isinstance(value, dict) and name in value:
-        return value[name]
-    raise Misuse(f"The record has no time field {name!r}: {value!r:.200}.")
+def _field_reader(name: str) -> Callable[[Any], int]:
+    what = f"field {name!r}"
+
+    def read(value: Any) -> int:
+        if isinstance(value, dict) and name in value:
+            return milliseconds(value[name], what)
+        raise Misuse(f"The record has no time field {name!r}: {value!r:.200}.")
+
+    return read
 
 
 def moment_of(time_ms: int) -> datetime:
@@ -68,7 +73,7 @@ def message_time(time_ms: int) -> int:
 def milliseconds(moment: Any, what: str) -> int:
     """Convert seconds since 1970, an aware `datetime`, or its ISO 8601 text to milliseconds. Raises
     `Misuse`."""
-    if isinstance(moment, int | float) and not isinstance(moment, bool):
+    if isinstance(moment, _NUMBERS) and type(moment) is not bool:
         time_ms = moment * 1000
         if not TIME_MS_MIN <= time_ms <= TIME_MS_MAX:  # also true for NaN
             raise Misuse(f"{what} is {moment!r} seconds, which is not in the years 1 to 9999.")

@@ -179,9 +179,10 @@ class SqliteStore:
         """Write rows; None deletes one. Many rows are written by one statement, during which other
         threads can run."""
         self._begin()
-        gone = sorted((key,) for key, value in rows.items() if value is None)
+        keys = sorted(rows)  # bytes compare several times faster than rows
+        gone = [(key,) for key in keys if rows[key] is None]
         self._reporting(self._database.executemany, _DELETE, gone)
-        kept = sorted(row for row in rows.items() if row[1] is not None)
+        kept = [(key, value) for key in keys if (value := rows[key]) is not None]
         values = self._database.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
         together = min(_TOGETHER, values // 2)
         write_many = f"{_WRITE}{', (?, ?)' * (together - 1)}"

@@ -23,7 +23,7 @@ had never stopped.
 from __future__ import annotations
 
 from collections import Counter
-from itertools import accumulate, repeat
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from aegis_cluster.basics.blame import line_of
@@ -357,7 +357,7 @@ class Task:
         if times and max(times) > self.latest:
             times = [time if time <= self.latest else NO_TIME for time in times]
             self._ahead += times.count(NO_TIME)
-        return list(accumulate(times, max, initial=before))[1:]
+        return [before := time if time > before else before for time in times]
 
     async def _process_sources(self, records: Records, appended_ms: int) -> None:
         self.origin, before = records.offsets[-1], self.watermark
@@ -425,11 +425,11 @@ class Task:
         """Return the records with their event times. given: for each record, the reader's
         argument."""
         times: list[Any] = []
-        for index, value in enumerate(given):
+        for value in given:
             try:
                 times.append(reader(value))
             except Exception as error:  # noqa: BLE001 - it may be the user's function
-                self.failed(root, batch.origins[index], error)
+                self.failed(root, batch.origins[len(times)], error)
                 times.append(None)
         batch.times = batch.marks = times  # the caller sets the watermarks next
         return batch.chosen(time is not None for time in times) if None in times else batch

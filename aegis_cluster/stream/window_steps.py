@@ -265,6 +265,8 @@ class AlignedStep(WindowingStep):
         """A shortcut for records that are in one window each, without the loops of `_add`."""
         opened, size, grace, touched = self._open, self._size, self._grace, self._touched
         last, slot = NO_TIME, Due()
+        assert self._incremental is not None
+        add, initial = self._incremental.add, self._incremental.initial
         rows = zip(batch.keys, batch.values, batch.times, batch.marks, batch.origins, strict=True)
         for key, value, time, mark, origin in rows:
             if mark > self._mark:
@@ -284,7 +286,8 @@ class AlignedStep(WindowingStep):
                 if due < self._failed.next_due or not self._failed.get(due, name):
                     if due != last:
                         last, slot = due, opened.at(due)
-                    slot.fresh[name] = self._grown(slot, due, name, value)
+                    state = opened.get_from(slot, due, name, _NOTHING)
+                    slot.fresh[name] = add(initial() if state is _NOTHING else state, value)
             except Exception as error:  # noqa: BLE001 - aggregates and keys are the user's
                 self.context.failed(self.node, origin, error)
                 continue

@@ -279,7 +279,8 @@ def _decode_message(message: Sequence[Part], control_bytes_max: int) -> list[Any
 
 # --- msgpack, with limits ----------------------------------------------------------------------
 
-_SCALARS: Final = frozenset({int, str, bytes, bool, float, type(None)})
+_OPEN_NOTHING: Final = bytes([*range(0x80), *range(0xA0, 0xDC), *range(0xE0, 0x100)])
+"""The bytes with which no list or map begins."""
 _DECODE_FAILURES: Final = (
     ValueError,  # msgpack raises it for garbage, trailing bytes and text that is not UTF-8
     msgpack.exceptions.UnpackException,
@@ -313,7 +314,11 @@ def decode_fields(part: Part, bytes_max: int = limits.CONTROL_PART_BYTES_MAX) ->
         )
     try:
         fields = msgpack.unpackb(
-            part, max_array_len=ARRAY_ITEMS_MAX, max_map_len=ARRAY_ITEMS_MAX, max_ext_len=0
+            part,
+            max_array_len=ARRAY_ITEMS_MAX,
+            max_map_len=ARRAY_ITEMS_MAX,
+            max_ext_len=0,
+            ext_hook=_refuse_extension,
         )
     except _DECODE_FAILURES as cause:
         raise PeerViolation(
@@ -324,12 +329,18 @@ def decode_fields(part: Part, bytes_max: int = limits.CONTROL_PART_BYTES_MAX) ->
             f"A msgpack part is a list; this one is {type(fields).__name__}.",
             have=type(fields).__name__,
         )
-    _check_nesting(fields, 1)
+    # Counting is cheap, and only a part with many lists and maps can be nested too deep.
+    if len(bytes(part).translate(None, _OPEN_NOTHING)) > FIELDS_DEPTH_MAX:
+        _check_nesting(fields, 1)
     return fields
 
 
+def _refuse_extension(_code: int, _data: bytes) -> None:
+    raise PeerViolation("A field is of a type that we never send, ExtType.")
+
+
 def _check_nesting(items: list[Any], depth: int) -> None:
-    """Check the types and the depth of the items of a list or map at this depth."""
+    """Check the depth of the items of a list or map at this depth."""
     if depth > FIELDS_DEPTH_MAX:
         raise PeerViolation(
             f"Fields are nested deeper than {FIELDS_DEPTH_MAX} levels.", at_most=FIELDS_DEPTH_MAX
@@ -342,8 +353,6 @@ def _check_nesting(items: list[Any], depth: int) -> None:
             _check_nesting(item, depth + 1)
         elif kind is dict:
             _check_nesting(list(item.values()), depth + 1)
-        elif kind not in _SCALARS:
-            raise PeerViolation(f"A field is of a type that we never send, {kind.__name__}.")
 
 
 # --- fields, by their types ----------------------------------------------------------------------

@@ -330,7 +330,7 @@ class PlainSockets(Sockets):
         self._busy_since = math.inf
         now = time.monotonic()
         until = now + timeout_ms / 1_000
-        if any(len(queue) for queue in self._all_queues):
+        if any(self._all_queues):
             until = now
         while True:
             self._wait(until - now)
@@ -342,7 +342,7 @@ class PlainSockets(Sockets):
         self._busy_since = time.monotonic()
 
     def _has_messages(self) -> bool:
-        return any(self._first(queue) is not None for queue in self._all_queues)
+        return any(map(self._first, filter(None, self._all_queues)))
 
     def _wait(self, seconds: float) -> None:
         """Wait once, and note what is readable."""

@@ -59,11 +59,11 @@ class ClientSocket(LinkSocket):
 
     def send(self, message: Sequence[Part]) -> bool:
         """Send a message. Returns False if there is no connection or its queue is full."""
-        copy = max(map(len, message)) < COPY_BYTES
+        # Parts are copied. For one that is lent, pyzmq wakes a thread when it was sent.
         try:
             for part in message[:-1]:
-                self.socket.send(part, MORE, copy)
-            self.socket.send(message[-1], NOW, copy)
+                self.socket.send(part, MORE)
+            self.socket.send(message[-1], NOW)
         except zmq.Again:
             return False
         finally:
