@@ -116,6 +116,18 @@ def nested(depth: int) -> bytes:
         b"\xc6\xff\xff\xff\xff",
         b"\xdc\x40\x00" * 600,  # nested lists that each claim thousands of items
         nested(2_000),
+        b"\x95\x01\x01\x01\x01\xc7\x00\x04",  # an extension without bytes
+        b"\x95\x01\x01\x01\x01\xc7\x00\xff",  # a time without bytes
+        *(
+            b"\x95\x01\x01\x01\x01" + opener * protocol.FIELDS_DEPTH_MAX + b"\x00"
+            for opener in (
+                b"\x81\xa0",
+                b"\xdc\0\x01",
+                b"\xdd\0\0\0\x01",
+                b"\xde\0\x01\xa0",
+                b"\xdf\0\0\0\x01\xa0",
+            )
+        ),
         b"\x95\x01\x01\x01\x01" + nested(protocol.FIELDS_DEPTH_MAX),
     ],
     ids=range(22),
