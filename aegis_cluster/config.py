@@ -93,6 +93,7 @@ class CdcSettings:
 
 _PARTITIONS: Final = integer(1, limits.TOPIC_PARTITIONS_MAX)
 _FIRST_JOIN: Final = duration(0, 60_000)
+_GROUP_RETENTION: Final = or_unlimited(duration(1_000, 3_650 * 86_400_000))
 
 
 @dataclass(frozen=True, slots=True)
@@ -472,6 +473,10 @@ class NodeConfig:
         size(0, 1 << 50), default=limits.PAGE_CACHE_BYTES_DEFAULT, key="page_cache"
     )
     """The size of the end of each log that may stay in the page cache. Older pages are released."""
+    disk_warning_bytes: int | None = setting(size(0, 1 << 60), default=None, key="disk_warning")
+    """The free space below which its disk counts as nearly full; None: it follows the size."""
+    group_retention_ms: int | None = setting(_GROUP_RETENTION, default=None, key="group_retention")
+    """How long a consumer group stays without members and commits; None: for ever."""
     insecure: bool = setting(BOOLEAN, default=False)
     """Whether other machines may connect to it without keys."""
     security: NodeSecurity = field(default_factory=NodeSecurity, metadata={"table": NodeSecurity})

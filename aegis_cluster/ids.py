@@ -59,8 +59,17 @@ SCHEMAS_TOPIC: Final = "_schemas"
 """The records of the schema registry. Clients may read and add to them, but none is ever removed,
 by compaction either: a later record with the same key could make an id stand for another schema."""
 
+TERM_LEAP: Final = 1 << 20
+"""A recovery from a lost majority raises a log's term by this much. Elections never get half as
+far, so the term alone tells a replica whether its log is from before a recovery."""
+
 NO_INDEX: Final = LogIndex(0)
 """The index before the first frame."""
+
+
+def is_leap(earlier: int, later: int) -> bool:
+    """Whether a recovery lies between two terms of a log."""
+    return 2 * (later - earlier) >= TERM_LEAP
 
 
 def is_internal_topic(name: str) -> bool:

@@ -68,6 +68,8 @@ TRANSACTION_PARTICIPANTS_MAX: Final = 10_000
 TRANSACTIONAL_ID_EXPIRY_MS: Final = 7 * 24 * 3_600_000
 """The coordinator forgets an id after this time without use, with the outcomes of its
 transactions."""
+RECOVERY_SKIP_MAX: Final = 1 << 40
+"""The most offsets that a recovery skips. A position further past the end is nobody's real one."""
 MARKERS_PER_CALL_MAX: Final = 1_000
 OPEN_TRANSACTIONS_PER_PARTITION_MAX: Final = 1_000
 ABORTED_PER_FETCH_MAX: Final = 1_000

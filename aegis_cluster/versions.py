@@ -255,6 +255,17 @@ DEPARTING: Final = Addition(
     3,
     True,
 )
+RECOVERIES: Final = Addition(
+    "`__cluster` and its snapshots, the terms of logs, requests",
+    "logs that go on without their majority; the replicas that topics had before",
+    3,
+)
+UNUSED_GROUPS: Final = Addition(
+    "commands in `__groups`, and its snapshots", "since when a group is unused", 3
+)
+MACHINE_FACTS: Final = Addition(
+    "the status of a shard", "facts about its machine; why replicas lag", 3, True
+)
 GAPS: Final = Addition(
     "frames of a log, and its segments",
     "`GAP` frames in the place of what compaction has removed; segments that it has joined",

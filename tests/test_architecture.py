@@ -31,7 +31,8 @@ MACHINE = (
     "broker.context", "broker.machine_clock", "broker.network", "broker.parts", "broker.replica",
     "broker.environment", "broker.majority", "broker.command_log", "broker.records",
     "broker.reconcile", "broker.metadata", "broker.groups", "broker.subscriptions", "broker.feeds",
-    "broker.events", "broker.transactions", "broker.upkeep", "broker.moves", "broker.api", "broker",
+    "broker.events", "broker.transactions", "broker.recovery", "broker.upkeep", "broker.moves",
+    "broker.api", "broker",
     "node.view", "node",
 )  # fmt: skip
 FRONT = (
@@ -61,6 +62,7 @@ CORES = (
     "cluster/metadata*.py",
     "cluster/moves.py",
     "cluster/planner.py",
+    "cluster/recovery*.py",
     "cluster/users.py",
     "broker/*/commands.py",
     "broker/*/decisions.py",

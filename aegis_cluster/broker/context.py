@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import versions
 from aegis_cluster.wire.descriptions import NodeInfo
@@ -11,6 +11,8 @@ from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.protocol import PROTOCOL_VERSION
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from aegis_cluster.config import NodeAddress
     from aegis_cluster.ids import Member, ShardId
     from aegis_cluster.wire.descriptions import Listener
@@ -45,6 +47,9 @@ class ShardContext:
     finalized: int = versions.FIRST
     listeners: tuple[Listener, ...] = ()
     rack: str = ""
+    group_retention_ms: int | None = None
+    machine: Callable[[], dict[str, Any]] = dict
+    """Measures what `node.machine_facts` describes."""
 
     @property
     def hello(self) -> Hello:

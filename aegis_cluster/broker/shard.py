@@ -48,6 +48,10 @@ from aegis_cluster.broker.records.fetch import Fetches
 from aegis_cluster.broker.records.offsets import Offsets
 from aegis_cluster.broker.records.produce import Produce
 from aegis_cluster.broker.records.producer_ids import ProducerIds
+from aegis_cluster.broker.recovery.hanging import Hanging
+from aegis_cluster.broker.recovery.requests import RecoveryRequests
+from aegis_cluster.broker.recovery.survey import Surveys
+from aegis_cluster.broker.recovery.takeovers import Takeovers
 from aegis_cluster.broker.replica.campaigns import Campaigns
 from aegis_cluster.broker.replica.replicas import ReplicaManager
 from aegis_cluster.broker.replica.state import PartitionState
@@ -216,6 +220,10 @@ class Shard:
         FeedRequests(env, clients)
         self.events = EventRequests(env, clients, self.admission.admit)
         self.backups = Backups(env, self.manager, clients)
+        Surveys(env, lambda: metadata.is_fresh and not self.backend.waiting())
+        RecoveryRequests(env, controller, self.manager, copies)
+        Takeovers(env, metadata)
+        Hanging(env)
         self.retention = Retention(env)
         self.scrub = Scrub(env)
         self.compaction = Compaction(env, self.events.removed)

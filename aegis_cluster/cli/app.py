@@ -91,6 +91,11 @@ COMMANDS: Final = {
     "stream": ("stream_commands:stream", "Run stream processors."),
     "cdc": ("cdc_commands:cdc", "Capture the changes of databases into feeds."),
     "explain": ("explain_commands:explain", "Explain why something makes no progress."),
+    "doctor": ("doctor.command:doctor", "Check limits, clock, disk, ports and open doors."),
+    "partition": (
+        "recover.commands:partition",
+        "Recover partitions that have lost their majority.",
+    ),
     "txn": ("txn_commands:txn", "List, describe and abort transactions."),
     "node": ("node_commands:node", "Format, run and check single nodes."),
     "keys": ("keys_commands:keys", "Create and show key pairs of nodes and clients."),

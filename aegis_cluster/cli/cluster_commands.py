@@ -22,6 +22,7 @@ from aegis_cluster.cli.connection import (
     timeout_option,
 )
 from aegis_cluster.cli.explain.findings import counted, listed
+from aegis_cluster.cli.recover.commands import recover_cluster
 from aegis_cluster.cli.terminal import note
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.local import LocalCluster
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
 @click.group()
 def cluster() -> None:
     """Start, stop and inspect the cluster of this directory (./nodes, ./data)."""
+
+
+cluster.add_command(recover_cluster)
 
 
 def local_cluster() -> LocalCluster:

@@ -16,6 +16,7 @@ from aegis_cluster.cli.topic_report import (
     show_partitions,
     show_topics,
     trouble_of,
+    why_behind,
 )
 
 if TYPE_CHECKING:
@@ -81,7 +82,7 @@ def problems(view: dict[str, Any], expected: Sequence[str] = ()) -> Iterator[str
     if leaderless:
         yield f"no leader for {listed(leaderless, 3)}"
     if behind:
-        yield f"replicas out of sync in {counted(len(behind), 'partition')}"
+        yield f"replicas out of sync in {counted(len(behind), 'partition')}{why_behind(behind)}"
     if any(_details(view["nodes"])):
         yield "see below"
 
@@ -98,16 +99,30 @@ def _details(nodes: list[dict[str, Any]]) -> list[str]:
     for node in nodes:
         if node["alive"]:
             details.append((node["name"], clock_problem(node.get("clock_ahead_ms"))))
+            details.append((node["name"], _nearly_full(node)))
         for shard in node["shards"]:
             details += [(node["name"], damage["why"]) for damage in shard.get("damaged", ())]
     return list(dict.fromkeys(f"{name}: {why}" for name, why in details if why is not None))
+
+
+def _nearly_full(node: dict[str, Any]) -> str | None:
+    disk = node.get("disk")
+    troubles = (trouble for shard in node["shards"] for trouble in shard.get("damaged", ()))
+    if not disk or not disk["is_low"] or any(each.get("about") == "disk" for each in troubles):
+        return None
+    return (
+        f"The disk is nearly full: {size(disk['free_bytes'])} of {size(disk['bytes'])} are free."
+        " Delete topics, shorten their retention, or make the disk larger."
+    )
 
 
 def _show_nodes(nodes: list[dict[str, Any]]) -> None:
     rows = []
     for node in nodes:
         loads = [shard["load"] for shard in node["shards"] if shard.get("load")]
-        free = node.get("load", {}).get("disk_free_bytes")
+        free = node.get("load", {}).get(
+            "disk_free_bytes", (node.get("disk") or {}).get("free_bytes")
+        )
         address = node["endpoint"].removeprefix("tcp://")
         row = node["name"], address, node.get("version") or None, len(node["shards"])
         figures = (

@@ -11,7 +11,7 @@ import click
 from aegis_cluster.basics.printable import visible
 from aegis_cluster.cli.connection import Output, on_cluster, status_now
 from aegis_cluster.cli.explain.topics import settings_in_words
-from aegis_cluster.cli.terminal import say
+from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.cli.topic_report import is_internal, note_hidden, show_partitions, show_topics
 from aegis_cluster.errors import NotReady
 
@@ -92,6 +92,8 @@ async def create(
     from aegis_cluster import TopicConfig
 
     await engine.create_topic(name, TopicConfig(**settings), exist_ok=if_not_exists)
+    if settings.get("replication_factor") == 2:
+        note("With two replicas, a partition stops when either is down; three bear a failure.")
     if if_not_exists:
         return {"topic": name, "done": "exists"}, f"{name} exists"
     return _done(name, "created")

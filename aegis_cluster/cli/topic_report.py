@@ -5,14 +5,15 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from aegis_cluster.cli.explain.findings import counted
+from aegis_cluster.cli.explain.findings import counted, listed
 from aegis_cluster.cli.tables import Red, amount, offsets, show, size
 from aegis_cluster.cli.terminal import note
+from aegis_cluster.client.connection.lagging import REASONS
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
 Topic: TypeAlias = dict[str, Any]
 Partition: TypeAlias = dict[str, Any]
@@ -47,11 +48,23 @@ def is_behind(partition: Partition) -> bool:
     )
 
 
+def why_behind(partitions: Iterable[Partition]) -> str:
+    """The reasons why their replicas are out of sync, in brackets; empty if none is known."""
+    lags = {
+        (lag["node"] or "?", lag["reason"]) for p in partitions for lag in p.get("out_of_sync", ())
+    }
+    reasons = [f"{node} {REASONS[reason]}" for node, reason in sorted(lags)]
+    return f" ({listed(reasons, 3)})" if reasons else ""
+
+
 def trouble_of(topic: Topic) -> str:
     """What is wrong with the partitions of a topic; empty if nothing is."""
     leaderless = sum(partition["leader"] is None for partition in topic["partitions"])
     behind = sum(map(is_behind, topic["partitions"]))
-    counts = ((leaderless, "without leader"), (behind, "out of sync"))
+    counts = (
+        (leaderless, "without leader"),
+        (behind, f"out of sync{why_behind(topic['partitions'])}"),
+    )
     return ", ".join(f"{count} {what}" for count, what in counts if count)
 
 
@@ -103,7 +116,9 @@ def show_partitions(topics: Sequence[Topic], *, with_names: bool = True) -> None
                 f"{topic['name']}/{number}" if with_names else number,
                 partition["leader"] or Red("none"),
                 " ".join(sorted(name or "?" for name in partition["replicas"])),
-                Red(held) if partition["leader"] is None or is_behind(partition) else held,
+                Red(held + why_behind([partition]))
+                if partition["leader"] is None or is_behind(partition)
+                else held,
                 offsets(partition["log_start"], partition["high_watermark"]),
                 size(partition.get("bytes")),
             )

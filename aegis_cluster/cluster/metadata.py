@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import fields
 
 from aegis_cluster import versions
-from aegis_cluster.ids import LogId, Member, NodeId, ProducerId
+from aegis_cluster.ids import LogId, Member, NodeId, ProducerId, RecordOffset, Term
 from aegis_cluster.wire import commands, descriptions
 from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo, TopicSettings
 from aegis_cluster.wire.messages.users import User, user_to_fields
@@ -146,6 +146,29 @@ class SetMoveRate(Command, frozen=True, tag="set_move_rate"):
 
     rate: int
     version = versions.MOVES.since
+
+
+class Recovery(NamedTuple):
+    """A log goes on from the replica of `member`, in `term`, and from `next_offset` at least.
+
+    lost_ms, first_producer: the time and the next producer id when the log may last have lost
+    frames; 0 if it never has.
+    """
+
+    log_id: LogId
+    member: Member
+    term: Term
+    next_offset: RecordOffset
+    lost_ms: int
+    first_producer: ProducerId
+
+
+class Recover(Command, frozen=True, tag="recover"):
+    """Logs go on without their majorities. moved: partitions that get other members for it."""
+
+    recoveries: tuple[Recovery, ...]
+    moved: tuple[Placement, ...]
+    version = versions.RECOVERIES.since
 
 
 _KINDS: Final = {kind.__struct_config__.tag: kind for kind in Command.__subclasses__()}

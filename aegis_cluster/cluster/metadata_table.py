@@ -26,6 +26,8 @@ from aegis_cluster.cluster.metadata import (
     GrantProducerIds,
     MoveReplicas,
     NodeState,
+    Recover,
+    Recovery,
     RegisterNode,
     RemoveNode,
     RemoveUser,
@@ -50,6 +52,7 @@ from aegis_cluster.wire.descriptions import (
 )
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.users import User, user_to_fields
+from aegis_cluster.wire.protocol import convert
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -77,6 +80,10 @@ class MetadataTable:
         """For each partition that is on its way to its replicas, those that it had before."""
         self.is_rebalancing = False
         self.move_rate = 0
+        self.recoveries: dict[LogId, Recovery] = {}
+        """The last recovery of each log that has lost its majority."""
+        self.factors: dict[str, int] = {}
+        """For topics that have lost replicas with nodes that were given up, how many they had."""
         self._founders: dict[LogId, tuple[Member, ...]] = {}
         """The first voters of logs whose members have changed since."""
         self._by_log: dict[LogId, tuple[str, int]] = {}
@@ -109,7 +116,10 @@ class MetadataTable:
             case AlterTopic(name, settings, first, added, moved):
                 self._move(moved)
                 self._alter_topic(name, settings, partitions_from_fields(added, first=first))
+                if moved:
+                    self.factors.pop(name, None)
             case DeleteTopic(name):
+                self.factors.pop(name, None)
                 self._drop_topic(name)
             case AssignReplicas(log_id, replicas):
                 self._move([(log_id, replicas)])
@@ -123,6 +133,9 @@ class MetadataTable:
             case RemoveUser(name):
                 invariant(name in self.users, "removed user was not there", user=name)
                 del self.users[name]
+            case Recover(recoveries, moved):
+                self.recoveries |= {recovery.log_id: recovery for recovery in recoveries}
+                self._move(moved)
             case _:
                 self._apply_to_moves(command)
         if was_moving and not self.is_moving:
@@ -261,6 +274,7 @@ class MetadataTable:
             del self._by_log[partition.log_id]
             self._founders.pop(partition.log_id, None)
             self.moves.pop(partition.log_id, None)
+            self.recoveries.pop(partition.log_id, None)
             self._count(partition, -1)
         self._note(name, partitions)
 
@@ -271,6 +285,7 @@ class MetadataTable:
         made.users = dict(self.users)
         made.states, made.removed = dict(self.states), dict(self.removed)
         made.moves = dict(self.moves)
+        made.recoveries, made.factors = dict(self.recoveries), dict(self.factors)
         made._founders, made._by_log = dict(self._founders), dict(self._by_log)
         made.holds, made.leads = self.holds.copy(), self.leads.copy()
         made._begin_changes()
@@ -303,6 +318,10 @@ class MetadataTable:
         for start in range(0, len(users), SLICE_ENTRIES):
             yield ["users", *users[start : start + SLICE_ENTRIES]]
         yield from _members_to_pieces("moves", self.moves)
+        for kind, rows in (("recoveries", self.recoveries), ("factors", self.factors)):
+            listed = sorted(rows.items())
+            for start in range(0, len(listed), SLICE_ENTRIES):
+                yield [kind, *listed[start : start + SLICE_ENTRIES]]
         if self.states:
             yield ["states", *([node, state.value] for node, state in sorted(self.states.items()))]
         if self.removed:
@@ -336,6 +355,10 @@ class TableLoader:
                 table._founders |= _members_from_piece(values)
             case "moves":
                 table.moves |= _members_from_piece(values)
+            case "recoveries":
+                table.recoveries |= {log_id: convert(Recovery, row) for log_id, row in values}
+            case "factors":
+                table.factors |= dict(values)
             case "states":
                 table.states |= {NodeId(node): NodeState(state) for node, state in values}
             case "removed":

@@ -106,6 +106,16 @@ def original_of(config: NodeConfig, file: Path | None) -> str | None:
     return str(original)
 
 
+def file_of(data: Path) -> Path | None:
+    """Return the file of the node that has last run in this directory, if it still names it."""
+    home = _read_home(data)
+    with contextlib.suppress(AegisError, OSError):
+        if home is not None and home.file:
+            file = Path(os.fsdecode(home.file))
+            return file if _is_same(load_node_config(file).data, data) else None
+    return None
+
+
 def _advertised(config: NodeConfig) -> dict[HostPort, HostPort | None]:
     """Return where the node listens for each address that its file advertises."""
     pairs = [(listener.advertised, listener.address) for listener in config.kafka_listeners]

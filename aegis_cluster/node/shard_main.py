@@ -41,6 +41,7 @@ from aegis_cluster.ids import ShardId
 from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.node.compaction_child import ChildCompactor
 from aegis_cluster.node.identity import load_identity, note_release
+from aegis_cluster.node.machine_facts import facts_of
 from aegis_cluster.node.node_security import listening_host, node_keys
 from aegis_cluster.node.removal import note_removed
 from aegis_cluster.node.supervision import (
@@ -104,6 +105,8 @@ def open_shard(
         embedded=embedded,
         listeners=listeners_of(config),
         rack=config.rack or "",
+        group_retention_ms=config.group_retention_ms,
+        machine=partial(facts_of, config),
     )
     stack.callback(sockets.close)
     limits = StoreLimits(page_cache_bytes=config.page_cache_bytes)

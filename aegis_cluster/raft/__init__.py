@@ -63,6 +63,9 @@ it too). If `damaged` becomes true, tell the operator: the replica has lost entr
 acknowledged. It does not vote or acknowledge until the shell has restored them from others and
 opened a new replica.
 
+Recovery. After a majority is lost for good, call `take_over` on the most complete replica, and
+`fence` on the others, with a term that is `TERM_LEAP` above theirs.
+
 A `quiet` replica needs no ticks; any other input wakes it. Drive a replica from one loop, and never
 from inside one of its own calls.
 """

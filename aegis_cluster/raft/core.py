@@ -16,7 +16,7 @@ from enum import Enum
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import NotLeader, invariant
-from aegis_cluster.ids import NO_INDEX, HardState, LogIndex, Member, Term
+from aegis_cluster.ids import NO_INDEX, HardState, LogIndex, Member, Term, is_leap
 from aegis_cluster.raft.effects import Effects, SnapshotInstall, SnapshotNeed
 from aegis_cluster.raft.messages import Entry, Envelope, Message, PreVoteRequest
 from aegis_cluster.raft.quorum import quorum_size
@@ -138,6 +138,12 @@ class Core:
         self.quorum = quorum_size(len(self.voters))
 
     # -- terms and roles ------------------------------------------------------------------------
+
+    @property
+    def is_bygone(self) -> bool:
+        """Whether it has heard of a recovery, and has no entry from since then. Its log may differ
+        from the recovered one even where it is committed."""
+        return is_leap(self.log.last_term, self.term)
 
     def _set_hard_state(self, term: Term, vote: Member | None) -> None:
         invariant(term >= self.term, "terms only rise", have=self.term, want=term)

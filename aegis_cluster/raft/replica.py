@@ -11,6 +11,9 @@ The rules it protects: a message of another term is handled by its term first, t
 only for a log at least as new as its own (§5.4.1), so every leader has every committed entry. A
 follower removes entries only if a leader's entry conflicts with one (same index, other term); a
 late or repeated append changes nothing (figure 2, AppendEntries, receiver steps 3-4).
+
+Only `take_over` breaks them, on an operator's word. Replicas from before it never lead again, and
+one that has committed other entries counts as damaged.
 """
 
 from __future__ import annotations
@@ -24,9 +27,11 @@ from aegis_cluster.raft.core import Core, Role
 from aegis_cluster.raft.effects import Effects, SnapshotInstall
 from aegis_cluster.raft.leading import Leadership
 from aegis_cluster.raft.messages import (
+    KIND_MEMBERSHIP,
     AppendRefusal,
     AppendReply,
     AppendRequest,
+    Entry,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
@@ -43,7 +48,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from aegis_cluster.ids import Member
-    from aegis_cluster.raft.messages import Entry
     from aegis_cluster.raft.progress import Progress
     from aegis_cluster.raft.voters import Membership
 
@@ -214,7 +218,7 @@ class Replica(Core):
         A replica whose own removal is not yet committed may have the newest log, so it still
         campaigns, without counting itself (thesis §4.2.2).
         """
-        if self.damaged:
+        if self.damaged or self.is_bygone:
             return False
         return self.is_voter or self.me in self.membership_at(self.commit_index).voters
 
@@ -287,6 +291,32 @@ class Replica(Core):
             self.leadership = None
         # The shell adds entries later, and by then other ones may have replaced them.
         self._send = [each for each in self._send if not isinstance(each.message, AppendRequest)]
+
+    # -- recovery ---------------------------------------------------------------------------------
+
+    def fence(self, term: Term) -> None:
+        """Adopt the term of a recovery, so that this replica no longer helps the lost majority."""
+        if term > self.term:
+            self.become_follower(term, None)
+
+    def take_over(self, term: Term, alone: Membership, size: int) -> None:
+        """Lead without an election, as the only voter. term: a leap above all earlier ones.
+
+        The new membership is the first entry of the term. So after a crash, this replica is either
+        the only voter, or has changed nothing but its term.
+        """
+        invariant(alone.members == (self.me,), "a replica takes over alone", have=alone)
+        self.become_follower(Term(max(term, self.term + 1)), None)
+        self._set_hard_state(self.term, self.me)
+        index = LogIndex(self.log.last_index + 1)
+        self.append_entry(Entry(index, self.term, KIND_MEMBERSHIP, size, alone))
+        self.role = Role.CANDIDATE
+        self._start_leading()
+
+    @property
+    def _may_differ(self) -> bool:
+        """Whether the leader may lack entries that are committed here."""
+        return self.config.may_lose_tail or self.is_bygone
 
     # -- pre-votes --------------------------------------------------------------------------------
 
@@ -409,7 +439,7 @@ class Replica(Core):
         if self.damaged:
             return
         _check_entries(request)
-        if self.config.may_lose_tail and self._contradicts(request):
+        if self._may_differ and self._contradicts(request):
             self.mark_damaged()
         elif request.prev_index < self.commit_index:
             # An older request: every later leader has the entries committed here (Raft §5.4).
@@ -428,15 +458,18 @@ class Replica(Core):
         claims = [(request.prev_index, request.prev_term)]
         claims += [(entry.index, entry.term) for entry in request.entries]
         return any(
-            index <= self.commit_index
-            and self.log.can_follow(index)
-            and not self.log.matches(index, term)
-            for index, term in claims
+            index <= self.commit_index and self._differs(index, term) for index, term in claims
         )
+
+    def _differs(self, index: LogIndex, term: Term) -> bool:
+        """Whether this log is known to have, or to have had, another entry at the index."""
+        if self.log.can_follow(index):
+            return not self.log.matches(index, term)
+        return self.is_bygone and term > self.log.last_term
 
     def _common_with(self, request: AppendRequest) -> LogIndex:
         """Return the last index committed here that the leader's log is known to contain."""
-        if not self.config.may_lose_tail:
+        if not self._may_differ:
             return self.commit_index
         return LogIndex(min(self.commit_index, _end_of(request)))
 
@@ -502,6 +535,12 @@ class Replica(Core):
             return
         if snapshot.index > self.commit_index:
             self.install(snapshot.index, snapshot.index_term, snapshot.membership)
+        elif self.is_bygone:
+            if self.log.matches(snapshot.index, snapshot.index_term):
+                self._acknowledge(sender, snapshot.index)
+            else:
+                self.mark_damaged()
+            return
         self._acknowledge(sender, self.commit_index)
 
     def install(self, index: LogIndex, term: Term, membership: Membership) -> None:

@@ -197,7 +197,7 @@ _CONFIGS: Final = (
 _GROUPS: Final = (
     Difference(
         "committed offsets",
-        "Never expire; they go with their topic or their group.",
+        "Expire only if the nodes have a `group_retention`, with their whole group.",
         "Expire after a week without members.",
     ),
     Difference(

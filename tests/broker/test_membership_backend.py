@@ -175,8 +175,8 @@ def test_two_wiped_nodes_of_three_are_reported_and_the_last_log_is_kept() -> Non
     said = {one["group"]: one["why"] for one in kept.alive.damaged}
     assert "2 of its 3 voters came back with empty data directories" in said[0]
     assert "2 of its 3 voters" in said[log_id]
-    assert "`aegis log salvage t/0`" in said[log_id]
-    assert "salvage" not in said[0]
+    assert "`aegis partition recover t/0`" in said[log_id]
+    assert "`aegis cluster recover`" in said[0]
     assert "waits to join" in cluster.host(2).alive.damaged[0]["why"]
     assert kept.partition(log_id).log.last_index == before
     assert all(log_id not in cluster.host(n).alive.manager.partitions for n in (2, 3))

@@ -19,6 +19,8 @@ from aegis_cluster.cluster.metadata import (
     MoveReplicas,
     NodeState,
     Placement,
+    Recover,
+    Recovery,
     RegisterNode,
     RemoveNode,
     RemoveUser,
@@ -118,6 +120,10 @@ STORED_FIELDS = [
     (SetNodeState(NodeId(2), NodeState.LEAVING), [3, "set_node_state", 2, "leaving"]),
     (RemoveNode(NodeId(2)), [3, "remove_node", 2]),
     (MoveReplicas(PLACEMENTS, (LogId(8),)), [3, "move_replicas", PLACED, [8]]),
+    (
+        Recover((Recovery(8, Member(1, "a"), 2**20, 5, 6, 7),), PLACEMENTS),
+        [3, "recover", [[8, [1, "a"], 2**20, 5, 6, 7]], PLACED],
+    ),
     (SetRebalancing(True), [3, "set_rebalancing", True]),
     (SetMoveRate(1_000), [3, "set_move_rate", 1_000]),
 ]

@@ -205,6 +205,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "explain subscription": ["t/s"],
     "explain topic": ["t"],
     "explain txn": ["x"],
+    "partition recover": ["t/0"],
     "publish": ["t", "--file", "input.txt"],
     "subscription delete": ["t", "s"],
     "subscription describe": ["t", "s"],

@@ -9,6 +9,7 @@ from aegis_cluster import versions
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.majority import missing_majority
 from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX
+from aegis_cluster.raft.progress import Following
 from aegis_cluster.wire.messages.records import AskStatus
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ class Status:
             "syncs": env.store.rounds.syncs,
             "scrub": self.scrub.report() if logs is None else None,
             "no_majority": missing_majority(env),
+            "machine": context.machine() if logs is None else None,
         }
         replicas = [
             _replica_status(partition) | {"compaction": self.compaction.report(partition)}
@@ -85,6 +87,7 @@ def _replica_status(partition: Partition) -> dict[str, Any]:
         "voters": [member.node for member in replica.membership.voters],
         "incarnations": [member.incarnation for member in replica.membership.voters],
         "in_sync": _in_sync(partition),
+        "lagging": _lagging(partition),
         "limits": _limits(partition),
     }
 
@@ -97,6 +100,21 @@ def _limits(partition: Partition) -> list[str]:
     if isinstance(state.fold, EventFold) and state.fold.is_full:
         reached.append("streams")
     return reached
+
+
+def _lagging(partition: Partition) -> list[tuple[int, str, int]]:
+    """Return the nodes that do not keep up, each with the reason and the frames that it lacks."""
+    replica = partition.replica
+    rows: list[tuple[int, str, int]] = []
+    for member, progress in replica.progress.items():
+        if not progress.keeps_up(replica.commit_index):
+            reason = "snapshot" if progress.state is Following.SNAPSHOT else "behind"
+            if progress.link_lost or progress.held:
+                reason = "no_link" if progress.link_lost else "disk_full"
+            rows.append((member.node, reason, replica.commit_index - progress.matched))
+    if partition.leads and replica.durable_index < replica.commit_index:
+        rows.append((replica.me.node, "behind", replica.commit_index - replica.durable_index))
+    return rows
 
 
 def _in_sync(partition: Partition) -> list[int]:

@@ -157,8 +157,14 @@ class ForgetTopics(Command, frozen=True, tag="forget_topics"):
     topics: tuple[str, ...]
 
 
+class NoteUnused(Command, frozen=True, tag="note_unused"):
+    """The group has no members now; see `expiry`."""
+
+    group: str
+
+
 GroupChange = PutMember | DropMember | SetTarget | ChangeMembers | ForgetTopics
-GroupCommand = GroupChange | CommitOffsets | PendOffsets | DropGroup
+GroupCommand = GroupChange | CommitOffsets | PendOffsets | DropGroup | NoteUnused
 
 
 def _typed(_: type[Partitions], by_topic: Any) -> Partitions:

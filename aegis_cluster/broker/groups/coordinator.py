@@ -20,6 +20,7 @@ from aegis_cluster.broker.groups.commands import (
     Position,
 )
 from aegis_cluster.broker.groups.decisions import Seen, Topics
+from aegis_cluster.broker.groups.expiry import Expiry
 from aegis_cluster.broker.groups.forgetting import Forgetting
 from aegis_cluster.broker.groups.sessions import Session, Sessions, deadline_of
 from aegis_cluster.broker.groups.table import GroupFold
@@ -60,6 +61,7 @@ class GroupCoordinator(CoordinatorAhead[GroupFold]):
         self._expire_at_ms = now_ms
         self.sessions = Sessions()
         self.forgetting = Forgetting(self)
+        self.expiry = Expiry(self, self.sessions)
         self._topics = Topics({}, LogId(0))
         for name, group in sorted(self.fold.table.groups.items()):
             for _, member in sorted(group.members.items()):

@@ -75,6 +75,15 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         if versions.may_write(versions.FORGOTTEN_TOPICS, self._env.table.release):
             for coordinator in self:
                 coordinator.forgetting.tick(self._env.now_ms, self._is_gone)
+        retention_ms = self._env.context.group_retention_ms
+        if retention_ms and versions.may_write(versions.UNUSED_GROUPS, self._env.table.release):
+            for coordinator in self:
+                coordinator.expiry.tick(self._env.now_ms, retention_ms, self._has_state)
+
+    def _has_state(self, group: str) -> bool:
+        """Whether it is the group of a processor with state, which would count its input twice."""
+        own = (name for name in self._env.table.topics if name.startswith(f"{group}."))
+        return any(".changelog" in name for name in own)
 
     def make(self, partition: Partition, clients_are_gone: bool) -> GroupCoordinator:
         made = GroupCoordinator(

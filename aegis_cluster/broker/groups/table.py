@@ -24,6 +24,7 @@ from aegis_cluster.broker.groups.commands import (
     GroupCommand,
     GroupMember,
     Note,
+    NoteUnused,
     Partitions,
     PendOffsets,
     Position,
@@ -74,6 +75,7 @@ class Group:
     logs: the first partition's Raft log of each topic that the group has followed, when it last
     did.
     hosted: the members that a gateway coordinates. While there are any, `members` is empty.
+    unused_ms: since when it is known to have had no member and no commit; 0 if that is not known.
     """
 
     name: str
@@ -84,6 +86,7 @@ class Group:
     first_seen: dict[str, int] = field(default_factory=dict)
     logs: dict[str, LogId] = field(default_factory=dict)
     hosted: HostedMembers = NONE_HOSTED
+    unused_ms: int = 0
 
     def copy(self) -> Group:
         return Group(
@@ -95,6 +98,7 @@ class Group:
             dict(self.first_seen),
             dict(self.logs),
             self.hosted,
+            self.unused_ms,
         )
 
     @property
@@ -168,7 +172,8 @@ class GroupTable:
 
     def after(self, state: Group, commands: Sequence[GroupCommand], time_ms: int) -> Group:
         """Return the group after these commands, without offsets, which no decision needs."""
-        changes = [each for each in commands if not isinstance(each, CommitOffsets | PendOffsets)]
+        others = (CommitOffsets, PendOffsets, NoteUnused)
+        changes = [each for each in commands if not isinstance(each, others)]
         if changes:
             state = state.copy()
         for command in changes:
@@ -191,14 +196,17 @@ class GroupTable:
                 self._drop_pending(name, self.pending_partitions(name))
             case ForgetTopics():
                 self._forget(command)
+            case NoteUnused(name):
+                self.get(name).unused_ms = time_ms
             case PutMember() | DropMember() | SetTarget() | ChangeMembers():
                 self.group(command.group).apply(command)
 
     def group(self, name: str) -> Group:
-        """Return the group, and create it if necessary."""
+        """Return the group for a command that uses it, and create it if necessary."""
         group = self.groups.get(name)
         if group is None:
             group = self.groups[name] = Group(name)
+        group.unused_ms = 0
         return group
 
     def _commit(self, command: CommitOffsets, time_ms: int) -> None:
@@ -382,7 +390,8 @@ def _group_to_fields(group: Group) -> list[Any]:
         dict(sorted(group.partitions.items())),
         dict(sorted(group.first_seen.items())),
         dict(sorted(group.logs.items())),
-        *([group.hosted.to_fields()] if group.hosted.revision else []),
+        *([group.hosted.to_fields()] if group.hosted.revision or group.unused_ms else []),
+        *([group.unused_ms] if group.unused_ms else []),
     ]
 
 
@@ -398,4 +407,5 @@ def _group_from_fields(fields: list[Any]) -> Group:
         dict(first_seen),
         dict(later[0]) if later else {},
         HostedMembers.from_fields(later[1]) if later[1:] else NONE_HOSTED,
+        *later[2:3],
     )

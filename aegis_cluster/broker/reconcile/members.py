@@ -9,7 +9,7 @@ are registered. There are never two, because then both would have to be alive.
 
 The rule it protects: a member only counts towards a majority after it has caught up, and there is
 one change at a time. If a majority of disks is lost, no leader is elected and nothing is changed or
-deleted. The problem is reported instead.
+deleted. The problem is reported, and an operator decides (`broker/recovery`).
 """
 
 from __future__ import annotations
@@ -40,10 +40,6 @@ LOOK_EVERY_MS: Final = 1_000
 UNREGISTERED_MS: Final = 10_000
 """A node reports that it is not registered after this time."""
 
-_RESCUE: Final = (
-    " Where those are lost for good, stop this node for `aegis log salvage {}`, which saves the"
-    " records that it holds, and delete the topic."
-)
 
 log = logging.getLogger(__name__)
 
@@ -278,7 +274,8 @@ class MemberReconciler:
             placed.log_id: (
                 topic,
                 f"{topic}/{placed.partition} had its only replica in an earlier data directory of"
-                f" node {me.node}. Give the node that directory back, or delete the topic.",
+                f" node {me.node}. Give the node that directory back, or let it begin again with"
+                f" `aegis partition recover {topic}/{placed.partition} --allow-empty`.",
             )
             for topic, info in table.topics.items()
             for placed in info.partitions
@@ -295,6 +292,11 @@ def _why_stuck(partition: Partition, answering: Mapping[NodeId, set[str]]) -> st
     """
     if partition.replica.leader is not None:
         return None
+    if partition.replica.is_bygone:
+        return (
+            f"{partition.name} waits for the replica that a recovery has chosen. If that is lost"
+            " too, or the command has died, run `aegis cluster recover` again."
+        )
     voters = partition.replica.membership.voters
     gone = [
         voter
@@ -303,12 +305,12 @@ def _why_stuck(partition: Partition, answering: Mapping[NodeId, set[str]]) -> st
     ]
     if len(voters) - len(gone) >= quorum_size(len(voters)) or partition.is_alone:
         return None
+    command = "cluster recover" if partition.is_internal else f"partition recover {partition.name}"
     return (
         f"{partition.name} has no leader and cannot get one: {len(gone)} of its {len(voters)}"
-        f" voters came back with empty data directories (nodes {_names(gone)}), and without a"
-        " majority nobody can know what was acknowledged. Nothing is changed, and what this"
-        " node holds is kept. Stop those nodes and give them their old data directories back."
-        + ("" if partition.is_internal else _RESCUE.format(partition.name))
+        f" voters came back with empty data directories (nodes {_names(gone)}). What this node"
+        " holds is kept. Give those nodes their old data directories back, or go on without them:"
+        f" `aegis {command}` says whether anything is lost by that, and asks."
     )
 
 

@@ -204,7 +204,10 @@ class Repairs:
         return now_ms < until_ms
 
     def _move_on(self, log_id: LogId, partition: Partition) -> None:
-        if partition.damage is None:
+        if partition.damage is None and partition.replica.is_bygone:
+            partition.damage = "it has frames that were given up when the partition was recovered"
+            log.warning("%s is copied anew: %s.", partition.name, partition.damage)
+        elif partition.damage is None:
             partition.damage = "frames that it had acknowledged are missing"
             log.error("The replica of %s on this node lost acknowledged frames.", partition.name)
         repair = self._repairs.setdefault(log_id, Repair())

@@ -202,6 +202,8 @@ class Fetches:
 
     def _look(self, call: FetchCall, item: FetchItem, bytes_max: int) -> _Answer:
         try:
+            if item.log_id in self._env.partitions:
+                self._env.partitions[item.log_id].note_wanted(item.offset)
             find = self._env.leader if call.strict else self._env.replica
             partition = find(item.log_id)
             if not self._makes_sure(call, item, partition):

@@ -44,6 +44,10 @@ class ProducerIds:
         self._waiting.append((deadline_ms, done))
         self._serve()
 
+    def drop_below(self, first: int) -> None:
+        """Assign no lower ids from the current block."""
+        self._next = max(self._next, first)
+
     def handle(self, exchange: Exchange) -> None:
         """[] -> [producer id, epoch]"""
 

@@ -53,7 +53,7 @@ from aegis_cluster.ids import (
     TopicPartition,
     is_internal_topic,
 )
-from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX
+from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX, RECOVERY_SKIP_MAX
 from aegis_cluster.raft.codec import membership_to_fields
 from aegis_cluster.raft.core import Role
 from aegis_cluster.raft.messages import (
@@ -63,6 +63,7 @@ from aegis_cluster.raft.messages import (
     PreVoteRequest,
     TimeoutNow,
 )
+from aegis_cluster.raft.voters import Membership
 from aegis_cluster.storage.files.checked_file import pack_body
 from aegis_cluster.storage.files.snapshot import decode_slice
 from aegis_cluster.storage.types import HardState, ReadResult
@@ -81,7 +82,6 @@ if TYPE_CHECKING:
     from aegis_cluster.raft.messages import Envelope
     from aegis_cluster.raft.messages import Message as RaftMessage
     from aegis_cluster.raft.replica import Replica
-    from aegis_cluster.raft.voters import Membership
     from aegis_cluster.storage.journal.tickets import SnapshotTicket
     from aegis_cluster.storage.log.partition_log import PartitionLog
     from aegis_cluster.storage.store import ShardStore
@@ -164,6 +164,7 @@ class Partition:
         """A description of the damage; None while the replica is intact."""
         self.copying: dict[Member, LogIndex] = {}
         """The next index of the new members that copy this log by themselves; see `repair`."""
+        self.wanted_offset = 0
         self._frames = Frames(log, self.time)
         self._waiters = Waiters()
         self._offers = Offers(replica, log, send)
@@ -237,7 +238,8 @@ class Partition:
     @property
     def is_alone(self) -> bool:
         """Whether no other replica could repair this one."""
-        return set(self.replica.membership.voters) <= {self.replica.me}
+        replica = self.replica
+        return set(replica.membership.voters) <= {replica.me} and not replica.is_bygone
 
     @property
     def stands(self) -> bool:
@@ -260,6 +262,11 @@ class Partition:
             log_start=self.log.log_start_offset,
             readable_to=self.log.end_offset,
         )
+
+    def note_wanted(self, offset: int) -> None:
+        """Note a reader's position while no leader is known, for a recovery to skip it."""
+        if self.replica.lacks_leader and offset - self.log.end_offset <= RECOVERY_SKIP_MAX:
+            self.wanted_offset = max(self.wanted_offset, offset)
 
     def check_fetch(self, offset: RecordOffset) -> None:
         """Raise `OffsetOutOfRange` for an offset outside the log. The next offset is allowed."""
@@ -340,6 +347,8 @@ class Partition:
             if self._lacks_room_for(message) or self._lacks_state_for(sender, message):
                 self._frames.received.clear()
                 return
+            if self.replica.is_bygone and self.applier.loaded > self.replica.commit_index:
+                self.start_over()  # its state may come from frames that a recovery has given up
         elif isinstance(message, InstallSnapshot) and self._manager.offered(self, sender, message):
             return
         if isinstance(message, TimeoutNow) and self.lacks_room:
@@ -534,6 +543,32 @@ class Partition:
         """Propose the next membership, one step away. Raises `NotLeader`, `NotReady`."""
         payload = encode_fields(membership_to_fields(membership))
         self.replica.change_membership(membership, FRAME_HEADER_BYTES + len(payload))
+        self._manager.due(self)
+
+    def take_over(self, term: Term, batches: Sequence[tuple[bytes, int]]) -> None:
+        """Lead as the only voter; see `Replica.take_over`. batches: the first ones of the term,
+        each with its number of offsets."""
+        self.step()
+        replica = self.replica
+        alone = Membership.of([replica.me])
+        payload = encode_fields(membership_to_fields(alone))
+        replica.take_over(term, alone, FRAME_HEADER_BYTES + len(payload))
+        self._note_role()
+        leadership = replica.leadership
+        assert leadership is not None
+        for batch, offsets in batches:  # whatever is uncommitted, these must not be throttled
+            entry = leadership.append(FrameKind.DATA, FRAME_HEADER_BYTES + len(batch), None)
+            self._frames.propose_batch(entry, batch, offsets, b"")
+        self.step()
+        self._manager.due(self)
+
+    def begin_anew(self, copied: Copied, ticket: SnapshotTicket) -> None:
+        """Replace log and state by a stored snapshot that no leader has sent, and campaign."""
+        package = copied.package
+        self._copied = (copied, ticket)
+        self.replica.install(package.index, package.term, package.membership)
+        self.step()
+        self.replica.campaign()
         self._manager.due(self)
 
     def set_log_start(self, offset: RecordOffset) -> LogIndex:

@@ -196,6 +196,11 @@ class ProducerTable:
             return False
         return state.epoch > epoch or (state.epoch == epoch and 0 < serial <= state.serial)
 
+    def serial_in(self, producer: ProducerId, epoch: int) -> int:
+        """Return the serial of a producer's last committed marker in this epoch; 0 without one."""
+        state = self._table.get(producer)
+        return state.serial if state is not None and state.epoch == epoch else 0
+
     def epoch_of(self, producer: ProducerId) -> tuple[int, LogIndex]:
         """Return a producer's newest epoch here (-1: unknown), and the index that it depends on.
 

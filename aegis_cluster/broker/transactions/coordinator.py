@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.command_log import CoordinatorAhead
-from aegis_cluster.broker.transactions import decisions
+from aegis_cluster.broker.transactions import decisions, recovered
 from aegis_cluster.broker.transactions.commands import Finish
 from aegis_cluster.broker.transactions.decisions import Unfinished
 from aegis_cluster.broker.transactions.markers import MarkerToSend
@@ -26,14 +26,15 @@ from aegis_cluster.errors import AegisError, NoOpenTransaction, NotReady, Refuse
 from aegis_cluster.wire.messages.transactions import Phase, VerifyTransaction
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.transactions.commands import Participant, TransactionCommand
     from aegis_cluster.broker.transactions.markers import MarkerSender
     from aegis_cluster.broker.transactions.table import Transaction
-    from aegis_cluster.ids import LogIndex, ProducerId
+    from aegis_cluster.cluster.metadata import Recovery
+    from aegis_cluster.ids import LogId, LogIndex, ProducerId
     from aegis_cluster.wire.messages.transactions import (
         AbortTransaction,
         BeginProducer,
@@ -81,12 +82,14 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         fresh_id: Callable[[], ProducerId],
         now_ms: int,
         producers_are_dead: bool = False,
+        recoveries: Callable[[], Mapping[LogId, Recovery]] = dict,
     ) -> None:
         """producers_are_dead: the producers of all transactions in the log have ended, but for
         those that keep their epoch: they are other programs, and may come back."""
         super().__init__(partition, partition.state.of(TransactionFold), now_ms)
         self._sender = sender
         self._fresh_id = fresh_id
+        self._recoveries = recoveries
         self._look_at_ms = now_ms
         self._look_at_all_ms = now_ms + FORGET_EVERY_MS
         self._open_since: dict[tuple[Identity, int | None], int] = {}
@@ -117,7 +120,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         """Reply [producer id, epoch] once the previous producer's transaction has ended."""
         name, deadline_ms = request.key, deadline_ms or self._now_ms + exchange.wait_ms
         try:
-            txn = self.fold.get(name)
+            txn = self._owned(name)
             commands = decisions.begin(txn, request, self._fresh_id)
             self._append(name, commands)
             if txn is not None and txn.phase is Phase.OPEN:
@@ -143,7 +146,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         it, and [] to a producer."""
         name, deadline_ms = request.key, deadline_ms or self._now_ms + exchange.wait_ms
         try:
-            commands = decisions.join(name, self.fold.get(name), request.identity, participants)
+            commands = decisions.join(name, self._owned(name), request.identity, participants)
             self._append(name, commands)
         except Unfinished:
             again = partial(self.join, exchange, request, participants, deadline_ms)
@@ -164,6 +167,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         taken over.
         """
         name, identity = request.key, request.identity
+        self._append(name, self._lost(name, self.fold.get(name)))
         txn, serial = (
             self.fold.get(name),
             request.serial if isinstance(request.serial, int) else None,
@@ -233,6 +237,21 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         """
         self.partition.on_read(partial(super().refuse, name, exchange, error), exchange.refuse)
 
+    def _owned(self, name: str) -> Transaction | None:
+        """Return a transactional id, unless a recovery has fenced it. Raises `Refused`."""
+        self._append(name, self._lost(name, self.fold.get(name)))
+        txn: Transaction | None = self.fold.get(name)
+        if txn is None or txn.phase is not Phase.IDLE:
+            return txn
+        own = self._recoveries().get(self.partition.log_id)
+        return None if recovered.is_outdated(txn, own) else txn
+
+    def _lost(self, name: str, txn: Transaction | None) -> list[TransactionCommand]:
+        """Return the commands that abort a transaction which a recovery may have cut."""
+        if txn is None or not recovered.must_abort(txn, self.partition.log_id, self._recoveries()):
+            return []
+        return decisions.abort(txn, name, txn.identity, self._fresh_id, recovered.BY_RECOVERY)
+
     def _takes_part(self, request: VerifyTransaction) -> bool:
         txn = self.fold.table.transactions.get(request.key)
         if txn is None or txn.identity != request.identity or txn.phase is not Phase.OPEN:
@@ -288,7 +307,7 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
         """Return the commands that end a timed-out transaction or an expired transactional id."""
         if txn.phase is Phase.OPEN and txn.identity in self._abandoned:
             return decisions.abort(txn, name, txn.identity, self._fresh_id, decisions.BY_END)
-        return decisions.time_passed(txn, phase_ms, self._fresh_id)
+        return self._lost(name, txn) or decisions.time_passed(txn, phase_ms, self._fresh_id)
 
     def _end_waits(self, now_ms: int) -> None:
         for name, request in _take_late(self._waiting, now_ms):

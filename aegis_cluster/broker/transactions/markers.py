@@ -16,7 +16,7 @@ from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.network.exchange import Results
 from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.errors import AegisError
-from aegis_cluster.ids import LogId, ProducerId
+from aegis_cluster.ids import LogId, LogIndex, ProducerId
 from aegis_cluster.limits import MARKERS_PER_CALL_MAX
 from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.event_frames import encode_committed
@@ -112,12 +112,18 @@ def write_markers(env: Environment, exchange: Exchange, request: WriteMarkers) -
 
 
 def _write(partition: Partition, marker: Marker, call: Results, slot: int) -> None:
+    index = append_marker(partition, marker)
+    partition.on_commit(index, partial(call.settle, slot, [0]), partial(call.refuse, slot))
+
+
+def append_marker(partition: Partition, marker: Marker) -> LogIndex:
+    """Append a marker unless it is there. Returns the index to wait for. Raises `Refused`."""
     index = partition.state.producers.decide_marker(marker)
     if index is None:
         batch = encode_marker(marker, partition.time.now())
         annotation = _annotation_of(partition, marker)
         index = partition.append(batch, batch_header(batch), annotation).index
-    partition.on_commit(index, partial(call.settle, slot, [0]), partial(call.refuse, slot))
+    return index
 
 
 def _annotation_of(partition: Partition, marker: Marker) -> bytes:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.command_log import Coordinators
-from aegis_cluster.broker.transactions import markers
+from aegis_cluster.broker.transactions import markers, recovered
 from aegis_cluster.broker.transactions.commands import Participant
 from aegis_cluster.broker.transactions.coordinator import TransactionCoordinator
 from aegis_cluster.broker.transactions.markers import MarkerSender
@@ -59,6 +59,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
             peer_handlers={
                 messages.WriteMarkers: partial(markers.write_markers, env),
                 messages.VerifyTransaction: self._verify,
+                messages.AskFates: self.answers(_fates),
             },
         )
 
@@ -88,10 +89,15 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
             fresh_id=self._fresh_id,
             now_ms=self._env.now_ms,
             producers_are_dead=clients_are_gone,
+            recoveries=lambda: self._env.table.recoveries,
         )
 
     def _fresh_id(self) -> ProducerId:
         """Return an unused producer id. Raises `NotReady` until one is available."""
+        recoveries = self._env.table.recoveries.values()
+        least = max((recovery.first_producer for recovery in recoveries), default=0)
+        self._spare_ids = [spare for spare in self._spare_ids if spare >= least]
+        self._producer_ids.drop_below(least)  # see `recovered.is_outdated`
         if not self._spare_ids and not self._asking_for_id:
             self._asking_for_id = True
             deadline_ms = self._env.now_ms + PRODUCER_ID_MS
@@ -142,6 +148,10 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
             self._env.context.me.node,
             txn.serial,
         )
+
+
+def _fates(coordinator: TransactionCoordinator, request: messages.AskFates) -> messages.Fates:
+    return messages.Fates(recovered.fates(coordinator.fold.table.transactions.values(), request))
 
 
 def _list(coordinator: TransactionCoordinator, request: messages.ListTransactions) -> list[Any]:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cli.explain.findings import Finding, blocking, counted, listed
+from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX, STREAMS_PER_PARTITION_MAX
 
 if TYPE_CHECKING:
@@ -112,7 +113,12 @@ def _no_quorum(
     if dead:
         names, verb = listed(replica.node for replica in dead), "does" if len(dead) == 1 else "do"
         reasons.append(f"{names} {verb} not answer")
-        do = f"Start {names} (`aegis cluster up` starts what is dead)."
+        is_own = facts.no_majority or is_internal_topic(facts.name.partition("/")[0])
+        command = "cluster recover" if is_own else f"partition recover {facts.name}"
+        do = (
+            f"Start {names} (`aegis cluster up` starts what is dead). After a loss for good,"
+            f" `aegis {command}` goes on with the replicas that are left."
+        )
     if damaged:
         verb = "is" if len(damaged) == 1 else "are"
         reasons.append(f"the copy on {listed(replica.node for replica in damaged)} {verb} damaged")
@@ -133,7 +139,7 @@ def _with_leader(facts: PartitionFacts) -> Iterator[Finding]:
             "no_majority",
             f"{facts.name} is led by {facts.leader}, but new clients may be unable to use it:"
             f" {facts.no_majority}",
-            "`aegis cluster up` starts what is dead.",
+            "`aegis cluster up` starts what is dead; `aegis cluster recover` gives it up.",
         )
     for name in facts.limits:
         what, do = LIMITS.get(name, (f"reached its limit {name!r}.", ""))

@@ -19,6 +19,7 @@ from msgspec.structs import asdict
 
 from aegis_cluster import versions
 from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
+from aegis_cluster.client.connection.lagging import Lags
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import AegisError
 from aegis_cluster.wire.messages.records import AskMetadata, AskStatus, AskView, StepDown
@@ -205,8 +206,15 @@ def _node_status(info: NodeInfo, shards: list[ShardStatus | None]) -> dict[str, 
         "endpoint": control_endpoint(info.host, info.base_port),
         "alive": bool(answered) and len(answered) == len(shards),
         "version": ", ".join(sorted(set(map(_program, answered)))) or None,
+        "disk": disk_of(shards),
         "shards": [_shard_line(number, shard) for number, shard in enumerate(shards)],
     }
+
+
+def disk_of(shards: Sequence[ShardStatus | None]) -> dict[str, Any] | None:
+    """The size and free space of a node's disk, and whether it is nearly full, if a shard says."""
+    machines = (shard["identity"].get("machine") or {} for shard in shards if shard)
+    return next((machine["disk"] for machine in machines if "disk" in machine), None)
 
 
 def _shard_line(number: int, shard: ShardStatus | None) -> dict[str, Any]:
@@ -232,7 +240,8 @@ def _topics(
 ) -> list[dict[str, Any]]:
     leading, heard = leaders_in(nodes)
     topics = sorted(cluster.metadata.topics.values(), key=lambda topic: topic.name)
-    return [_topic_status(cluster, topic, leading, heard) for topic in topics]
+    lags = Lags(nodes)
+    return [_topic_status(cluster, topic, leading, heard, lags) for topic in topics]
 
 
 def leaders_in(
@@ -259,10 +268,12 @@ def _topic_status(
     topic: TopicInfo,
     leading: dict[int, dict[str, Any]],
     heard: set[tuple[int, int]],
+    lags: Lags,
 ) -> dict[str, Any]:
     partitions = []
     for described in topic.partitions:
         report: dict[str, Any] = defaultdict(lambda: None, leading.get(described.log_id, {}))
+        in_sync = [node for node in report["in_sync"] or () if (node, described.log_id) in heard]
         partitions.append(
             {
                 "partition": described.partition,
@@ -270,10 +281,10 @@ def _topic_status(
                 "leader": _name(cluster, report["leader"]),
                 "term": report["term"],
                 "replicas": [_name(cluster, member.node) for member in described.replicas],
-                "in_sync": [
-                    _name(cluster, node)
-                    for node in report["in_sync"] or ()
-                    if (node, described.log_id) in heard
+                "in_sync": [_name(cluster, node) for node in in_sync],
+                "out_of_sync": [
+                    {**lag._asdict(), "node": _name(cluster, lag.node)}
+                    for lag in lags.of(described, report, set(in_sync))
                 ],
                 **{
                     name: report[name]

@@ -7,7 +7,7 @@ numbers of nodes and partitions.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.http.metrics.text import Metric
 
@@ -28,6 +28,8 @@ class PartitionFigures:
     in_sync: int
     oldest: int | None
     end: int | None
+    out_of_sync: tuple[tuple[int, str], ...] = ()
+    """Nodes, each with the reason."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +61,7 @@ class ClusterFigures:
     groups: Mapping[str, GroupFigures]
     seconds: float
     """The time that it took to collect the figures."""
+    disks: Mapping[int, Mapping[str, Any]] = field(default_factory=dict)
 
 
 def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
@@ -69,6 +72,12 @@ def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
     for node, address in cluster.brokers.items():
         info.add(1, id=node, address=address)
     yield from (brokers, info)
+    free = Metric("aegis_disk_free_bytes", "Free space on the disk with a node's data.")
+    low = Metric("aegis_disk_nearly_full", "1 if that is below the node's `disk_warning`.")
+    for node, disk in cluster.disks.items():
+        free.add(disk["free_bytes"], node=node)
+        low.add(int(disk["is_low"]), node=node)
+    yield from (free, low)
     yield from _topic_metrics(cluster)
     yield from _group_metrics(cluster)
     took = Metric("aegis_metrics_collection_seconds", "Time that it took to collect these metrics.")
@@ -86,6 +95,7 @@ def _topic_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
     replicas = Metric(f"{prefix}replicas", "Number of replicas.")
     in_sync = Metric(f"{prefix}in_sync_replica", "Number of replicas that are in sync.")
     lacking = Metric(f"{prefix}under_replicated_partition", "1 if a replica is not in sync.")
+    why = Metric("aegis_replica_out_of_sync", "1 for each replica that is not in sync, with why.")
     for topic, numbered in cluster.topics.items():
         partitions.add(len(numbered), topic=topic)
         for partition, figures in numbered.items():
@@ -98,7 +108,9 @@ def _topic_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
             replicas.add(figures.replicas, **labels)
             in_sync.add(figures.in_sync, **labels)
             lacking.add(int(figures.in_sync < figures.replicas), **labels)
-    yield from (partitions, end, oldest, leader, preferred, replicas, in_sync, lacking)
+            for node, reason in figures.out_of_sync:
+                why.add(1, **labels, node=node, reason=reason)
+    yield from (partitions, end, oldest, leader, preferred, replicas, in_sync, lacking, why)
 
 
 def _group_metrics(cluster: ClusterFigures) -> Iterator[Metric]:

@@ -16,7 +16,8 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.connection.coordinators import list_groups, positions_of
-from aegis_cluster.client.connection.status import ask_node, leaders_in
+from aegis_cluster.client.connection.lagging import Lags
+from aegis_cluster.client.connection.status import ask_node, disk_of, leaders_in
 from aegis_cluster.client.read.fetcher import fetch_once
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
 from aegis_cluster.http.metrics.cluster import (
@@ -85,13 +86,14 @@ class Collector:
             topics,
             groups,
             time.monotonic() - began,
+            {info.node: disk for info in infos if (disk := disk_of(nodes[info]))},
         )
 
     def _topics(
         self, nodes: Mapping[NodeInfo, list[ShardStatus | None]]
     ) -> dict[str, dict[int, PartitionFigures]]:
         leading, heard = leaders_in(nodes)
-        now_ms = _now_ms()
+        now_ms, lags = _now_ms(), Lags(nodes)
         topics: dict[str, dict[int, PartitionFigures]] = {}
         for name, info in sorted(self._session.cluster.metadata.topics.items()):
             if is_internal_topic(name):
@@ -109,6 +111,7 @@ class Collector:
                     len(in_sync),
                     led.get("log_start"),
                     led.get("high_watermark"),
+                    tuple(lag[:2] for lag in lags.of(placed, led, set(in_sync))),
                 )
                 if led:
                     source = TopicPartition(name, placed.partition)

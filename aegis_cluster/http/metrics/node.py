@@ -37,6 +37,11 @@ def node_metrics(shards: Sequence[ShardStatus | None], load: dict[str, Any]) -> 
             size.add(sum(report["bytes"] for report in reports), shard=number)
         problems.add(len(shard["damaged"]), shard=number)
     yield from (up, syncs, violations, linked, replicas, size, problems)
+    low = Metric("aegis_node_disk_nearly_full", "1 if its free space is below `disk_warning`.")
+    for shard in list(filter(None, shards))[:1]:
+        if disk := (shard["identity"].get("machine") or {}).get("disk"):
+            low.add(int(disk["is_low"]))
+    yield low
     for name, text in (
         ("cpu_percent", "Use of all processors of the machine."),
         ("memory_bytes", "Memory of the machine."),

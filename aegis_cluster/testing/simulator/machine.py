@@ -58,6 +58,7 @@ class Machine:
         self.rng = rng
         self.paused = False
         self.supervisor: SupervisorLine | None = None
+        self.group_retention_ms: int | None = None
         self.listeners: tuple[Listener, ...] = ()
         """Where Kafka's clients reach it, from its next start on."""
         self.rack = ""
@@ -117,6 +118,7 @@ class Machine:
             finalized=self.finalized,
             listeners=self.listeners,
             rack=self.rack,
+            group_retention_ms=self.group_retention_ms,
         )
 
     def note_release(self, release: int) -> None:

@@ -174,6 +174,28 @@ class VerifyTransaction(IdentifiedRequest[Verified]):
     joins: bool | UnsetType = UNSET
 
 
+class Fate(Message):
+    """What a coordinator knows of a transaction. is_pending: it will send a marker for it."""
+
+    identity: Identity
+    is_pending: bool = False
+    committed: bool = False
+    keeps_epoch: bool = False
+
+
+class Fates(Message):
+    fates: list[Fate]
+
+
+class AskFates(ListRequest[Fates]):
+    """Ask, as the leader of a log, about the transactions that stay open in it after a recovery."""
+
+    api = Api.TRANSACTION_FATES
+    home = TRANSACTIONS_TOPIC
+    log: Log
+    identities: list[Identity]
+
+
 class PartInTransaction(OfPartition):
     """A partition in a transaction. ended: the coordinator knows that its marker was written."""
 

@@ -1,0 +1,118 @@
+"""Ends the transactions that a recovery has left open for ever.
+
+A shortened partition may have lost a marker, and a shortened coordinator that the partition had
+joined. So while the metadata has such a recovery, a leader asks all coordinators about each
+transaction that stays open in its log. If none of them will end it, the leader writes the marker:
+a commit if one remembers that, and else an abort.
+
+The rule it protects: a transaction is only ended here if it was open before every coordinator was
+asked, and is still the same one. A coordinator gives up a transaction only after its markers.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.broker.groups.table import GroupFold
+from aegis_cluster.broker.subscriptions.table import SubscriptionFold
+from aegis_cluster.broker.transactions.leaders import Leaders
+from aegis_cluster.broker.transactions.markers import append_marker
+from aegis_cluster.errors import AegisError, PeerViolation, Refused
+from aegis_cluster.ids import TRANSACTIONS_TOPIC, LogId, ProducerId
+from aegis_cluster.wire.markers import Marker
+from aegis_cluster.wire.messages.base import read
+from aegis_cluster.wire.messages.transactions import AskFates, Fate, Fates, Identity
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.wire.protocol import Reply
+
+    Open = set[tuple[Identity, int]]
+    """Transactions, each with the serial of its producer's last marker in the log."""
+
+EVERY_MS: Final = 2_000
+
+log = logging.getLogger(__name__)
+
+
+class Hanging:
+    """Looks at the open transactions of the logs that this shard leads."""
+
+    def __init__(self, env: Environment) -> None:
+        self._env = env
+        self._leaders = Leaders(env)
+        self._open: dict[LogId, Open] = {}
+        env.parts.register(jobs=[(EVERY_MS, self.look)])
+
+    def look(self) -> None:
+        env, before, self._open = self._env, self._open, {}
+        if not any(recovery.lost_ms for recovery in env.table.recoveries.values()):
+            return
+        for log_id, partition in env.partitions.items():
+            if partition.serving and (now := _open_in(partition)):
+                self._open[log_id] = now
+                if lasting := now & before.get(log_id, set()):
+                    self._ask(partition, lasting)
+
+    def _ask(self, partition: Partition, lasting: Open) -> None:
+        topic = self._env.table.topics.get(TRANSACTIONS_TOPIC)
+        waiting = {} if topic is None else {log: number for number, log, _ in topic.partitions}
+        fates: dict[Identity, Fate] = {}
+
+        def ask(coordinator: LogId) -> None:
+            def answered(reply: Reply | AegisError) -> None:
+                if isinstance(reply, AegisError):
+                    self._leaders.failed(coordinator, reply)
+                    return
+                with suppress(PeerViolation):
+                    fates.update({fate.identity: fate for fate in read(Fates, reply.fields).fates})
+                    del waiting[coordinator]
+                    if not waiting:
+                        _end(partition, lasting, fates)
+
+            identities = sorted(identity for identity, _ in lasting)
+            request = AskFates(waiting[coordinator], partition.log_id, identities)
+            if key := self._leaders.of(coordinator):
+                self._env.call(key, request, answered, wait_ms=EVERY_MS)
+
+        if not waiting:  # the metadata has lost the coordinators themselves
+            _end(partition, lasting, fates)
+        for coordinator in list(waiting):
+            ask(coordinator)
+
+
+def _open_in(partition: Partition) -> Open:
+    producers, fold = partition.state.producers, partition.state.fold
+    epochs: dict[ProducerId, int] = {
+        producer: epoch for producer, (epoch, _) in producers.open_transactions.items()
+    }
+    if isinstance(fold, GroupFold):
+        epochs |= {producer: pending.epoch for producer, pending in fold.table.pending.items()}
+    elif isinstance(fold, SubscriptionFold):
+        for subscription in fold.table.subscriptions.values():
+            epochs |= {producer: txn.epoch for producer, txn in subscription.transactions.items()}
+    return {
+        (Identity(producer, epoch), producers.serial_in(producer, epoch))
+        for producer, epoch in epochs.items()
+    }
+
+
+def _end(partition: Partition, lasting: Open, fates: dict[Identity, Fate]) -> None:
+    for identity, serial in sorted(lasting & _open_in(partition)):
+        fate = fates.get(identity) or Fate(identity)
+        if fate.is_pending:
+            continue
+        epoch, serial = (
+            (identity.epoch, serial + 1) if fate.keeps_epoch else (identity.epoch + 1, 0)
+        )
+        with suppress(Refused):  # the next look tries again
+            append_marker(partition, Marker(identity.producer, epoch, fate.committed, 0, serial))
+            log.warning(
+                "A recovery had left a transaction of producer %s open in %s; it is %s.",
+                identity.producer,
+                partition.name,
+                "committed" if fate.committed else "aborted",
+            )

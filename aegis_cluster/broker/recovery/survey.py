@@ -1,0 +1,138 @@
+"""Tells an operator's command what this shard has, which then chooses the replicas to go on from.
+
+The rule it protects: frames that are not known to be committed count as if they were. A lost
+majority may have acknowledged them, and a recovery commits them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import chain
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.broker.groups.table import GroupFold
+from aegis_cluster.broker.metadata.fold import MetadataFold
+from aegis_cluster.broker.replica.applier import READ_BYTES
+from aegis_cluster.broker.replica.state import PartitionState
+from aegis_cluster.broker.subscriptions.table import SubscriptionFold
+from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
+from aegis_cluster.storage.files.checked_file import pack_body
+from aegis_cluster.wire.batch import batch_header
+from aegis_cluster.wire.descriptions import node_to_fields
+from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
+from aegis_cluster.wire.messages.recovery import AskSurvey, Survey, Surveyed
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.broker.replica.fold import Fold
+    from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.cluster.metadata_table import MetadataTable
+
+POSITIONS_PER_LIST: Final = 10_000
+
+
+@dataclass(slots=True, eq=False)
+class Surveys:
+    """Answers the requests. is_ready: see `Survey`."""
+
+    env: Environment
+    is_ready: Callable[[], bool]
+
+    def __post_init__(self) -> None:
+        self.env.parts.register(handlers={AskSurvey: self._answer})
+
+    def _answer(self, exchange: Exchange, request: AskSurvey) -> None:
+        env, packed = self.env, b""
+        if request.with_table:
+            table = whole_table(env).copy()
+            table.users = {}
+            packed = pack_body(list(table.slices()))
+        highest: dict[LogId, int] = {}
+        for partition in env.partitions.values() if request.with_positions else ():
+            for log_id, offset in _positions(partition):
+                highest[log_id] = max(offset, highest.get(log_id, 0))
+        rows, size = list(highest.items()), POSITIONS_PER_LIST
+        exchange.reply(
+            Survey(
+                node_to_fields(env.context.node_info),
+                env.table.index,
+                self.is_ready(),
+                [_surveyed(partition) for partition in env.partitions.values()],
+                packed,
+                [rows[start : start + size] for start in range(0, len(rows), size)],
+            )
+        )
+
+
+def is_intact(partition: Partition) -> bool:
+    """Whether a log can go on from this replica. New frames would not change a state that is ahead
+    of its log."""
+    is_ahead = partition.applier.loaded > partition.log.last_index
+    return partition.stands and partition.damage is None and not is_ahead
+
+
+def whole_table(env: Environment) -> MetadataTable:
+    """Return the newest table that this shard can make. Raises `Corruption`."""
+    partition = env.partitions.get(METADATA_LOG)
+    if partition is None or not is_intact(partition):
+        return env.table
+    fold = _with_tail(partition)
+    assert isinstance(fold, MetadataFold)
+    return fold.table if fold.table.index > env.table.index else env.table
+
+
+def _surveyed(partition: Partition) -> Surveyed:
+    replica = partition.replica
+    return Surveyed(
+        *partition.name,
+        partition.log_id,
+        not replica.lacks_leader,
+        partition.serving,
+        is_intact(partition),
+        replica.term,
+        replica.log.last_term,
+        replica.log.last_index,
+        partition.log.end_offset,
+        partition.applier.time_ms,
+        list(replica.membership.voters),
+    )
+
+
+def _positions(partition: Partition) -> Iterator[tuple[LogId, int]]:
+    """Yield how far the groups or subscriptions of a partition have come in other logs."""
+    if not isinstance(partition.state.fold, GroupFold | SubscriptionFold):
+        return
+    fold = _with_tail(partition) if is_intact(partition) else partition.state.fold
+    if isinstance(fold, GroupFold):
+        committed = (fold.table.positions(name).values() for name in fold.table.groups)
+        pending = (each.positions.values() for each in fold.table.pending.values())
+        yield from ((row.log, row.offset) for row in chain(*committed, *pending))
+    elif isinstance(fold, SubscriptionFold):
+        for subscription in fold.table.subscriptions.values():
+            yield from ((log, known.seen_end) for log, known in subscription.progress.items())
+
+
+def _with_tail(partition: Partition) -> Fold:
+    """Return the table of one of the cluster's own logs as it is after its last frame."""
+    fold, log = partition.state.fold, partition.log
+    assert fold is not None
+    first = LogIndex(partition.applier.folded + 1)
+    if first > log.last_index or partition.serving:
+        return fold
+    fold = type(fold)()
+    state = PartitionState(fold)
+    loader = state.loader()
+    for data in partition.state.slices():
+        loader.add(data)
+    loader.finish()
+    while first <= log.last_index:
+        read = log.read(first, log.last_index, READ_BYTES)
+        for position, header in iter_frames(read.data):
+            if header.kind is FrameKind.DATA:
+                payload = frame_payload(read.data, header, position)
+                state.apply(header, batch_header(payload), payload)
+        first = LogIndex(read.last + 1)
+    return fold

@@ -1,0 +1,51 @@
+"""What a recovery from a lost majority means for a coordinator of transactions.
+
+An open transaction may have lost records, so it is aborted. If the coordinator's own log is
+shortened, the partitions may know later epochs than it does, and an old producer may have been
+replaced without its knowing. So its producers are fenced, and their successors get new ids.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.wire.messages.transactions import Fate, Phase
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from aegis_cluster.broker.transactions.table import Transaction
+    from aegis_cluster.cluster.metadata import Recovery
+    from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.messages.transactions import AskFates
+
+BY_RECOVERY: Final = "one of its partitions was recovered, and may have lost records"
+
+
+def is_outdated(txn: Transaction, own: Recovery | None) -> bool:
+    """Whether its producer is from before the coordinator's log was shortened."""
+    return own is not None and txn.identity.producer < own.first_producer
+
+
+def must_abort(txn: Transaction, own_log: LogId, recoveries: Mapping[LogId, Recovery]) -> bool:
+    if not recoveries or txn.phase is not Phase.OPEN:
+        return False
+    recovered = filter(None, (recoveries.get(part.log) for part in txn.participants))
+    has_lost = any(txn.since_ms <= recovery.lost_ms for recovery in recovered)
+    return has_lost or is_outdated(txn, recoveries.get(own_log))
+
+
+def fates(transactions: Iterable[Transaction], request: AskFates) -> list[Fate]:
+    """Return what is known here about the transactions that a log has open."""
+    asked = set(request.identities)
+    known = {}
+    for txn in transactions:
+        for outcome in txn.outcomes:
+            if outcome.identity in asked:
+                known[outcome.identity] = Fate(outcome.identity, committed=outcome.committed)
+        if txn.identity in asked:
+            fate = known.setdefault(txn.identity, Fate(txn.identity))
+            fate.keeps_epoch = txn.serial is not None
+            has_joined = any(part.log == request.log for part in txn.participants)
+            fate.is_pending = txn.phase is not Phase.IDLE and (has_joined or not fate.keeps_epoch)
+    return list(known.values())

@@ -1,0 +1,127 @@
+"""Judges the facts about a node, which `node.machine_facts` describes. Nothing is measured here."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+
+from aegis_cluster.cli.explain.findings import counted, seconds
+from aegis_cluster.cli.tables import size
+from aegis_cluster.config import HostPort
+from aegis_cluster.limits import MIB
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    Facts = Mapping[str, Any]
+
+Level = Literal["ok", "warning", "problem"]
+
+OTHER_FILES: Final = 100
+FILES_ADVISED: Final = 4_096
+SHARD_BYTES: Final = 36 * MIB
+"""What a shard takes before its first message."""
+SKEW_WARNING_MS: Final = 1_000
+SKEW_PROBLEM_MS: Final = 60_000
+MAKE_ROOM: Final = "Delete topics, shorten their retention, or make the disk larger."
+
+
+class Check(NamedTuple):
+    """area: limits, clock, disk, ports or doors. code: for scripts. do: empty if all is well."""
+
+    area: str
+    level: Level
+    code: str
+    what: str
+    do: str = ""
+
+
+def judge(facts: Facts, replicas: int) -> Iterator[Check]:
+    """replicas: the most that one shard has."""
+    yield from _limits(facts, replicas)
+    if facts["is_clock_synchronised"]:
+        yield Check("clock", "ok", "clock_synchronised", "NTP keeps the clock.")
+    else:
+        yield Check(
+            "clock",
+            "warning",
+            "clock_not_synchronised",
+            "NTP is not known to keep the clock, so messages may get wrong timestamps.",
+            "Turn it on, for example with `timedatectl set-ntp true`.",
+        )
+    yield from _disk(facts)
+    yield from map(_door, facts.get("doors", ()))
+
+
+def _limits(facts: Facts, replicas: int) -> Iterator[Check]:
+    limit, needed = facts["open_files_limit"], replicas + OTHER_FILES
+    advised = max(FILES_ADVISED, 2 * needed)
+    what = f"A shard may open {limit:,} files, and needs {needed:,} and two for each client."
+    if limit >= advised:
+        yield Check("limits", "ok", "open_files", what)
+    else:
+        do = f"Raise it to {advised:,} or more: `LimitNOFILE=` of its service, or `ulimit -Hn`."
+        yield Check("limits", "problem" if limit < needed else "warning", "few_files", what, do)
+    if facts.get("shards", 1) > facts["cores"]:
+        what = f"{facts['shards']} shards share {counted(facts['cores'], 'core')}."
+        yield Check("limits", "warning", "few_cores", what, "Lower `shards` in the node's file.")
+
+
+def _disk(facts: Facts) -> Iterator[Check]:
+    disk = facts.get("disk")
+    if disk is None:
+        yield Check(
+            "disk", "problem", "disk_unknown", "The disk does not say its size.", "Is it mounted?"
+        )
+    else:
+        what = f"{size(disk['free_bytes'])} of {size(disk['bytes'])} are free."
+        if facts.get("is_full") or disk["free_bytes"] < SHARD_BYTES:
+            yield Check("disk", "problem", "disk_full", f"The disk is full: {what}", MAKE_ROOM)
+        elif disk["is_low"]:
+            yield Check(
+                "disk", "warning", "disk_low", f"The disk is nearly full: {what}", MAKE_ROOM
+            )
+        else:
+            yield Check("disk", "ok", "disk_free", what)
+    if facts.get("durability") == "memory":
+        yield Check(
+            "disk",
+            "warning",
+            "not_synced",
+            "Messages are acknowledged before they are on the disk, so a power cut may lose some.",
+            "Remove `durability` from the node's file, unless that is meant.",
+        )
+
+
+def _door(door: Facts) -> Check:
+    kind, at = door["kind"], HostPort(door["host"], door["port"])
+    name = {"native": "Its own protocol", "kafka": "Kafka's protocol"}.get(kind, "HTTP")
+    if door["is_local"]:
+        return Check("doors", "ok", "door_local", f"{name} at {at} is for this machine only.")
+    if door["has_login"] and door["is_encrypted"]:
+        return Check("doors", "ok", "door_guarded", f"{name} at {at} is encrypted and guarded.")
+    if door["has_login"]:
+        what = f"{name} at {at} is not encrypted, so the network sees logins and messages."
+        return Check("doors", "problem", "door_plain", what, "Set `[node.tls]` in the node's file.")
+    if kind == "http":
+        what = f"Whoever reaches HTTP at {at} can read the metrics, and change and delete schemas."
+        do = "Let `http` listen at 127.0.0.1, or put a firewall or a proxy with a login before it."
+        return Check("doors", "warning", "door_open", what, do)
+    do = "Set `kafka_users = true` and `[node.tls]`"
+    if kind == "native":
+        do = "Give the node keys (`[node.security]`, `aegis keys`)"
+    what = f"{name} at {at} asks for no login: whoever reaches it can read and write everything."
+    return Check("doors", "problem", "door_open", what, f"{do}, and remove `insecure`.")
+
+
+def skew(ahead_ms: int) -> Check:
+    """ahead_ms: how far a node's clock is at least ahead of this machine's."""
+    if abs(ahead_ms) < SKEW_WARNING_MS:
+        return Check("clock", "ok", "clock_agrees", "The clock agrees with this machine's.")
+    side = "ahead of" if ahead_ms > 0 else "behind"
+    return Check(
+        "clock",
+        "warning" if abs(ahead_ms) < SKEW_PROBLEM_MS else "problem",
+        "clock_differs",
+        f"The clock is {seconds(abs(ahead_ms))} {side} this machine's.",
+        "Let NTP set both, for example with `timedatectl set-ntp true`.",
+    )

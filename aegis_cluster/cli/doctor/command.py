@@ -1,0 +1,156 @@
+"""The command: finds out what is to be checked, and prints the checks, the worst first."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Unpack
+
+import click
+
+from aegis_cluster.basics import system
+from aegis_cluster.cli.app import FAILED
+from aegis_cluster.cli.connection import ask_now, bootstrap_option, json_option, timeout_option
+from aegis_cluster.cli.doctor.checks import Check, judge
+from aegis_cluster.cli.explain.findings import counted, listed
+from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.terminal import say, write_json
+from aegis_cluster.config import load_node_config
+from aegis_cluster.errors import AegisError
+from aegis_cluster.ids import NodeId
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from aegis_cluster.client.connection.status import Access
+    from aegis_cluster.config import NodeConfig
+
+    Checks = dict[str, list[Check]]
+
+AREAS: Final = ("limits", "clock", "disk", "ports", "doors")
+_COLOURS: Final = {"problem": "red", "warning": "yellow", "ok": None}
+
+
+@click.command()
+@click.argument("path", required=False, type=UserPath(exists=True, path_type=Path))
+@click.option("--all", "with_ok", is_flag=True, help="Also show the checks that found nothing.")
+@click.option("--strict", is_flag=True, help="Let warnings count for the exit code, too.")
+@bootstrap_option
+@timeout_option("10s")
+@json_option
+def doctor(
+    path: Path | None,
+    with_ok: bool,
+    strict: bool,
+    bootstrap: str | None,
+    timeout_ms: int,
+    as_json: bool,
+) -> int:
+    """Check limits, clock, disk, ports and open doors, and say what to do.
+
+    PATH is a node's file, its data directory, or a directory with ./nodes; the nodes may run or
+    not. Without it, that is the current directory, and with --bootstrap a running cluster. The exit
+    code is 1 if there is a problem.
+
+    \b
+    Examples:
+      aegis doctor
+      aegis doctor /etc/aegis/node.toml
+      aegis doctor --bootstrap tcp://10.0.0.1:7101 --json
+    """
+    if path is None and bootstrap:
+        checks = asyncio.run(ask_now(_of_cluster))
+    else:
+        checks = _of_path((path or Path.cwd()).absolute(), timeout_ms / 1000)
+    levels = [check.level for its_checks in checks.values() for check in its_checks]
+    problems, warnings = levels.count("problem"), levels.count("warning")
+    if as_json:
+        rows = [{"node": name, **check._asdict()} for name, its in checks.items() for check in its]
+        write_json({"problems": problems, "warnings": warnings, "checks": rows})
+    else:
+        _show(checks, with_ok=with_ok)
+        verdict = f"{counted(problems, 'problem')} and {counted(warnings, 'warning')}"
+        say(f"{verdict} in {len(levels)} checks.")
+    return FAILED if problems or (strict and warnings) else 0
+
+
+def _show(checks: Mapping[str, list[Check]], *, with_ok: bool) -> None:
+    """Print each check once, with all nodes that it is about."""
+    nodes: defaultdict[Check, list[str]] = defaultdict(list)
+    for name, its_checks in checks.items():
+        for check in its_checks:
+            nodes[check].append(name)
+    order = list(_COLOURS)
+    for check in sorted(nodes, key=lambda each: (order.index(each.level), AREAS.index(each.area))):
+        if with_ok or check.level != "ok":
+            line = f"{check.level}: {check.area} of {listed(nodes[check])}: {check.what}"
+            say(line, colour=_COLOURS[check.level])
+            say(*([f"  What to do: {check.do}"] if check.do else []))
+
+
+async def _of_cluster(bootstrap: str, timeout: float, **access: Unpack[Access]) -> Checks:
+    from aegis_cluster.cli.doctor.running import check_nodes
+    from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
+
+    cluster = ClusterClient(addresses_of(bootstrap), stale_ok=True, **access)
+    try:
+        deadline = cluster.deadline(timeout)
+        await cluster.connect(deadline)
+        infos = [info for _, info in sorted(cluster.metadata.nodes.items())]
+        what, do = "No node has joined yet.", "Start a majority of the nodes."
+        nobody = {"the cluster": [Check("ports", "problem", "no_nodes", what, do)]}
+        return await check_nodes(cluster, infos, deadline) or nobody
+    finally:
+        await cluster.close()
+
+
+def _of_path(path: Path, timeout: float) -> Checks:
+    from aegis_cluster.cli.doctor.local import check_directory, replicas_in
+    from aegis_cluster.node.copies import file_of
+    from aegis_cluster.node.machine_facts import machine_facts
+    from aegis_cluster.node.node_files import NODES_DIRECTORY, load_nodes
+
+    system.raise_open_files_limit()  # as a node does
+    if path.is_dir() and any((path / NODES_DIRECTORY).glob("*.toml")):
+        configs = [node.config for node in load_nodes(path)]
+    elif file := file_of(path) if path.is_dir() else path:
+        configs = [load_node_config(file)]
+    else:
+        checks = [*judge(machine_facts(path), replicas_in(path)), *check_directory(path)]
+        return {"this machine": checks}
+    return {config.name: _of_node(config, timeout) for config in configs}
+
+
+def _of_node(config: NodeConfig, timeout: float) -> list[Check]:
+    from aegis_cluster.cli.doctor import local
+    from aegis_cluster.node.here import runs_here
+    from aegis_cluster.node.machine_facts import facts_of
+
+    runs = bool(runs_here(config.data))
+    checks = asyncio.run(_of_own_shards(config, timeout)) if runs else []
+    if not any(check.area == "disk" for check in checks):
+        checks += judge(facts_of(config), -(-local.replicas_in(config.data) // config.shards))
+    checks += local.check_directory(config.data)
+    return [*checks, *local.check_ports(config, runs=runs), *local.check_keys(config)]
+
+
+async def _of_own_shards(config: NodeConfig, timeout: float) -> list[Check]:
+    """Ask a running node, whose limits may differ from ours. Its operator's key is enough."""
+    from aegis_cluster.cli.doctor.running import check_nodes
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.node.identity import cluster_id_in
+    from aegis_cluster.node.node_security import operator_links
+    from aegis_cluster.wire.descriptions import NodeInfo
+
+    try:
+        keys = operator_links(config)
+    except AegisError as error:
+        return [Check("ports", "warning", "not_asked", str(error), "Run this as the node's user.")]
+    cluster_id = cluster_id_in(config.data)
+    cluster = ClusterClient([], keys=keys, insecure=keys is None, cluster_id=cluster_id)
+    try:
+        info = NodeInfo(NodeId(1), "", config.name, *config.address, config.shards, "")
+        return (await check_nodes(cluster, [info], cluster.deadline(timeout)))[config.name]
+    finally:
+        await cluster.close()

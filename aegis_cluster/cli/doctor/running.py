@@ -1,0 +1,80 @@
+"""The checks of nodes that run, from what their shards report."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.cli.doctor.checks import Check, judge, skew
+from aegis_cluster.cli.explain.findings import listed
+from aegis_cluster.client.connection.status import ask_shard
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.client.connection.status import ShardStatus
+    from aegis_cluster.wire.descriptions import NodeInfo
+
+ANSWER_S: Final = 3.0
+_OPEN: Final = "Open the node's ports in the firewall, and compare `host` and the keys in its file."
+
+
+async def check_nodes(
+    cluster: ClusterClient, infos: Sequence[NodeInfo], deadline: float
+) -> dict[str, list[Check]]:
+    """Return the checks of each node, by its name."""
+    nodes = [_Node(cluster, info, deadline) for info in infos]
+    await asyncio.gather(*(node.ask() for node in nodes))
+    alive = {node.info.node: node.info.name for node in nodes if node.shards}
+    for node in nodes:
+        if node.shards:
+            linked = {node.info.node, *node.shards[0]["linked"]}
+            if missing := [name for number, name in alive.items() if number not in linked]:
+                what = f"It has no link to {listed(missing)}, though that runs."
+                node.checks.append(Check("ports", "problem", "no_link", what, _OPEN))
+    return {node.info.name: node.checks for node in nodes}
+
+
+class _Node:
+    def __init__(self, cluster: ClusterClient, info: NodeInfo, deadline: float) -> None:
+        self._deadline = deadline
+        self._cluster = cluster
+        self.info = info
+        self.shards: list[ShardStatus] = []
+        self.checks: list[Check] = []
+
+    async def ask(self) -> None:
+        cluster, info, routes = self._cluster, self.info, self._cluster.metadata.routes
+        ways = (routes.control, routes.data)
+        endpoints = [way(info, shard) for shard in range(info.shards) for way in ways]
+        deadline = min(self._deadline, cluster.deadline(ANSWER_S))
+        answers = await asyncio.gather(*(ask_shard(cluster, at, deadline) for at in endpoints))
+        self.shards = list(filter(None, answers))
+        silent = [at for at, answer in zip(endpoints, answers, strict=True) if answer is None]
+        if silent:
+            what = f"It does not answer at {listed(at.removeprefix('tcp://') for at in silent)}."
+            do = _OPEN if self.shards else f"Start it. If it runs: {_OPEN}"
+            self.checks.append(Check("ports", "problem", "no_answer", what, do))
+        else:
+            self.checks.append(Check("ports", "ok", "ports_answer", "All its shards answer."))
+        if self.shards:
+            await self._judge(next(at for at in endpoints if at not in silent))
+
+    async def _judge(self, endpoint: str) -> None:
+        """Ask again, on a link that is open, so that the clocks can be compared."""
+        before_ms = time.time_ns() // 1_000_000
+        shard = await ask_shard(self._cluster, endpoint, self._deadline)
+        after_ms = time.time_ns() // 1_000_000
+        facts = shard and shard["identity"].get("machine")
+        if not facts:
+            what = "It has not said what its machine is like."
+            do = "Upgrade it, or run `aegis doctor` on its machine while it is stopped."
+            self.checks.append(Check("limits", "warning", "no_facts", what, do))
+            return
+        troubles = [trouble for each in self.shards for trouble in each["damaged"]]
+        facts["is_full"] = any(trouble.get("about") == "disk" for trouble in troubles)
+        self.checks += judge(facts, max(len(each["replicas"]) for each in self.shards))
+        wall_ms = facts["wall_ms"]
+        self.checks.append(skew(wall_ms - min(max(wall_ms, before_ms), after_ms)))

@@ -1,0 +1,136 @@
+"""The two commands. They say what may be lost, and change nothing until the operator has agreed."""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import TYPE_CHECKING, Unpack
+
+import click
+
+from aegis_cluster.cli.app import CommandFailed
+from aegis_cluster.cli.connection import Command, Output, ask_now, on_cluster
+from aegis_cluster.cli.terminal import note
+from aegis_cluster.limits import RECOVERY_SKIP_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aegis_cluster.cli.recover.steps import Target
+    from aegis_cluster.client.connection.status import Access
+
+
+def _options(command: Command) -> Command:
+    for option in (
+        click.option(
+            "--skip-offsets",
+            type=click.IntRange(0, RECOVERY_SKIP_MAX),
+            default=0,
+            metavar="COUNT",
+            help="Where records may be lost, leave out so many offsets, for readers that keep"
+            " their positions outside the cluster.",
+        ),
+        click.option(
+            "--allow-empty", is_flag=True, help="Let a partition without any replica begin again."
+        ),
+        click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
+        click.option("--dry-run", is_flag=True, help="Only say what would be done."),
+    ):
+        command = option(command)
+    return command
+
+
+@click.group()
+def partition() -> None:
+    """Recover partitions that have lost their majority."""
+
+
+@partition.command("recover")
+@click.argument("names", nargs=-1, required=True, metavar="TOPIC[/PARTITION]...")
+@_options
+@on_cluster("60s", with_engine=False)
+async def recover_partitions(
+    names: tuple[str, ...], dry_run: bool, yes: bool, allow_empty: bool, skip_offsets: int
+) -> Output:
+    """Let partitions whose majority is lost for good go on with the replicas that are left.
+
+    It first says what may be lost, and asks. It refuses where a majority is alive. If a lost node
+    comes back after all, its replica is overwritten.
+
+    \b
+    Examples:
+      aegis partition recover orders/0 --dry-run
+      aegis partition recover orders
+    """
+    targets = [_target(name) for name in names]
+    return await _recover(targets, allow_empty, skip_offsets, dry_run=dry_run, yes=yes)
+
+
+@click.command("recover")
+@_options
+@on_cluster("60s", with_engine=False)
+async def recover_cluster(dry_run: bool, yes: bool, allow_empty: bool, skip_offsets: int) -> Output:
+    """Let a cluster whose majority is lost for good go on with the nodes that are left.
+
+    It recovers every partition that has no majority. If the cluster's metadata has none either,
+    the nodes that do not answer are given up for good, so start all others first. It says what may
+    be lost, and asks.
+
+    \b
+    Examples:
+      aegis cluster recover --dry-run
+      aegis cluster recover
+    """
+    return await _recover(None, allow_empty, skip_offsets, dry_run=dry_run, yes=yes)
+
+
+def _target(name: str) -> Target:
+    match = re.fullmatch(r"([^/]+)(?:/([0-9]{1,9}))?", name)
+    if match is None:
+        raise click.BadParameter(f"{name!r} is neither a topic nor a partition such as orders/0.")
+    return match[1], None if match[2] is None else int(match[2])
+
+
+async def _recover(
+    targets: Sequence[Target] | None, allows_empty: bool, skip: int, *, dry_run: bool, yes: bool
+) -> Output:
+    from aegis_cluster.cli.recover import report
+    from aegis_cluster.cli.recover.steps import Recovering
+    from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
+    from aegis_cluster.cluster.recovery_plan import Wishes
+
+    async def run(bootstrap: str, timeout: float, **access: Unpack[Access]) -> Output:
+        addresses = addresses_of(bootstrap)
+        cluster = ClusterClient(addresses, stale_ok=True, **access)
+        try:
+            steps = Recovering(cluster, addresses, targets, Wishes(None, allows_empty, skip))
+            plan = await steps.plan(cluster.deadline(timeout))
+            if plan.is_empty:
+                raise CommandFailed(" ".join(report.about_left(plan)) or _alive(targets))
+            if dry_run:
+                lines = [*report.as_lines(plan), "Nothing was changed."]
+                return report.as_json(plan, done=False), lines
+            note(*report.as_lines(plan))
+            if not yes:
+                _confirm()
+            plan = await steps.carry_out(plan, cluster.deadline(timeout), look_again=not yes)
+            return report.as_json(plan, done=True), list(report.afterwards(plan))
+        finally:
+            await cluster.close()
+
+    return await ask_now(run)
+
+
+def _alive(targets: Sequence[Target] | None) -> str:
+    what = "the cluster and of each partition" if targets is None else "these replicas"
+    return (
+        f"There is nothing to recover: a majority of {what} is alive. If something has no leader"
+        " for long, `aegis explain partition NAME` says why."
+    )
+
+
+def _confirm() -> None:
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise CommandFailed("Nothing was changed: there is no terminal to ask on. Add --yes.")
+    if not click.confirm("Are the missing replicas lost for good? Go on without them", err=True):
+        raise CommandFailed("Nothing was changed.")

@@ -1,0 +1,149 @@
+"""Puts the plan of a recovery into words, and into JSON: what goes on, and what may be lost."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster import versions
+from aegis_cluster.cli.explain.findings import counted, listed
+from aegis_cluster.ids import (
+    GROUPS_TOPIC,
+    SUBSCRIPTIONS_TOPIC,
+    TRANSACTIONS_TOPIC,
+    is_internal_topic,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from aegis_cluster.cluster.recovery_plan import Plan, Step
+    from aegis_cluster.ids import Member
+
+LINES_MAX: Final = 40
+_OF_COORDINATORS: Final = {
+    GROUPS_TOPIC: "Groups may go back to earlier offsets, and get messages again.",
+    SUBSCRIPTIONS_TOPIC: "Subscriptions may deliver settled messages again.",
+    TRANSACTIONS_TOPIC: "Transactional producers are fenced, and their open transactions aborted.",
+}
+_LEFT: Final = {
+    "empty": "has no replica left. Start a node that has one, or add --allow-empty to let it begin"
+    " again without its records.",
+    "damaged": "has only damaged replicas. Stop their nodes to save records with `aegis log"
+    " salvage`; then --allow-empty lets it begin again on another node.",
+}
+
+
+def as_json(plan: Plan, *, done: bool) -> dict[str, Any]:
+    given_up = plan.start.given_up if plan.start else []
+    return {
+        "done": done,
+        "may_lose": plan.start is not None or any(step.choice.may_lose for step in plan.steps),
+        "metadata_from": _name(plan, plan.source) if plan.start else None,
+        "given_up": [plan.table.nodes[node].name for node in given_up],
+        "finalizes": _finalizes(plan),
+        "partitions": [
+            {
+                "topic": step.name.topic,
+                "partition": step.name.partition,
+                "from": _name(plan, step.choice.member),
+                "missing": [_name(plan, member) for member in step.missing],
+                "may_lose": step.choice.may_lose,
+                "empty": step.is_empty,
+                "end_offset": step.end_offset,
+                "next_offset": step.choice.next_offset,
+                "known_until_ms": step.time_ms or None,
+            }
+            for step in plan.steps
+        ],
+        "left": [{**name._asdict(), "why": why} for name, why in plan.left],
+        "removed_replicas": [name._asdict() for name in plan.forgotten],
+    }
+
+
+def as_lines(plan: Plan) -> Iterator[str]:
+    """What an operator has to know before agreeing."""
+    if plan.start is not None:
+        yield from _about_metadata(plan)
+    users = [step for step in plan.steps if not is_internal_topic(step.name.topic)]
+    users.sort(key=lambda step: (not step.is_empty, not step.choice.may_lose))
+    yield from (_about(plan, step) for step in users[:LINES_MAX])
+    if more := users[LINES_MAX:]:
+        risky = sum(step.choice.may_lose for step in more)
+        yield f"So do {len(more):,} more, of which {risky:,} may lose records; --json lists them."
+    for topic, consequence in _OF_COORDINATORS.items():
+        if steps := [step for step in plan.steps if step.name.topic == topic]:
+            risk = (
+                consequence if any(step.choice.may_lose for step in steps) else "Nothing is lost."
+            )
+            yield f"{topic} goes on in {counted(len(steps), 'partition')}. {risk}"
+    if any(step.choice.may_lose for step in users):
+        yield "A transaction that had records there may be left with only its other ones."
+    yield from about_left(plan)
+    if _finalizes(plan):
+        release = versions.name_of(versions.NEWEST)
+        yield f"The cluster is finalized at release {release}: no node can go back to an older one."
+
+
+def about_left(plan: Plan) -> Iterator[str]:
+    yield from (f"{name} {_LEFT[why]}" for name, why in plan.left[:LINES_MAX])
+    if len(plan.left) > LINES_MAX:
+        yield f"{len(plan.left) - LINES_MAX:,} more are left like these; --json lists them."
+
+
+def afterwards(plan: Plan) -> Iterator[str]:
+    what = "The cluster" if plan.start else counted(len(plan.steps), "partition")
+    yield f"{what} {'serves' if plan.start or len(plan.steps) == 1 else 'serve'} again."
+    answering = {member.node for member in plan.survivors.nodes}
+    if plan.start and plan.start.given_up:
+        yield "Add nodes with `aegis node add`; topics then get their replicas back by themselves."
+    elif silent := [info.name for node, info in plan.table.nodes.items() if node not in answering]:
+        yield f"For its other replicas, replace or decommission {listed(silent)}."
+
+
+def _about_metadata(plan: Plan) -> Iterator[str]:
+    assert plan.start is not None
+    yield (
+        f"The cluster's metadata has no majority, and goes on from {_name(plan, plan.source)}."
+        " Changes of topics, users and nodes that have not reached that node are lost."
+    )
+    if names := [plan.table.nodes[node].name for node in plan.start.given_up]:
+        yield (
+            f"Given up for good: {listed(names, len(names))}. Make sure that no process of"
+            f" {'it' if len(names) == 1 else 'them'} runs anywhere."
+        )
+    if plan.forgotten:
+        yield f"The metadata does not know {listed(map(str, plan.forgotten))}, which are removed."
+
+
+def _about(plan: Plan, step: Step) -> str:
+    node, choice = _name(plan, step.choice.member), step.choice
+    if step.is_empty:
+        said = f"{step.name} begins again on {node}: ALL of its records are lost."
+    elif choice.may_lose:
+        missing = listed(_name(plan, member) for member in step.missing) or "other nodes"
+        time = datetime.fromtimestamp(step.time_ms / 1000, UTC)
+        when = f" (after {time:%Y-%m-%d %H:%M:%S} UTC)" if step.time_ms else ""
+        said = (
+            f"{step.name} goes on from {node}. Records from offset {step.end_offset} on{when} are"
+            f" lost if there were any on {missing}."
+        )
+    else:
+        said = (
+            f"{step.name} goes on from {node}, at offset {step.end_offset}. Nothing is lost: every"
+            " commit needed a replica that is left."
+        )
+    if choice.next_offset > step.end_offset:
+        said += (
+            f" Its next record gets offset {choice.next_offset}, as readers may have come so far."
+        )
+    return said
+
+
+def _finalizes(plan: Plan) -> bool:
+    return not plan.is_empty and plan.table.release < versions.NEWEST
+
+
+def _name(plan: Plan, member: Member) -> str:
+    info = plan.survivors.nodes.get(member) or plan.table.nodes.get(member.node)
+    return info.name if info else f"node {member.node}"

@@ -1,0 +1,253 @@
+"""The steps of a recovery, as a client of the nodes that are left: look, decide, wait.
+
+The rule it protects: the decision is one request, and the nodes do the rest by themselves. So the
+command may die at any moment, and be run again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics.backoff import Backoff, Pauses
+from aegis_cluster.cli.explain.findings import listed
+from aegis_cluster.client.connection.failures import is_undecided
+from aegis_cluster.cluster.metadata_table import TableLoader
+from aegis_cluster.cluster.recovery_plan import Plan, Survivors, Wishes, make_plan
+from aegis_cluster.errors import (
+    AegisError,
+    CorruptLog,
+    InvalidTopic,
+    NotReady,
+    OutcomeUnknown,
+    PeerViolation,
+    Refused,
+    RequestTimeout,
+    TopicNotFound,
+    Unauthorized,
+    Unavailable,
+    UnsupportedVersion,
+    WrongCluster,
+)
+from aegis_cluster.ids import METADATA_LOG, METADATA_TOPIC
+from aegis_cluster.storage.files.checked_file import unpack_body
+from aegis_cluster.wire.descriptions import node_from_fields
+from aegis_cluster.wire.messages.recovery import (
+    CHOICES_MAX,
+    TERM_MAX,
+    AskSurvey,
+    RecoverLogs,
+    Survey,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.cluster.metadata_table import MetadataTable
+    from aegis_cluster.ids import LogId, Member
+    from aegis_cluster.wire.descriptions import NodeInfo
+
+SILENT_S: Final = 3.0
+"""A node that accepts no connection for this long counts as lost."""
+ANSWER_S: Final = 15.0
+LOOKS: Final = Backoff(0.1, 1.0)
+
+Target = tuple[str, int | None]
+"""A topic, and one of its partitions or None for all."""
+
+
+class Recovering:
+    """One run of the command. bootstrap: the addresses that the operator has given. targets: None
+    for the whole cluster."""
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        bootstrap: Sequence[str],
+        targets: Sequence[Target] | None = None,
+        wishes: Wishes | None = None,
+    ) -> None:
+        self._cluster = cluster
+        self._bootstrap = bootstrap
+        self._targets = targets
+        self._wishes = wishes or Wishes()
+        self._deadline = 0.0
+        self._known: list[NodeInfo] = []
+        self._alive: dict[str, NodeInfo] = {}
+        """By the address of its first shard."""
+
+    # ---- looking
+
+    async def plan(self, deadline: float) -> Plan:
+        """Return what is to be done now; nothing is changed. Raises `Refused`."""
+        self._deadline = deadline
+        await self._cluster.connect(deadline)
+        self._known = list(self._cluster.metadata.nodes.values())
+        survivors = await self._survey(self._everywhere())
+        source, table = await self._newest_table(survivors)
+        if table.nodes.keys() - {info.node for info in self._known}:
+            self._known = list(table.nodes.values())
+            source, table = await self._newest_table(await self._survey(self._everywhere()))
+        self._alive = {at: info for at, info in self._alive.items() if info.node in table.nodes}
+        wishes = self._wishes._replace(only=self._logs(table))
+        plan = make_plan(table, await self._survey(self._alive), source, wishes)
+        if plan.start is not None and self._targets is not None:
+            raise Refused(
+                "The cluster's own metadata has lost its majority, so no single partition can be"
+                " recovered. Start the missing nodes, or if they are lost for good, run `aegis"
+                " cluster recover`."
+            )
+        if plan.steps:  # this reads all committed offsets, so only now
+            survivors = await self._survey(self._alive, AskSurvey(with_positions=True))
+            plan = make_plan(table, survivors, source, wishes)
+        terms = [step.choice.term for step in plan.steps] + [plan.start.term if plan.start else 0]
+        if max(terms) > TERM_MAX:
+            raise Refused("A partition was recovered too often; copy its records to a new topic.")
+        return plan
+
+    def _everywhere(self) -> list[str]:
+        routes = self._cluster.metadata.routes
+        return list(dict.fromkeys([*map(routes.control, self._known), *self._bootstrap]))
+
+    async def _survey(self, endpoints: Iterable[str], ask: AskSurvey | None = None) -> Survivors:
+        """Ask all shards of the nodes at these addresses."""
+        answers = await asyncio.gather(
+            *(self._ask_node(at, ask or AskSurvey()) for at in endpoints)
+        )
+        nodes = {info.member: (info, shards) for info, shards in filter(None, answers)}
+        routes = self._cluster.metadata.routes
+        self._alive = {routes.control(info): info for info, _ in nodes.values()}
+        return Survivors(nodes[member] for member in sorted(nodes))
+
+    async def _ask_node(
+        self, endpoint: str, ask: AskSurvey
+    ) -> tuple[NodeInfo, list[Survey]] | None:
+        first = await self._ask_shard(endpoint, ask)
+        if first is None:
+            return None
+        info, routes = node_from_fields(first.node), self._cluster.metadata.routes
+        shards = await asyncio.gather(
+            *(self._ask_shard(routes.control(info, shard), ask) for shard in range(info.shards)[1:])
+        )
+        if None in shards:
+            raise NotReady(
+                f"{info.name} runs, but not all of its shards answer. Wait for them or stop the"
+                " node, and run the command again."
+            )
+        return info, [first, *filter(None, shards)]
+
+    async def _ask_shard(self, endpoint: str, ask: AskSurvey) -> Survey | None:
+        """Return None if nothing of this cluster is there. Any other failure ends the command: a
+        node that refuses our key, or is slow, is not lost."""
+        cluster = self._cluster
+        deadline = min(self._deadline, cluster.deadline(ANSWER_S))
+        has_time = cluster.deadline(SILENT_S) <= deadline
+        try:
+            return await cluster.ask(endpoint, ask, deadline, connect_s=SILENT_S)
+        except Unauthorized:
+            raise
+        except (Unavailable, WrongCluster) as error:
+            if has_time:
+                return None
+            raise NotReady(f"There was no time to wait for {endpoint}; raise --timeout.") from error
+        except UnsupportedVersion as error:
+            raise UnsupportedVersion(
+                f"The node at {endpoint} runs a release that cannot recover. Start all nodes that"
+                " are left with this one first."
+            ) from error
+        except OutcomeUnknown as error:
+            raise NotReady(
+                f"The node at {endpoint} has stopped answering. Run the command again."
+            ) from error
+
+    async def _newest_table(self, survivors: Survivors) -> tuple[Member, MetadataTable]:
+        source = survivors.with_newest_table()
+        if source is None:
+            raise CorruptLog(
+                "No node that answers has the cluster's metadata intact. Start one that has, or"
+                " restore a backup; `aegis log salvage` saves the records of a stopped node."
+            )
+        endpoint = self._cluster.metadata.routes.control(survivors.nodes[source])
+        survey, loader = await self._ask_shard(endpoint, AskSurvey(with_table=True)), TableLoader()
+        if survey is None:
+            raise NotReady(f"The node at {endpoint} has stopped answering. Run the command again.")
+        try:
+            for piece in unpack_body(survey.table):
+                loader.add(piece)
+        except (TypeError, ValueError) as error:
+            raise PeerViolation(f"The node at {endpoint} has sent no metadata: {error}") from error
+        return source, loader.table
+
+    def _logs(self, table: MetadataTable) -> set[LogId] | None:
+        if self._targets is None:
+            return None
+        logs = set()
+        for name, number in self._targets:
+            if name == METADATA_TOPIC:
+                raise InvalidTopic(f"{name} is recovered by `aegis cluster recover`.")
+            if name not in table.topics:
+                raise TopicNotFound(f"There is no topic {name!r}.", topic=name)
+            partitions = table.topics[name].partitions
+            if number is not None and number >= len(partitions):
+                raise InvalidTopic(f"{name} has the partitions 0 to {len(partitions) - 1}.")
+            logs |= {each.log_id for each in partitions if number in (None, each.partition)}
+        return logs
+
+    # ---- deciding and waiting
+
+    async def carry_out(self, agreed: Plan, deadline: float, *, look_again: bool = False) -> Plan:
+        """Recover, and return the plan once all its partitions serve. look_again: time has passed
+        since it was made. Raises `Refused`, `OutcomeUnknown`."""
+        self._deadline = deadline
+        plan = await self.plan(deadline) if look_again else agreed
+        if plan.is_empty or plan.exceeds(agreed):
+            raise Refused("The cluster has changed meanwhile, and nothing was done. Run it again.")
+        choices, start = [step.choice for step in plan.steps], plan.start
+        for first in range(0, max(1, len(choices)), CHOICES_MAX):
+            await self._decide(
+                plan, RecoverLogs(choices[first : first + CHOICES_MAX], start), deadline
+            )
+            start = None
+        await self._served(plan, deadline)
+        return plan
+
+    async def _decide(self, plan: Plan, request: RecoverLogs, deadline: float) -> None:
+        cluster = self._cluster
+        if request.start is None:
+            await cluster.ask_controller(request, deadline)
+            return
+        endpoint = cluster.metadata.routes.control(plan.survivors.nodes[plan.source])
+        pauses = Pauses(LOOKS, deadline)
+        while True:
+            try:
+                await cluster.ask(endpoint, request, deadline)
+            except AegisError as error:
+                if not is_undecided(error):
+                    raise
+                if cluster.now() >= deadline:
+                    raise OutcomeUnknown(f"{error} Run the command again.") from error
+                await pauses.wait()
+            else:
+                return
+
+    async def _served(self, plan: Plan, deadline: float) -> None:
+        pauses, endpoints = Pauses(LOOKS, deadline), list(self._alive)
+        waiting: dict[LogId, tuple[str, int]] = {
+            step.choice.log: (str(step.name), step.choice.term) for step in plan.steps
+        }
+        waiting[METADATA_LOG] = METADATA_TOPIC, plan.start.term if plan.start else 0
+        while self._cluster.now() < deadline:
+            try:
+                now = await self._survey(endpoints)
+            except NotReady:
+                now = Survivors(())
+            waiting = {log: row for log, row in waiting.items() if not now.serves(log, row[1])}
+            if not waiting and now.is_ready:
+                return
+            await pauses.wait()
+        if waiting:
+            raise RequestTimeout(
+                f"The recovery is decided, but {listed(name for name, _ in waiting.values())} had"
+                " no leader in time. The nodes go on by themselves; see `aegis cluster status`."
+            )

@@ -1,0 +1,237 @@
+"""Finds the logs that have lost their majority, and the replicas that they can go on from.
+
+The idea: the most complete replica is the one that Raft would elect, by last term and then by
+length. Nothing is lost if the voters that are left share one with every majority.
+
+The rule it protects: a log that has a leader, or could elect one, is never in a plan.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+
+from aegis_cluster.ids import (
+    METADATA_LOG,
+    TERM_LEAP,
+    LogId,
+    RecordOffset,
+    Term,
+    TopicPartition,
+    is_internal_topic,
+    is_leap,
+)
+from aegis_cluster.limits import RECOVERY_SKIP_MAX
+from aegis_cluster.raft.quorum import quorum_size
+from aegis_cluster.wire.messages.recovery import Choice, NewStart
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Sequence
+
+    from aegis_cluster.cluster.metadata_table import MetadataTable
+    from aegis_cluster.ids import Member
+    from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo
+    from aegis_cluster.wire.messages.recovery import Survey, Surveyed
+
+
+class Held(NamedTuple):
+    """A replica, with its node."""
+
+    member: Member
+    replica: Surveyed
+
+    @property
+    def rank(self) -> tuple[int, int, bool, int]:
+        replica = self.replica
+        is_voter = self.member in replica.voters
+        return replica.last_term, replica.last_index, is_voter, -self.member.node
+
+
+class Survivors:
+    """What the nodes that answer have. surveys: those of each node's shards, in their order."""
+
+    def __init__(self, surveys: Iterable[tuple[NodeInfo, Sequence[Survey]]]) -> None:
+        self.nodes: dict[Member, NodeInfo] = {}
+        self.indexes: dict[Member, int] = {}
+        """That of the metadata in each node's first shard."""
+        self.logs: defaultdict[LogId, list[Held]] = defaultdict(list)
+        self.positions: defaultdict[LogId, int] = defaultdict(int)
+        self.is_ready = True
+        for info, shards in surveys:
+            self.nodes[info.member], self.indexes[info.member] = info, shards[0].index
+            for survey in shards:
+                self.is_ready &= survey.is_ready
+                for replica in survey.replicas:
+                    self.logs[replica.log].append(Held(info.member, replica))
+                for log_id, offset in (row for rows in survey.positions for row in rows):
+                    self.positions[log_id] = max(offset, self.positions[log_id])
+
+    def best(self, log_id: LogId) -> Held | None:
+        """Return the most complete replica among the intact ones."""
+        intact = (held for held in self.logs[log_id] if held.replica.is_intact)
+        return max(intact, key=lambda held: held.rank, default=None)
+
+    def serves(self, log_id: LogId, term: int = 0) -> bool:
+        return any(each.is_serving and each.term >= term for _, each in self.logs[log_id])
+
+    def has_majority(self, log_id: LogId, founders: Collection[Member] = ()) -> bool:
+        """Whether the log has a leader, or can elect one. founders: for a log that nobody has."""
+        if any(replica.is_led for _, replica in self.logs[log_id]):
+            return True
+        best = self.best(log_id)
+        if best is not None and is_leap(best.replica.last_term, self.term(log_id)):
+            return False  # an earlier recovery has fenced them all
+        voters = founders if best is None else best.replica.voters
+        damaged = {member for member, replica in self.logs[log_id] if not replica.is_intact}
+        return len((self.nodes.keys() - damaged) & {*voters}) >= quorum_size(len(voters))
+
+    def has_all(self, log_id: LogId, wanted: Collection[Member]) -> bool:
+        """Whether the best replica must have all that was committed. wanted: the members that the
+        log should have; if these are on other nodes, it may have changed its voters unnoticed."""
+        best = self.best(log_id)
+        if best is None or is_leap(best.replica.last_term, self.term(log_id)):
+            return False
+        voters = best.replica.voters
+        left = [m for m, replica in self.logs[log_id] if replica.is_intact and m in voters]
+        is_settled = {member.node for member in voters} == {member.node for member in wanted}
+        return is_settled and len(left) + quorum_size(len(voters)) > len(voters)
+
+    def term(self, log_id: LogId) -> int:
+        return max((replica.term for _, replica in self.logs[log_id]), default=0)
+
+    def with_newest_table(self) -> Member | None:
+        """Return the node with the most complete metadata. One that only reads that log may have
+        more than any replica that is left."""
+        best = self.best(METADATA_LOG)
+        damaged = {member for member, replica in self.logs[METADATA_LOG] if not replica.is_intact}
+        newest = max(
+            sorted(self.nodes.keys() - damaged), key=self.indexes.__getitem__, default=None
+        )
+        if best is not None and (not newest or self.indexes[newest] <= best.replica.last_index):
+            return best.member
+        return newest if newest and self.indexes[newest] else None
+
+
+class Step(NamedTuple):
+    """How one partition goes on.
+
+    end_offset, time_ms: of the chosen replica; see `Surveyed`. is_empty: no replica with a frame is
+    left. missing: the members that have no intact replica that answers.
+    """
+
+    name: TopicPartition
+    choice: Choice
+    end_offset: int
+    time_ms: int
+    is_empty: bool
+    missing: tuple[Member, ...]
+
+
+@dataclass(slots=True)
+class Plan:
+    """source, start: for `__cluster`, if it has lost its majority.
+
+    left: partitions without a majority that cannot go on, each with the reason. forgotten: replicas
+    of topics that the surviving metadata does not have.
+    """
+
+    table: MetadataTable
+    survivors: Survivors
+    source: Member
+    start: NewStart | None = None
+    steps: list[Step] = field(default_factory=list)
+    left: list[tuple[TopicPartition, str]] = field(default_factory=list)
+    forgotten: list[TopicPartition] = field(default_factory=list)
+
+    @property
+    def is_empty(self) -> bool:
+        return self.start is None and not self.steps
+
+    def exceeds(self, agreed: Plan) -> bool:
+        """Whether it gives up anything that an operator has not agreed to with the other plan."""
+        steps = {step.choice.log: step for step in agreed.steps}
+        for step in self.steps:
+            old = steps.get(step.choice.log)
+            if old is None or step.end_offset < old.end_offset:
+                return True
+            if step.choice.may_lose > old.choice.may_lose:
+                return True
+        if self.start is None:
+            return False
+        return agreed.start is None or not {*self.start.given_up} <= {*agreed.start.given_up}
+
+
+class Wishes(NamedTuple):
+    """only: the logs to look at; None for all. allows_empty: a partition without any replica may
+    begin again. skip: so many offsets are left out where records may be lost."""
+
+    only: Collection[LogId] | None = None
+    allows_empty: bool = False
+    skip: int = 0
+
+
+def make_plan(table: MetadataTable, survivors: Survivors, source: Member, wishes: Wishes) -> Plan:
+    """table: that of `source`, the node with the newest one."""
+    plan = Plan(table, survivors, source)
+    if not survivors.has_majority(METADATA_LOG):
+        answering = {member.node for member in survivors.nodes}
+        plan.start = NewStart(
+            Term(survivors.term(METADATA_LOG) + TERM_LEAP),
+            table.index,
+            sorted(table.nodes.keys() - answering),
+            [member for member, _ in survivors.logs[METADATA_LOG]],
+        )
+        plan.forgotten = [
+            held[0].replica.topic_partition
+            for log_id, held in sorted(survivors.logs.items())
+            if held and log_id >= table.next_log_id
+        ]
+    for name, topic in sorted(table.topics.items()):
+        for partition in topic.partitions:
+            log_id = partition.log_id
+            is_wanted = wishes.only is None or log_id in wishes.only
+            if is_wanted and not survivors.has_majority(log_id, table.founders_of(log_id)):
+                _add(plan, TopicPartition(name, partition.partition), partition, wishes)
+    return plan
+
+
+def _add(plan: Plan, name: TopicPartition, partition: PartitionInfo, wishes: Wishes) -> None:
+    table, survivors, log_id = plan.table, plan.survivors, partition.log_id
+    held, best = survivors.logs[log_id], survivors.best(log_id)
+    is_empty = best is None or not best.replica.last_index
+    member = _empty_member(plan, partition) if best is None else best.member
+    if member is None:
+        plan.left.append((name, "damaged"))
+        return
+    has_no_choice = plan.start is not None and all(
+        replica.node in plan.start.given_up for replica in partition.replicas
+    )
+    is_damaged = any(not replica.is_intact and replica.last_index for _, replica in held)
+    is_needed = has_no_choice or is_internal_topic(name.topic) or (plan.start and not is_damaged)
+    if is_empty and not (wishes.allows_empty or is_needed):
+        plan.left.append((name, "damaged" if is_damaged else "empty"))
+        return
+    last = table.recoveries.get(log_id)
+    term = Term(max(survivors.term(log_id), last.term if last else 0) + TERM_LEAP)
+    end, time_ms = (0, 0) if best is None else (best.replica.end_offset, best.replica.time_ms)
+    may_lose = not survivors.has_all(log_id, partition.replicas)
+    reached = survivors.positions[log_id]
+    first = reached if end < reached <= end + RECOVERY_SKIP_MAX else end
+    if may_lose and not is_internal_topic(name.topic):
+        first = max(first, end + wishes.skip)
+    choice = Choice(log_id, member, term, RecordOffset(first), may_lose)
+    intact = {holder for holder, replica in held if replica.is_intact and replica.last_index}
+    members = partition.replicas if best is None else best.replica.voters
+    missing = tuple(other for other in members if other not in intact)
+    plan.steps.append(Step(name, choice, end, time_ms, is_empty, missing))
+
+
+def _empty_member(plan: Plan, partition: PartitionInfo) -> Member | None:
+    """Choose a node to begin a log again. A damaged replica cannot."""
+    damaged = {member for member, _ in plan.survivors.logs[partition.log_id]}
+    holders = (info.member for info in plan.table.holders())
+    able = [member for member in holders if member in plan.survivors.nodes.keys() - damaged]
+    named = {member.node for member in partition.replicas}
+    preferred = [member for member in able if member.node in named] or able
+    return preferred[partition.log_id % len(preferred)] if preferred else None

@@ -1,0 +1,80 @@
+"""What a node's machine and file mean for it: facts for `status`, metrics and `aegis doctor`.
+
+A running shard reports them in its status, and the command measures them for a stopped node.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.basics import system
+from aegis_cluster.config import is_loopback
+from aegis_cluster.limits import MIB
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from aegis_cluster.config import NodeConfig
+
+LOW_SHARE: Final = 10
+LOW_BYTES_MIN: Final = 128 * MIB
+LOW_BYTES_MAX: Final = 20 * 1_024 * MIB
+
+
+def facts_of(config: NodeConfig) -> dict[str, Any]:
+    """Return plain values. Those about limits are this process's."""
+    return {
+        **machine_facts(config.data, config.disk_warning_bytes),
+        "shards": config.shards,
+        "durability": config.durability,
+        "doors": _doors(config),
+    }
+
+
+def machine_facts(directory: Path, warning_bytes: int | None = None) -> dict[str, Any]:
+    """Return the facts that need no node's file. The directory need not exist yet."""
+    facts: dict[str, Any] = {
+        "wall_ms": time.time_ns() // 1_000_000,
+        "is_clock_synchronised": system.is_clock_synchronised(),
+        "open_files_limit": system.open_files_limit(),
+        "cores": os.cpu_count() or 1,
+    }
+    with suppress(OSError):
+        usage = shutil.disk_usage(nearest_folder(directory))
+        size = usage.used + usage.free  # without what only root may use
+        low = low_bytes(size) if warning_bytes is None else warning_bytes
+        facts["disk"] = {"bytes": size, "free_bytes": usage.free, "is_low": usage.free < low}
+    return facts
+
+
+def low_bytes(size: int) -> int:
+    """The free space below which a disk of this size is about to be full."""
+    return min(max(size // LOW_SHARE, min(LOW_BYTES_MIN, size // 2)), LOW_BYTES_MAX)
+
+
+def nearest_folder(path: Path) -> Path:
+    return next((folder for folder in (path, *path.parents) if os.path.isdir(folder)), path)
+
+
+def _doors(config: NodeConfig) -> list[dict[str, Any]]:
+    """Return where the node listens, and what guards each address."""
+    has_tls = config.tls.certificate is not None
+    doors = [("native", config.listens_at, config.base_port, config.has_keys, config.has_keys)]
+    for key, (host, port) in config.gateway_addresses:
+        kind = "http" if key == "http" else "kafka"
+        doors.append((kind, host, port, kind == "kafka" and config.kafka_users, has_tls))
+    return [
+        {
+            "kind": kind,
+            "host": host,
+            "port": port,
+            "is_local": is_loopback(host),
+            "has_login": has_login,
+            "is_encrypted": is_encrypted,
+        }
+        for kind, host, port, has_login, is_encrypted in doors
+    ]

@@ -1,0 +1,85 @@
+"""Requests of `aegis partition recover` and `aegis cluster recover`. Each may be repeated."""
+
+from typing import Annotated, Any, Final
+
+from msgspec import Meta
+
+from aegis_cluster.ids import Member, NodeId, RecordOffset, Term
+from aegis_cluster.wire.messages.base import Log, Message, Number, OfPartition, Request
+from aegis_cluster.wire.messages.records import Changed
+from aegis_cluster.wire.protocol import NUMBER_MAX, Api
+
+CHOICES_MAX: Final = 5_000
+TERM_MAX: Final = 2**31 - 2**20
+"""Kafka's clients see a term as a leader epoch of 31 bits, and elections need the rest."""
+
+
+class Surveyed(OfPartition):
+    """One replica.
+
+    is_led: it leads, or hears a leader. is_intact: it has all that it has acknowledged, and its log
+    can go on. time_ms: of the newest frame that it knows to be committed.
+    """
+
+    log: Log
+    is_led: bool
+    is_serving: bool
+    is_intact: bool
+    term: Number
+    last_term: Number
+    last_index: Number
+    end_offset: Number
+    time_ms: Number
+    voters: list[Member]
+
+
+class Survey(Message):
+    """What a shard has. node: see `wire.descriptions`. is_ready: its metadata is fresh, and it has
+    opened the replicas that this names.
+
+    table: the slices of its metadata, with the commands that are not known to be committed; as
+    MessagePack. positions: for logs, the highest offset that a group or subscription has reached.
+    """
+
+    node: list[Any]
+    index: Number
+    is_ready: bool
+    replicas: list[Surveyed]
+    table: bytes
+    positions: list[list[tuple[Log, Number]]]
+
+
+class AskSurvey(Request[Survey]):
+    api = Api.SURVEY
+    with_table: bool = False
+    with_positions: bool = False
+
+
+class Choice(Message):
+    """A log is to go on from the replica of `member`, which need not exist yet."""
+
+    log: Log
+    member: Member
+    term: Annotated[Term, Meta(ge=1, le=TERM_MAX)]
+    next_offset: Annotated[RecordOffset, Meta(ge=0, le=NUMBER_MAX)]
+    may_lose: bool
+
+
+class NewStart(Message):
+    """`__cluster` is to go on from the table of the shard that is asked, in this term.
+
+    index: of that table, as it was surveyed. followers: the others that have a replica.
+    """
+
+    term: Annotated[Term, Meta(ge=1, le=TERM_MAX)]
+    index: Number
+    given_up: list[NodeId]
+    followers: list[Member]
+
+
+class RecoverLogs(Request[Changed]):
+    """To the controller; with `start`, to the shard that is to become it."""
+
+    api = Api.RECOVER
+    choices: Annotated[list[Choice], Meta(max_length=CHOICES_MAX)]
+    start: NewStart | None = None

@@ -1,0 +1,129 @@
+"""`aegis doctor`, the warnings of `status` and the metrics, and the manual's unit for systemd."""
+
+from __future__ import annotations
+
+import configparser
+import json
+import re
+import shlex
+import socket
+from pathlib import Path
+
+import pytest
+
+from aegis_cluster.basics import system
+from aegis_cluster.cli import app, node_commands
+from aegis_cluster.cli.doctor.checks import FILES_ADVISED, judge, skew
+from aegis_cluster.cli.status_report import problems
+from aegis_cluster.client.connection.lagging import Lags
+from aegis_cluster.http.metrics.cluster import ClusterFigures, PartitionFigures, cluster_metrics
+from aegis_cluster.http.metrics.text import render
+from aegis_cluster.ids import Member
+from aegis_cluster.node.machine_facts import low_bytes
+from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo
+
+GIB = 1 << 30
+DISK = {"bytes": 100 * GIB, "free_bytes": 50 * GIB, "is_low": False}
+WELL = {"is_clock_synchronised": True, "open_files_limit": 65_536, "cores": 2, "disk": DISK}
+
+
+def door(kind, *, login=False, encrypted=False):
+    at = {"kind": kind, "host": "0.0.0.0", "port": 1, "is_local": False}
+    return {"doors": [at | {"has_login": login, "is_encrypted": encrypted}]}
+
+
+@pytest.mark.parametrize(
+    ("facts", "expected"),
+    [
+        ({}, []),
+        (door("native", login=True, encrypted=True), []),
+        ({"open_files_limit": 1_024}, [("problem", "few_files")]),
+        ({"open_files_limit": 2_048}, [("warning", "few_files")]),
+        ({"shards": 3}, [("warning", "few_cores")]),
+        ({"is_clock_synchronised": False}, [("warning", "clock_not_synchronised")]),
+        ({"disk": DISK | {"is_low": True}}, [("warning", "disk_low")]),
+        ({"is_full": True}, [("problem", "disk_full")]),
+        ({"durability": "memory"}, [("warning", "not_synced")]),
+        (door("native"), [("problem", "door_open")]),
+        (door("kafka", encrypted=True), [("problem", "door_open")]),
+        (door("kafka", login=True), [("problem", "door_plain")]),
+        (door("http", encrypted=True), [("warning", "door_open")]),
+    ],
+)
+def test_each_finding_says_what_to_do(facts, expected):
+    findings = [check for check in judge(WELL | facts, 1_000) if check.level != "ok"]
+    assert [(check.level, check.code) for check in findings] == expected
+    assert all(check.do for check in findings)
+
+
+def test_thresholds():
+    assert [skew(ms).level for ms in (999, -1_000, 60_000)] == ["ok", "warning", "problem"]
+    assert [low_bytes(n * GIB) for n in (1, 100, 10_000)] == [GIB // 8, 10 * GIB, 20 * GIB]
+
+
+def test_a_stopped_node_is_checked_and_left_as_it_is(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(system, "raise_open_files_limit", lambda: None)
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        file = tmp_path / "node.toml"
+        file.write_text(
+            f'[node]\nname = "n"\nbase_port = {port}\ndata = "data"\npeers = ["127.0.0.1:{port}"]\n'
+            'insecure = true\nkafka = "0.0.0.0:9092"\ndisk_warning = "1000000GB"\n'
+        )
+        assert app.run(["doctor", str(file), "--json"]) == 1
+        checks = json.loads(capsys.readouterr().out)["checks"]
+        assert {"port_taken", "door_open", "disk_low"} <= {check["code"] for check in checks}
+        assert app.run(["doctor", str(file)]) == 1
+        assert f"ports of n: Port {port} is taken.\n  What to do:" in capsys.readouterr().out
+    assert list(tmp_path.iterdir()) == [file]
+    assert app.run(["doctor", str(tmp_path), "--all"]) == 0
+    assert "disk of this machine" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("shard", "lagging", "reason"),
+    [
+        (None, [], "silent"),
+        ({"damaged": [{"group": 0, "about": "disk"}]}, [[2, "behind", 3]], "disk_full"),
+        ({"damaged": [{"group": 7}]}, [[2, "behind", 3]], "damaged"),
+        ({"damaged": [{"group": 8}]}, [[2, "no_link", 3]], "no_link"),
+        ({"damaged": []}, [], "joining"),
+        ({"damaged": []}, None, "behind"),
+    ],
+)
+def test_why_a_replica_is_out_of_sync(shard, lagging, reason):
+    lags = Lags({NodeInfo(2, "b", "node-2", "h", 1, 1, ""): [shard]})
+    partition = PartitionInfo(0, 7, (Member(1, "a"), Member(2, "b")))
+    (lag,) = lags.of(partition, {"leader": 1, "lagging": lagging}, {1})
+    assert (lag.node, lag.reason) == (2, reason)
+
+
+def test_status_and_metrics_warn_and_give_the_reason():
+    low = DISK | {"is_low": True}
+    lag = {"node": "b", "reason": "no_link"}
+    row = {"partition": 0, "leader": "a", "replicas": "ab", "in_sync": "a", "out_of_sync": [lag]}
+    node = {"name": "a", "alive": True, "disk": low, "shards": []}
+    status = {"nodes": [node], "controller": "a", "topics": [{"name": "t", "partitions": [row]}]}
+    assert list(problems(status)) == [
+        "replicas out of sync in 1 partition (b has no link from the leader)",
+        "see below",
+    ]
+    figures = PartitionFigures(1, 1, 2, 1, 0, 0, ((2, "no_link"),))
+    text = render(cluster_metrics(ClusterFigures({}, {"t": {0: figures}}, {}, 0, {1: low})))
+    assert 'aegis_disk_nearly_full{node="1"} 1' in text
+    assert 'aegis_replica_out_of_sync{topic="t",partition="0",node="2",reason="no_link"} 1' in text
+
+
+def test_the_unit_of_the_manual_fits_the_program(tmp_path):
+    page = (Path(__file__).parents[2] / "docs" / "operations.md").read_text(encoding="utf-8")
+    unit = configparser.ConfigParser()
+    unit.read_string(re.search(r"```ini\n(.*?)```", page, re.DOTALL)[1])
+    service = unit["Service"]
+    _, *words, _ = shlex.split(service["ExecStart"])
+    wrong = tmp_path / "node.toml"
+    wrong.write_text("[node]\nshards = 0\n")
+    assert words == ["node", node_commands.run.name, "--config"]
+    assert app.run([*words, str(wrong)]) == int(service["RestartPreventExitStatus"])
+    assert int(service["TimeoutStopSec"]) > int(re.search(r"wait (\d+) s before you kill", page)[1])
+    assert int(service["LimitNOFILE"]) >= FILES_ADVISED
+    assert service["KillMode"] == "mixed"

@@ -1,0 +1,133 @@
+"""What the two commands say, ask and refuse, on a simulated cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+
+import click
+import pytest
+
+from aegis_cluster import StreamingEngine
+from aegis_cluster.cli.app import CommandFailed
+from aegis_cluster.cli.recover import commands
+from aegis_cluster.client.connection.status import cluster_status
+from aegis_cluster.errors import InvalidTopic, Refused, TopicNotFound
+from aegis_cluster.testing import simulated
+
+pytestmark = pytest.mark.usefixtures("quiet")
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+@pytest.fixture
+def recover(monkeypatch):
+    async def run(world, *names, yes=True, dry_run=False, empty=False, skip=0):
+        monkeypatch.setattr(commands, "ask_now", lambda ask: ask(world.bootstrap, 20))
+        targets = [commands._target(name) for name in names] or None
+        return await commands._recover(targets, empty, skip, dry_run=dry_run, yes=yes)
+
+    return run
+
+
+def played(test, replicas, **options):
+    """Run a test with the topic `t` of three records, and the nodes of its replicas."""
+
+    async def main():
+        async with StreamingEngine.connect(world.bootstrap, request_timeout=10) as engine:
+            await asyncio.sleep(1.5)
+            await engine.create_topic("t", replication_factor=replicas)
+            await engine.publish_many("t", [0, 1, 2])
+            await asyncio.sleep(0.5)
+            members = engine.cluster.metadata.topic("t").partitions[0].replicas
+            await test(world, engine, [world.nodes[member.node - 1] for member in members])
+
+    with simulated(3, **options) as world:
+        world.run(main())
+
+
+async def lose(nodes, *, replace=False):
+    for node in nodes:
+        node.kill()
+        if replace:
+            node.wipe()
+            node.start()
+    await asyncio.sleep(3)
+
+
+async def stored(engine):
+    return [message.payload for message in await engine.history("t", 100)]
+
+
+async def partition(world):
+    topics = (await cluster_status(world.bootstrap, 5))["topics"]
+    return next(topic for topic in topics if topic["name"] == "t")["partitions"][0]
+
+
+def test_one_of_two_replicas_goes_on_without_a_loss(recover, capsys):
+    async def test(world, engine, holders):
+        await lose(holders[:1], replace=True)
+        plan, _ = await recover(world, "t/0", skip=1_000)
+        assert "Nothing is lost" in capsys.readouterr().err
+        assert (plan["done"], plan["may_lose"], plan["given_up"]) == (True, False, [])
+        assert (await engine.publish("t", 3)).offset == 3
+        await asyncio.sleep(2)
+        assert len((await partition(world))["in_sync"]) == 2
+        assert await stored(engine) == [0, 1, 2, 3]
+
+    played(test, 2)
+
+
+def test_it_refuses_where_a_majority_is_alive_and_for_unknown_names(recover):
+    async def test(world, engine, holders):
+        await lose(holders[:1])
+        assert (await partition(world))["out_of_sync"][0]["reason"] == "silent"
+        for names in (["t"], []):
+            with pytest.raises(CommandFailed, match="nothing to recover"):
+                await recover(world, *names)
+        for name, error in (("u", TopicNotFound), ("t/1", InvalidTopic), ("t/x", click.UsageError)):
+            with pytest.raises(error):
+                await recover(world, name)
+
+    played(test, 3)
+
+
+def test_nothing_changes_without_consent(recover, monkeypatch):
+    async def test(world, engine, holders):
+        await lose(holders[1:])
+        with pytest.raises(Refused, match="aegis cluster recover"):
+            await recover(world, "t")
+        plan, lines = await recover(world, dry_run=True)
+        assert (plan["done"], len(plan["given_up"])) == (False, 2)
+        assert any("Records from offset 3 on" in line for line in lines)
+        monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
+        with pytest.raises(CommandFailed, match="no terminal"):
+            await recover(world, yes=False)
+        monkeypatch.setattr("sys.stdin", Terminal())
+        monkeypatch.setattr(click, "confirm", lambda *_, **__: False)
+        with pytest.raises(CommandFailed, match="Nothing was changed"):
+            await recover(world, yes=False)
+        # A node comes back while the operator thinks.
+        monkeypatch.setattr(click, "confirm", lambda *_, **__: holders[1].start() or True)
+        with pytest.raises(Refused, match="changed meanwhile"):
+            await recover(world, yes=False)
+        assert (await engine.publish("t", 3)).offset == 3
+
+    played(test, 3)
+
+
+def test_a_partition_without_replicas_begins_again_only_on_request(recover):
+    async def test(world, engine, holders):
+        await lose(holders)
+        with pytest.raises(CommandFailed, match="--allow-empty"):
+            await recover(world)
+        await recover(world, "t", empty=True)
+        await engine.publish("t", 3)
+        holders[0].start()
+        await asyncio.sleep(3)
+        assert await stored(engine) == [3]
+
+    played(test, 1)
