@@ -130,7 +130,7 @@ def nested(depth: int) -> bytes:
         ),
         b"\x95\x01\x01\x01\x01" + nested(protocol.FIELDS_DEPTH_MAX),
     ],
-    ids=range(22),
+    ids=range(29),
 )
 def test_malformed_messages_are_a_violation(part: bytes) -> None:
     for decode in (decode_request, decode_reply):
