@@ -156,6 +156,8 @@ FETCH_ITEMS_WAITING_PER_CLIENT_MAX: Final = 16_384
 FETCH_ITEMS_WAITING_MAX: Final = 131_072
 FETCH_ITEMS_WAITING_PER_CLIENT_OWN: Final = 64
 FETCH_ITEMS_WAITING_OWN: Final = 65_536
+FETCH_ITEMS_IDLE_MAX = 131_072
+"""Partitions in fetch sessions between two requests. The readers of the oldest begin new ones."""
 FETCHES_WAITING_PER_CLIENT_MAX: Final = 256
 CLIENT_WAITING_BYTES_MAX: Final = 1 * MIB
 """Other requests that wait for their reply, measured in memory."""
@@ -310,6 +312,8 @@ KAFKA_REQUEST_ITEMS_MAX: Final = 200_000
 """The items of all arrays in one request. An item takes far more memory than it has bytes."""
 KAFKA_BATCH_RECORDS_MAX: Final = 1_000_000
 """Records in one batch, which is the most that librdkafka can be set to."""
+KAFKA_FETCH_PARTITIONS_MAX: Final = 262_144
+"""Partitions in the fetch sessions that a gateway keeps between their requests."""
 KAFKA_WRITES_IN_FLIGHT_MAX: Final = 16
 """Produce requests of one connection that are under way together."""
 KAFKA_WRITES_IN_FLIGHT_BYTES_MAX: Final = 8 * MIB

@@ -300,6 +300,18 @@ METADATA_CHANGES: Final = Addition(
     3,
     True,
 )
+FETCH_SESSIONS: Final = Addition(
+    "requests to fetch, and their replies",
+    "sessions, in which only the partitions that have changed are named",
+    3,
+    True,
+)
+READING_DIGESTS: Final = Addition(
+    "polls of a subscription, and their replies",
+    "a digest in the place of the partitions to read ahead, while they stay the same",
+    3,
+    True,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

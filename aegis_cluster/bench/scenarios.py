@@ -7,6 +7,7 @@ from typing import Final
 from aegis_cluster.bench import (
     capture,
     capture_cost,
+    clients,
     compaction,
     data_path,
     events,
@@ -14,6 +15,7 @@ from aegis_cluster.bench import (
     machine,
     metadata,
     pipeline,
+    readers,
     scale,
     stream,
 )  # fmt: skip
@@ -46,6 +48,15 @@ _ACKNOWLEDGED: Final = {FSYNC: (Goal(RECORDS_S, None, 20_000, 40_000),)}
 
 # fmt: off
 GROWTH: Final = (
+    Scenario("wide_reader", "one message to a reader of 3,000 partitions", readers.wide_reader, {
+        FSYNC: (Goal(readers.OURS, None, 3.0), Goal(readers.LIBRDKAFKA, None, 3.0)),
+    }, apart=True, kafka=True),
+    Scenario("idle_consumer", "an idle consumer of 1,100 partitions", readers.idle_consumer, {
+        FSYNC: (Goal(readers.IDLE, None, 2.0),),
+    }, apart=True, kafka=True),
+    Scenario("clients", "1,000 clients that each write once a second", clients.many_clients, {
+        FSYNC: (Goal(clients.GROWTH, None, 3.0),),
+    }, apart=True),
     Scenario("compaction", "compaction of 2,000,000 keys", compaction.compaction, {
         FSYNC: (Goal(compaction.GROWTH, None, 12.0),),
     }, apart=True),

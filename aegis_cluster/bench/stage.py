@@ -21,6 +21,7 @@ from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.node.local import LocalCluster, Probe
 from aegis_cluster.node.node_files import Wanted, bootstrap_of, ensure_nodes
 from aegis_cluster.node.run_file import running_mark
+from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -132,6 +133,12 @@ async def running_stage(
     finally:
         with contextlib.suppress(ConfigError):
             await asyncio.to_thread(cluster.down)
+
+
+def key_for(partition: int, partitions: int) -> bytes:
+    """A key whose messages go to this partition of so many."""
+    keys = (b"%d" % number for number in itertools.count())
+    return next(key for key in keys if partition_for(key, partitions) == partition)
 
 
 def family(node: LocalNode) -> list[psutil.Process]:

@@ -340,7 +340,7 @@ class EventSubscription:
                     fetched = await fetcher.next_batches(None)
                 except OffsetOutOfRange as error:
                     source = fetcher.failure_of
-                    if source is None or fetcher.positions[source] > 0:
+                    if source is None or fetcher.position(source) > 0:
                         raise  # retention has removed events that were not read yet
                     fetcher.seek(source, error.details["log_start"])
                     continue
@@ -357,7 +357,7 @@ class EventSubscription:
     def _note_end(self, fetcher: Fetcher, source: TopicPartition, left: set[int]) -> None:
         """Stop fetching from a partition that was read to its end."""
         ends = self._ends or {}
-        if source.partition in left and fetcher.positions[source] >= ends[source.partition]:
+        if source.partition in left and fetcher.position(source) >= ends[source.partition]:
             left.discard(source.partition)
             fetcher.hold(source, held=True)
 

@@ -31,14 +31,21 @@ FEATURES: Final = {
     "transaction.version": (2, versions.RAISED_EPOCHS),
 }
 """The level of each feature (KIP-848, KIP-890), and what it needs; until then it is at 0."""
+LIBRDKAFKA: Final = ("rdkafka", "confluent-kafka-")
+"""The libraries that are built on it have one of these in their name or version."""
 LEVEL_0_SINCE: Final = 4
 """Clients of earlier versions fail on a feature whose lowest level is 0 (KAFKA-17011)."""
 
 
 async def api_versions(
-    kinds: Iterable[type[Request[Any]]], gateway: Gateway, caller: Caller, _: ApiVersionsRequest
+    kinds: Iterable[type[Request[Any]]],
+    gateway: Gateway,
+    caller: Caller,
+    request: ApiVersionsRequest,
 ) -> ApiVersionsResponse:
     """kinds: the requests that are answered, besides this one and Produce."""
+    software = f"{request.client_software_name} {request.client_software_version}"
+    caller.connection.is_librdkafka = any(name in software for name in LIBRDKAFKA)
     apis = [ApiVersionsRequest.api, ProduceRequest.api, *(kind.api for kind in kinds)]
     listed = sorted((api.key, api.versions[0], api.versions[-1]) for api in apis)
     response = ApiVersionsResponse(api_keys=[ApiVersion(*row) for row in listed])

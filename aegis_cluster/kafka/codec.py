@@ -70,6 +70,12 @@ class Output(bytearray):
         return [*pieces, view[done:]]
 
 
+class Encoded(bytes):
+    """A row of an array that is encoded already; see `encode_row`."""
+
+    __slots__ = ()
+
+
 class Budget:
     """The items that the arrays of one message may still have."""
 
@@ -121,6 +127,13 @@ def encode(message: Part, version: int, out: Output | None = None) -> Output:
     return out
 
 
+def encode_row(row: Part, message: type[Part], version: int) -> Encoded:
+    """Encode a row without record batches, to be used in many messages of this kind."""
+    out = Output()
+    _row(type(row), version, message.api.is_flexible(version)).write(out, row)
+    return Encoded(out)
+
+
 def skip_tags(data: memoryview, at: int) -> int:
     """Return the position behind the optional fields of a compact message."""
     return _read_tags(data, at)[1] if data[at] else at + 1
@@ -143,6 +156,11 @@ def _read_tags(data: memoryview, at: int) -> tuple[dict[int, memoryview], int]:
 @cache
 def _message(kind: type[Part], version: int) -> Coder:
     return _part(kind, version, kind.api.is_flexible(version))
+
+
+@cache
+def _row(kind: type[Part], version: int, flexible: bool) -> Coder:
+    return _part(kind, version, flexible)
 
 
 def _part(kind: type[Part], version: int, flexible: bool) -> Coder:
@@ -411,7 +429,10 @@ def _array(length: Length, nullable: bool, item: Coder) -> Coder:
             return
         length.write(out, len(items))
         for value in items:
-            item.write(out, value)
+            if type(value) is Encoded:
+                out += value
+            else:
+                item.write(out, value)
 
     return Coder(read, write, length.bytes)
 

@@ -20,7 +20,7 @@ from aegis_cluster.errors import PeerViolation
 from aegis_cluster.kafka import codec, single_batch
 from aegis_cluster.kafka.gateway import Caller
 from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest, ApiVersionsResponse
-from aegis_cluster.kafka.messages.records import ProduceRequest, ProduceResponse
+from aegis_cluster.kafka.messages.records import FetchRequest, ProduceRequest, ProduceResponse
 from aegis_cluster.kafka.messages.security import (
     SaslAuthenticateRequest,
     SaslAuthenticateResponse,
@@ -191,6 +191,11 @@ class Connection:
             request = ApiVersionsRequest()
         elif kind is ProduceRequest:
             request = single_batch.decode(version, frame, at)
+        elif kind is FetchRequest and self.peer.is_librdkafka:
+            request, caller = (
+                FetchRequest(),
+                Caller(version, client_id, self.peer, bytes(frame[at:])),
+            )
         if request is None:
             request = codec.decode(kind, version, frame, at, tags=kind.api.is_flexible(version))
         return Call(request, caller, correlation, len(frame))

@@ -65,6 +65,7 @@ class Peer:
     """The name of the listener through which it has come."""
     refusal: str = ""
     """Why the connection ends once its requests are answered; "": it does not."""
+    is_librdkafka: bool = False
 
 
 class HangUp(Exception):
@@ -75,11 +76,13 @@ class Caller(msgspec.Struct, frozen=True):
     """Who sends a request.
 
     version: of the request, and so of its response. client_id: chosen by the client, not checked.
+    body: the bytes of a fetch of librdkafka, which its handler decodes only as far as necessary.
     """
 
     version: int
     client_id: str = ""
     connection: Peer = msgspec.field(default_factory=Peer)
+    body: bytes | None = None
 
     @property
     def host(self) -> str:

@@ -10,7 +10,6 @@ from aegis_cluster.basics.tasks import together
 from aegis_cluster.errors import AegisError, CorruptRecord
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.kafka.errors import ErrorCode, fetch_code_of
-from aegis_cluster.kafka.fetch import READ_COMMITTED, SHARD_ANSWER_S, Reads
 from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.kafka.messages.records import (
     EpochEndOffset,
@@ -23,16 +22,22 @@ from aegis_cluster.kafka.messages.records import (
     OffsetForLeaderTopicResult,
 )
 from aegis_cluster.kafka.offsets_topic import is_offsets_partition
+from aegis_cluster.kafka.reading import READ_COMMITTED, SHARD_ANSWER_S, batches_in
 from aegis_cluster.kafka.shards import SubRequest, results_of, sub_requests_of
 from aegis_cluster.wire.batch import decode_columns
 from aegis_cluster.wire.layout import batch_header
-from aegis_cluster.wire.messages.records import Fetch, FetchItem, FoundOffsets, ListOffsets
-from aegis_cluster.wire.protocol import NUMBER_MAX, Isolation
+from aegis_cluster.wire.messages.records import (
+    Fetch,
+    FetchItem,
+    FetchResult,
+    FoundOffsets,
+    ListOffsets,
+)
+from aegis_cluster.wire.protocol import NUMBER_MAX, Isolation, take_part
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from aegis_cluster.kafka.fetch import Read
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers, Peer
     from aegis_cluster.kafka.leaders import Route
 
@@ -110,8 +115,10 @@ class Search:
     async def _read(self, route: Route, offset: int, most: int) -> list[memoryview]:
         sub = SubRequest(route.endpoint, {0: route})
         fetch = Fetch(0, [FetchItem(route.log, RecordOffset(offset), most)], Isolation.UNCOMMITTED)
-        read: Read = _raised((await self._gateway.state(Reads).ask(self._peer, sub, fetch))[0])
-        return read.batches
+        link = await self._leaders.link(sub.endpoint, self._peer)
+        reply = await link.request_patiently(fetch.api, fetch, answer_s=SHARD_ANSWER_S, wait_s=0)
+        result: FetchResult = _raised(results_of(FetchResult, reply, sub)[0])
+        return batches_in(take_part(reply.parts, 0, "frames"), result)
 
     async def _ask(
         self, sub: SubRequest, time_ms: int | None = None

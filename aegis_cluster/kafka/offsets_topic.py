@@ -13,7 +13,6 @@ from aegis_cluster import limits
 from aegis_cluster.errors import InvalidTopic
 from aegis_cluster.ids import GROUPS_TOPIC
 from aegis_cluster.kafka.errors import ErrorCode
-from aegis_cluster.kafka.messages.records import FetchableTopicResponse, PartitionData
 from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.topic_rules import is_topic_name
 
@@ -22,7 +21,6 @@ if TYPE_CHECKING:
 
     from aegis_cluster.basics.changes import Follower
     from aegis_cluster.client.connection.metadata import Metadata
-    from aegis_cluster.kafka.messages.records import FetchPartition, FetchRequest
     from aegis_cluster.wire.descriptions import TopicInfo
 
 OFFSETS_TOPIC: Final = "__consumer_offsets"
@@ -61,22 +59,11 @@ def is_offsets_partition(topic: str, partition: int) -> bool:
     return topic == OFFSETS_TOPIC and 0 <= partition < limits.INTERNAL_PARTITIONS
 
 
-def take_from_fetch(request: FetchRequest) -> list[FetchableTopicResponse]:
-    """Remove this topic from a request, and return the answer for it."""
-    asked = [topic for topic in request.topics if topic.topic == OFFSETS_TOPIC]
-    if not asked:
-        return []
-    request.topics = [topic for topic in request.topics if topic.topic != OFFSETS_TOPIC]
-    rows = [_nothing(partition) for topic in asked for partition in topic.partitions]
-    return [FetchableTopicResponse(OFFSETS_TOPIC, rows)]
-
-
-def _nothing(asked: FetchPartition) -> PartitionData:
-    if not is_offsets_partition(OFFSETS_TOPIC, asked.partition):
-        return PartitionData(asked.partition, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1)
-    if asked.fetch_offset != 0:
-        return PartitionData(asked.partition, ErrorCode.OFFSET_OUT_OF_RANGE, -1)
-    return PartitionData(asked.partition, last_stable_offset=0, log_start_offset=0)
+def code_of_fetch(partition: int, offset: int) -> ErrorCode:
+    """Return the code for a fetch from this topic, which finds no record."""
+    if not is_offsets_partition(OFFSETS_TOPIC, partition):
+        return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    return ErrorCode.OFFSET_OUT_OF_RANGE if offset else ErrorCode.NONE
 
 
 def read_only() -> InvalidTopic:

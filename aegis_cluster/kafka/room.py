@@ -57,6 +57,10 @@ class Room:
         """Return the most bytes for the response to a fetch; 0: not even one batch."""
         return max(0, self._total // 2 - self.unsent) // _SHARES
 
+    def may_gather(self, size: int) -> bool:
+        """Whether a fetch may hold so many bytes while it waits for more."""
+        return self.unsent + size <= self._total // _SHARES
+
     async def wait_for_records(self, seconds: float) -> None:
         """Wait until a response may have records, or for this time."""
         with contextlib.suppress(TimeoutError):

@@ -14,8 +14,8 @@ from aegis_cluster.client.publish.partition_queue import PartitionQueue
 from aegis_cluster.client.publish.sender import Sender
 from aegis_cluster.client.publish.transaction import Transaction
 from aegis_cluster.client.read import fetcher
-from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.membership import Membership
+from aegis_cluster.client.read.sessions import FetchSession
 from aegis_cluster.errors import OutcomeUnknown, TransactionAborted, Unavailable
 from aegis_cluster.event.model import Event
 
@@ -73,7 +73,7 @@ def a_retry_goes_behind_what_waits(patch: pytest.MonkeyPatch) -> None:
 
 def answers_count_after_a_seek(patch: pytest.MonkeyPatch) -> None:
     """These answers belong to requests for another offset."""
-    patch.setattr(Fetcher, "_is_current", lambda self, cursor: cursor.partition in self._cursors)
+    patch.setattr(FetchSession, "_is_current", lambda self, log_id, _: log_id in self._sent)
 
 
 def aborted_records_are_handed_out(patch: pytest.MonkeyPatch) -> None:

@@ -12,8 +12,8 @@ from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.partition_queue import PartitionQueue
 from aegis_cluster.client.publish.posts import Posts, Queue
 from aegis_cluster.client.read.buffer import ReadBuffer
-from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.progress import Handled
+from aegis_cluster.client.read.sessions import FetchSession
 from aegis_cluster.client.subscriptions.holdings import Holdings
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import Decision, Settling
@@ -140,7 +140,7 @@ def posted_messages_stay_in_their_queue(patch: pytest.MonkeyPatch) -> None:
 
 
 def answers_from_before_a_seek_are_taken(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Fetcher, "_is_current", lambda self, cursor: cursor.partition in self._cursors)
+    patch.setattr(FetchSession, "_is_current", lambda self, log_id, _: log_id in self._sent)
 
 
 def a_seek_keeps_what_waits(patch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ import textwrap
 from aegis_cluster.broker.transactions import decisions as transaction_decisions
 from aegis_cluster.broker.transactions.table import Transaction
 from aegis_cluster.http.schemas import decisions, registry, store
-from aegis_cluster.kafka import batch_checks, fetch, offsets, produce
+from aegis_cluster.kafka import batch_checks, fetch, offsets, produce, reading
 from aegis_cluster.kafka.groups import classic, consumer, host
 from aegis_cluster.kafka.groups import offsets as group_offsets
 from aegis_cluster.kafka.transactions import first_batches, producers, steps
@@ -35,8 +35,8 @@ def edit(patch, function, old, new):
 
 
 def a_fetch_leaves_out_a_batch_in_the_middle(patch):
-    cut = "outcome.batches[:1] + outcome.batches[2:] if outcome.batches[2:] else outcome.batches"
-    edit(patch, fetch._answers, "in outcome.batches:", f"in ({cut}):")
+    cut = "cursor.batches[:1] + cursor.batches[2:] if cursor.batches[2:] else cursor.batches"
+    edit(patch, fetch._answers, "in cursor.batches:", f"in ({cut}):")
 
 
 def a_fetch_goes_on_behind_a_batch_that_does_not_fit(patch):
@@ -56,11 +56,11 @@ def a_fetch_names_no_aborted_transactions(patch):
 
 
 def a_fetch_goes_beyond_its_list_of_aborted_transactions(patch):
-    edit(patch, fetch.batches_in, "end = result.aborted_to", "end = None")
+    edit(patch, reading.batches_in, "end = result.aborted_to", "end = None")
 
 
 def readers_of_committed_records_get_open_ones(patch):
-    edit(patch, fetch._forwarded, "Isolation.COMMITTED if", "Isolation.UNCOMMITTED if")
+    edit(patch, reading.Reading._new_sessions, "Isolation.COMMITTED if", "Isolation.UNCOMMITTED if")
 
 
 def a_record_of_exactly_the_time_is_not_found(patch):

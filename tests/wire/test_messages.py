@@ -42,7 +42,7 @@ SENT: list[tuple[Message, list[Any]]] = [
     ),
     (
         subscriptions.PollSubscription("t", "s", "token", "c", "host", 3, 10, (0, 2), "era", 5),
-        ["t", "s", "token", "c", "host", 3, 10, [0, 2], "era", 5, False],
+        ["t", "s", "token", "c", "host", 3, 10, [0, 2], "era", 5, False, 0],
     ),
     (
         subscriptions.SettleMessages(

@@ -194,7 +194,8 @@ def check_commit(group: Group, request: CommitOffsets) -> None:
             got=request.epoch,
             stale=True,
         )
-    lost = sorted({row.topic_partition for row in request.positions} - member.held)
+    named = {row.topic_partition for row in request.positions}
+    lost = sorted(named - member.assigned - member.revoking)
     if lost:
         raise MemberFenced(
             f"Member {name} of group {group.name} is not assigned {lost[0]}, so it cannot commit an"

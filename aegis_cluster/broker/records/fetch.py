@@ -7,6 +7,8 @@ and a helper thread reads the others.
 
 A client whose unsent answers fill its share (`Clients.room`) gets no more data read. Its fetches
 wait until some of these answers are sent, or until they time out.
+
+A fetch in a session (`sessions`) looks only at the partitions that have changed.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.network.exchange import refusal
+from aegis_cluster.broker.records.sessions import FetchSession, FetchSessions
 from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import (
@@ -27,7 +30,7 @@ from aegis_cluster.limits import (
     FRAME_BYTES_MAX,
 )
 from aegis_cluster.wire.gap import without_gaps
-from aegis_cluster.wire.messages.records import Fetch, FetchItem
+from aegis_cluster.wire.messages.records import Fetch, FetchItem, InSession
 from aegis_cluster.wire.protocol import Isolation, Part
 
 if TYPE_CHECKING:
@@ -48,6 +51,8 @@ class FetchCall:
 
     strict: only leaders answer it.
     committed: it ends below the first undecided transaction.
+    size: the partitions that count against its client's share.
+    items: in a session, none until it is answered; then those that have records or an error.
     """
 
     exchange: Exchange
@@ -55,12 +60,18 @@ class FetchCall:
     deadline_ms: int
     strict: bool
     committed: bool
+    size: int
+    session: FetchSession | None = None
+    bytes_max: int = FETCH_BYTES_MAX
     done: bool = False
     number: int = 0
     asked: set[LogId] = field(default_factory=set)
     """Partitions that are confirming their leadership before they deny the offset."""
     confirmed: set[LogId] = field(default_factory=set)
     """Partitions that have confirmed their leadership."""
+    told: dict[LogId, list[Any]] = field(default_factory=dict)
+    """In a session, the results of partitions that stay in it."""
+    kept: int = 0
 
     @property
     def client(self) -> Client:
@@ -75,6 +86,15 @@ class _Answer(NamedTuple):
     first: LogIndex = LogIndex(0)
     last: LogIndex = LogIndex(0)
     bytes_max: int = 0
+
+
+def _is_news(answer: _Answer) -> bool:
+    """Whether it has records or an error."""
+    return answer.fields[0] != 0 or answer.data != b""
+
+
+def _size(answer: _Answer) -> int:
+    return answer.bytes_max if answer.data is None else len(answer.data)
 
 
 def _for_clients(log_id: LogId, read: ReadResult) -> ReadResult:
@@ -92,6 +112,10 @@ class Fetches:
         self._woken: dict[int, FetchCall] = {}
         """Fetches, by number, whose partitions have changed."""
         self._by_log: defaultdict[LogId, dict[int, FetchCall]] = defaultdict(dict)
+        """Fetches outside of sessions."""
+        self._sessions = FetchSessions()
+        self._in_sessions: dict[int, FetchCall] = {}
+        """The waiting request of each session, by number."""
         self._deadlines: list[tuple[int, int, FetchCall]] = []
         self._count = 0
         env.parts.register(handlers={Fetch: self.handle}, tick=self.tick)
@@ -104,9 +128,25 @@ class Fetches:
         """
         items, committed = request.items, request.isolation is not Isolation.UNCOMMITTED
         wait_ms = min(request.wait_ms, FETCH_WAIT_MS_MAX, exchange.request.ms_left)
-        self._clients.take_fetch(exchange.client, len(items))
         now_ms = self._env.now_ms
-        self._start(FetchCall(exchange, items, now_ms + wait_ms, strict, committed), now_ms)
+        call = FetchCall(exchange, items, now_ms + wait_ms, strict, committed, len(items))
+        if isinstance(request.session, InSession):
+            self._enter(call, request.session)
+        else:
+            self._clients.take_fetch(exchange.client, call.size)
+        self._start(call, now_ms)
+
+    def _enter(self, call: FetchCall, step: InSession) -> None:
+        """Make a call the request of its session. The one that has waited so far gets nothing."""
+        session = self._sessions.of(call.client, step)
+        call.size = self._sessions.size_after(session, step, call.items)
+        earlier = self._in_sessions.get(session.call)
+        if earlier is not None:
+            self._leave(earlier, session, [], [])
+            session = self._sessions.of(call.client, step)  # the cache may have had no room
+        self._clients.take_fetch(call.client, call.size)
+        self._sessions.change(session, step, call.items)
+        call.session, call.items, call.bytes_max = session, [], step.bytes_max
 
     def _start(self, call: FetchCall, now_ms: int) -> None:
         if self._try(call) or call.done:
@@ -120,6 +160,9 @@ class Fetches:
         call.number = self._count
         for item in call.items:
             self._by_log[item.log_id][call.number] = call
+        if call.session is not None:
+            call.session.call = call.number
+            self._in_sessions[call.number] = call
         heapq.heappush(self._deadlines, (call.deadline_ms, call.number, call))
         if self._clients.room(call.client) <= 0:
             self._wait_for_room(call)
@@ -129,6 +172,8 @@ class Fetches:
         waiting = self._by_log.get(log_id)
         if waiting:
             self._woken.update(waiting)
+        for number in self._sessions.wake(log_id):
+            self._woken[number] = self._in_sessions[number]
 
     def turn(self) -> None:
         """Check a limited number of changed fetches, so that heartbeats are not delayed."""
@@ -147,6 +192,7 @@ class Fetches:
         """Continue fetches whose clients have room again, and answer those that have timed out."""
         self.room_made()
         now_ms = self._env.now_ms
+        self._sessions.expire(now_ms)
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             _, _, call = heapq.heappop(self._deadlines)
             self._forget(call)
@@ -178,22 +224,66 @@ class Fetches:
 
     def _try(self, call: FetchCall) -> bool:
         """Answer if any partition has data or an error and the client has room for the answer."""
-        budget = min(FETCH_BYTES_MAX, self._clients.room(call.client))
+        budget = min(FETCH_BYTES_MAX, call.bytes_max, self._clients.room(call.client))
         if budget <= 0:
             if call.number:
                 self._wait_for_room(call)
             return False
+        if call.session is not None:
+            return self._try_due(call, call.session, budget)
         answers: list[_Answer] = []
         ready = False
         for item in call.items:
             answer = self._look(call, item, min(item.bytes_max, budget))
-            ready |= answer.fields[0] != 0 or answer.data != b""
-            budget -= len(answer.data) if answer.data is not None else item.bytes_max
-            budget = max(budget, 0)
+            ready |= _is_news(answer)
+            budget = max(budget - _size(answer), 0)
             answers.append(answer)
         if ready:
             self._answer(call, answers)
         return ready
+
+    def _try_due(self, call: FetchCall, session: FetchSession, budget: int) -> bool:
+        """Look at the partitions that are due. Those beyond the budget come first next time."""
+        news: dict[LogId, _Answer] = {}
+        for log_id in list(session.due):
+            item = session.items[log_id]
+            answer = self._look(call, item, min(item.bytes_max, budget))
+            if _is_news(answer):
+                news[log_id] = answer
+                budget -= _size(answer)
+                if budget <= 0:
+                    break
+            elif log_id not in call.asked or log_id in call.confirmed:
+                del session.due[log_id]
+        if news:
+            self._answer_changed(call, session, news)
+        return bool(news)
+
+    def _answer_changed(
+        self, call: FetchCall, session: FetchSession, news: dict[LogId, _Answer]
+    ) -> None:
+        """Answer with this news, and with the offsets of the other partitions that have changed."""
+        for log_id in session.untold:
+            if log_id not in news:
+                answer = self._look(call, session.items[log_id], 0)
+                if _is_news(answer):
+                    news[log_id] = answer
+                else:
+                    call.told[log_id] = answer.fields
+        session.untold = {}
+        items = [session.items[log_id] for log_id in news]
+        self._leave(call, session, items, list(news.values()))
+
+    def _leave(
+        self, call: FetchCall, session: FetchSession, items: list[FetchItem], answers: list[_Answer]
+    ) -> None:
+        """End the request of a session with the answers for these partitions, which leave it."""
+        for item in items:
+            self._sessions.take_out(session, item.log_id)
+        call.items, call.kept = items, len(session.items)
+        self._in_sessions.pop(call.number, None)
+        self._sessions.rest(session, self._env.now_ms)
+        self._answer(call, answers)
 
     def _look_again(self, call: FetchCall) -> None:
         """Check a fetch again after a partition has confirmed its leadership."""
@@ -305,10 +395,18 @@ class Fetches:
         self._env.transport.read_later(read, done)
 
     def _answer_empty(self, call: FetchCall) -> None:
+        if call.session is not None:
+            self._answer_changed(call, call.session, {})
+            return
         answers = [self._look(call, item, 0) for item in call.items]
         call.done = True
         self._reply(call, [answer.fields for answer in answers], [b"" for _ in answers])
 
     def _reply(self, call: FetchCall, results: list[list[Any]], parts: list[Part]) -> None:
-        self._clients.give_back_fetch(call.client, len(call.items))
-        call.exchange.reply([results], parts)
+        self._clients.give_back_fetch(call.client, call.size)
+        if call.session is None:
+            call.exchange.reply([results], parts)
+            return
+        told, call.told = call.told, {}
+        logs = [*(item.log_id for item in call.items), *told]
+        call.exchange.reply([[*results, *told.values()], logs, call.kept], parts)

@@ -658,6 +658,8 @@ class Partition:
         self.replica.effects_done(effects)
         if self.log.commit_index < self.replica.commit_hint:
             self._store.note_commit(self.log_id, self.replica.commit_hint)
+            if self.leads and not self.is_internal and self.applied >= self.log.commit_index:
+                self._on_advance(self)  # a new start of the log shows only now
         self._waiters.synced(self.replica.durable_index)
 
     def _note_role(self) -> None:

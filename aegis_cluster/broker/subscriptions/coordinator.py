@@ -35,7 +35,7 @@ from aegis_cluster.broker.subscriptions.commands import (
 )
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.subscriptions.losses import Losses, losses_below
-from aegis_cluster.broker.subscriptions.queues import draw
+from aegis_cluster.broker.subscriptions.readers import Readers, Report
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold, created
 from aegis_cluster.errors import (
@@ -72,6 +72,8 @@ GONE_GRACE_MS: Final = 300
 """The time for a consumer to reconnect after its connection has closed."""
 READER_SILENCE_MS: Final = 2_000
 """After this silence of a consumer, another one reads ahead in its place."""
+ROOM_WAIT_MS: Final = 1_000
+"""The longest time for which a report waits for room."""
 PARKS_OF_A_BATCH: Final = 2_000
 """The limit for parked messages in one command, because each has a reason."""
 DRIFT_MS: Final = 10_000
@@ -136,10 +138,12 @@ class Live:
     messages they have read ahead are no longer locked for them; see `era_of`."""
     index: LogIndex = NO_INDEX
     consumers: dict[str, Consumer] = field(default_factory=dict)
-    reading: dict[str, tuple[int, ...]] = field(default_factory=dict)
-    """The partitions in which each consumer should read ahead."""
-    reading_for: tuple[tuple[str, ...], tuple[int, ...]] = ((), ())
-    """The consumers and partitions for which `reading` was computed."""
+    readers: Readers = field(default_factory=Readers)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether more messages may be reported."""
+        return self.dispatcher.ready < SUBSCRIPTION_READY_MAX
 
     def era_of(self, consumer: Consumer) -> str:
         """Return the era for this consumer, which also changes if it was removed.
@@ -278,6 +282,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         for consumer in live.consumers.values():
             if consumer.exchange is not None:
                 self.refuse_at(live.index, consumer.exchange, _not_found(key))
+        live.readers.refuse_all(NotReady("The subscription is being deleted."))
 
     def poll(self, exchange: Exchange, poll: messages.PollSubscription) -> None:
         """Answer a poll once there are messages or changes, or after half of its time."""
@@ -303,7 +308,8 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         """Take in a consumer's report of the messages in a range of a log.
 
         Replies [next offset to report, whether this consumer should still read ahead there, whether
-        more messages are wanted, whether keys are needed].
+        more messages are wanted, whether keys are needed]. Without room for the messages, it waits
+        for some, for a short time.
         """
         key, log = key_of(request), request.log
         live = self._known(key, request.token)
@@ -316,21 +322,30 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             add_runs(done, log, gone)
             self._append(live, [Settle(key, done=tuple(done), lost=len(gone))])
             self._serve(live)
-        has_room = live.dispatcher.ready < SUBSCRIPTION_READY_MAX
+        if known is not None:
+            known.heard_ms = self._now_ms
+        until_ms = self._now_ms + min(exchange.request.ms_left // 2, ROOM_WAIT_MS)
+        report = Report(exchange, request, keys, partition, until_ms)
+        if known is not None and request.end > request.first and not live.has_room:
+            live.readers.keep(report)
+        else:
+            self._take_report(live, report)
+
+    def _take_report(self, live: Live, report: Report) -> None:
+        exchange, request, keys, partition, _ = report
+        key, log = live.state.key, request.log
         # A report from before a change of the rules may lack the keys; the reply asks for them.
         fits_rules = (keys is not None) == live.state.rules.keyed
-        if request.end > request.first and has_room and fits_rules:
+        if request.end > request.first and live.has_room and fits_rules:
             gaps = live.dispatcher.reported(log, request.first, request.end, request.runs, keys)
             if gaps:
                 skipped = gaps if request.lost else ()
                 lost = sum(live.state.of(log).unsettled_in(gap.first, gap.end) for gap in skipped)
                 self._append(live, [Settle(key, done=tuple(gaps), lost=lost)])
-            self._serve(live)
-        if known is not None:
-            known.heard_ms = self._now_ms
-        is_reader = partition in live.reading.get(request.consumer, ())
-        room = live.dispatcher.ready < SUBSCRIPTION_READY_MAX
-        exchange.reply([live.dispatcher.scan_from(log), is_reader, room, live.state.rules.keyed])
+            self._answer_polls(live)
+        is_reader = live.readers.reader_of(partition) == request.consumer
+        scan_from = live.dispatcher.scan_from(log)
+        exchange.reply([scan_from, is_reader, live.has_room, live.state.rules.keyed])
 
     def settle(self, exchange: Exchange, request: messages.SettleMessages) -> None:
         """Handle acknowledgements and other outcomes of messages.
@@ -447,7 +462,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         rows: list[list[Any]] = []
         for name, consumer in sorted(live.consumers.items()):
             silent_ms = max(0, self._now_ms - consumer.heard_ms)
-            reading = list(live.reading.get(name, ()))
+            reading = list(live.readers.partitions_of(name))
             rows.append([name, consumer.poll.client, known.held_by(name), reading, silent_ms])
         return state, rows, [known.ready, known.held, known.delayed, known.dead_letters]
 
@@ -523,6 +538,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         for live in self._live.values():
             for consumer in live.consumers.values():
                 consumer.refuse_poll(self.partition.not_leader())
+            live.readers.refuse_all(self.partition.not_leader())
 
     # ---- internals
 
@@ -687,25 +703,21 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
     # ---- answering polls
 
     def _consumers_changed(self, live: Live) -> None:
-        """Choose one consumer for each partition to read ahead.
-
-        The choice is by hash among the active consumers, so a change of one only moves its own
-        partitions.
-        """
+        """Share the messages, and the reading ahead, among the present consumers."""
         live.dispatcher.consumers_are(live.consumers)
         heard = [c.name for c in live.consumers.values() if c.is_attentive(self._now_ms)]
-        names = tuple(heard or live.consumers)
-        partitions = tuple(sorted(self._logs_of(live.state.key.topic).values()))
-        if live.reading_for == (names, partitions):
-            return
-        live.reading_for = names, partitions
-        by_name: dict[str, list[int]] = {name: [] for name in names}
-        if names:
-            for number in partitions:
-                by_name[max(names, key=lambda name: draw(name, number))].append(number)
-        live.reading = {name: tuple(numbers) for name, numbers in by_name.items()}
+        live.readers.choose(tuple(heard or live.consumers), self._logs_of(live.state.key.topic))
 
     def _serve(self, live: Live) -> None:
+        """Answer the polls that can be answered, and then the reports for which there is room."""
+        self._answer_polls(live)
+        while report := live.readers.next_report(self._now_ms, has_room=live.has_room):
+            try:
+                self._take_report(live, report)
+            except Refused as error:
+                report.exchange.refuse(error)
+
+    def _answer_polls(self, live: Live) -> None:
         """Answer waiting polls with equal shares of the ready messages, the oldest poll first."""
         waiting = [c for c in live.consumers.values() if c.exchange is not None]
         if not waiting:
@@ -721,7 +733,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
                 handed = live.dispatcher.hold(
                     consumer.name, runs, consumer.poll.asked, self._now_ms
                 )
-            has_news = live.reading.get(consumer.name, ()) != consumer.poll.reading or (
+            has_news = not live.readers.is_known_by(consumer.poll) or (
                 consumer.poll.era not in ("", live.era_of(consumer))
             )
             if handed or letters or has_news:
@@ -743,8 +755,11 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         consumer.heard_ms = self._now_ms
         if exchange is None:
             return
+        digest = live.readers.digest_of(consumer.name)
         fields = [
-            list(live.reading.get(consumer.name, ())),
+            []
+            if digest == consumer.poll.digest
+            else list(live.readers.partitions_of(consumer.name)),
             [list(run) for run in handed],
             [
                 [log, offset, delivery.count, live.state.of(log).deliveries(offset)]
@@ -753,6 +768,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             live.era_of(consumer),
             list(live.state.rules),
             live.limits(is_starved=bool(consumer.poll.want) and not handed),
+            digest,
         ]
         consumer.last = fields
         self.answer_at(live.index, exchange, fields, own=False)
@@ -783,6 +799,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             self._ending[key] = live.index
         for consumer in live.consumers.values():
             consumer.refuse_poll(NotReady("The coordinator starts over."))
+        live.readers.refuse_all(NotReady("The coordinator starts over."))
 
 
 def pairs(starts: Iterable[messages.Start]) -> tuple[tuple[LogId, int], ...]:

@@ -97,6 +97,8 @@ class Dispatcher:
         self._scanned: dict[LogId, int] = {}
         self._seen_end: dict[LogId, int] = {}
         self._locks: dict[LogId, dict[int, Lock]] = {}
+        self.held = 0
+        """The number of messages that consumers hold, as far as is known."""
         self._deadlines: list[tuple[int, int, LogId, range, Lock]] = []
         self._deadlines_max = DEADLINES_KEPT
         self._delayed: list[tuple[int, LogId, int]] = []
@@ -134,11 +136,6 @@ class Dispatcher:
     @property
     def ready(self) -> int:
         return len(self._ready)
-
-    @property
-    def held(self) -> int:
-        """The number of messages that consumers hold, as far as is known."""
-        return sum(map(len, self._locks.values()))
 
     @property
     def delayed(self) -> int:
@@ -446,7 +443,10 @@ class Dispatcher:
         return Park(log, offset, f"it was delivered {delivery.tries} times and never acknowledged")
 
     def _lock(self, log: LogId, offsets: range, lock: Lock) -> None:
-        self._locks.setdefault(log, {}).update(dict.fromkeys(offsets, lock))
+        locks = self._locks.setdefault(log, {})
+        before = len(locks)
+        locks.update(dict.fromkeys(offsets, lock))
+        self.held += len(locks) - before
         self._pushed += 1
         heappush(self._deadlines, (lock.deadline_ms, self._pushed, log, offsets, lock))
         if len(self._deadlines) > self._deadlines_max:
@@ -464,6 +464,7 @@ class Dispatcher:
 
     def _unlock(self, log: LogId, offset: int) -> None:
         lock = self._locks[log].pop(offset)
+        self.held -= 1
         if lock.dead_letter and self._writing:
             self._writing -= 1
 

@@ -20,10 +20,13 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.subscriptions.table import Subscription
+    from aegis_cluster.wire.descriptions import TopicInfo
 
 KEY_BYTES: Final = 4
 NO_KEY: Final = 0xFFFFFFFF
 """Marks a message without a key in a report. Hashes of keys only have 31 bits."""
+
+LOGS_KEPT_MS: Final = 60_000
 
 
 class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
@@ -31,7 +34,10 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
 
     def __init__(self, env: Environment) -> None:
         super().__init__(env, SUBSCRIPTIONS_TOPIC)
+        self._logs: dict[str, tuple[TopicInfo, dict[LogId, int]]] = {}
+        """The results of `_logs_of`, which each report and tick asks for."""
         env.parts.register(
+            jobs=[(LOGS_KEPT_MS, self._logs.clear)],
             handlers={
                 messages.OpenSubscription: self._open,
                 messages.PollSubscription: self.passes(SubscriptionCoordinator.poll),
@@ -45,7 +51,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 messages.ReplayParked: self.passes(SubscriptionCoordinator.replay),
                 messages.ResetSubscription: self.passes(SubscriptionCoordinator.reset),
                 messages.DeleteSubscription: self.passes(SubscriptionCoordinator.drop),
-            }
+            },
         )
 
     def make(self, partition: Partition, clients_are_gone: bool) -> SubscriptionCoordinator:
@@ -66,7 +72,12 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
     def _logs_of(self, topic: str) -> dict[LogId, int]:
         """Return the logs of a topic with their partition numbers, as this shard knows them."""
         info = self._env.table.topics.get(topic)
-        return {} if info is None else {p.log_id: p.partition for p in info.partitions}
+        if info is None:
+            return {}
+        known = self._logs.get(topic)
+        if known is None or known[0] is not info:
+            known = self._logs[topic] = info, {p.log_id: p.partition for p in info.partitions}
+        return known[1]
 
     # ---- requests
 

@@ -174,7 +174,16 @@ class Progress:
 class Subscription:
     """One subscription. `commands.Create` describes its initial values."""
 
-    __slots__ = ("key", "progress", "rules", "settled", "skipped", "token", "transactions")
+    __slots__ = (
+        "key",
+        "parked",
+        "progress",
+        "rules",
+        "settled",
+        "skipped",
+        "token",
+        "transactions",
+    )
 
     def __init__(self, key: Key, token: str, rules: Rules) -> None:
         self.key = key
@@ -187,6 +196,8 @@ class Subscription:
         """The last settle request of each session, the oldest first."""
         self.skipped = 0
         """The number of messages that were given up because retention had removed them."""
+        self.parked = 0
+        """The number of parked messages."""
 
     def copy(self) -> Subscription:
         made = Subscription(self.key, self.token, self.rules)
@@ -194,7 +205,7 @@ class Subscription:
             made.transactions[producer] = Transaction(transaction.epoch, dict(transaction.letters))
         made.progress = {log: progress.copy() for log, progress in self.progress.items()}
         made.settled = dict(self.settled)
-        made.skipped = self.skipped
+        made.skipped, made.parked = self.skipped, self.parked
         return made
 
     def of(self, log: LogId) -> Progress:
@@ -215,10 +226,12 @@ class Subscription:
         opened = (progress.open for progress in self.progress.values())
         return any(delivery.at_ms for deliveries in opened for delivery in deliveries.values())
 
-    @property
-    def parked(self) -> int:
-        """The number of parked messages."""
-        return sum(len(progress.parked) for progress in self.progress.values())
+    def park(self, log: LogId, offset: int, parked: Parked) -> None:
+        """Add a parked message."""
+        here = self.of(log).parked
+        before = len(here)
+        here[offset] = parked
+        self.parked += len(here) - before
 
     def parked_after(self, log: LogId, offset: int) -> Iterator[tuple[LogId, int, Parked]]:
         """Yield the parked messages after an offset of a log, ordered by log and offset."""
@@ -271,7 +284,7 @@ class Subscription:
             progress = self.of(log)
             known = progress.open.get(offset)
             if known is not None:
-                progress.parked[offset] = Parked(known.count, reason, time_ms, known.key)
+                self.park(log, offset, Parked(known.count, reason, time_ms, known.key))
                 progress.finish(offset, offset + 1)
         if command.session:
             self.settled.pop(command.session, None)
@@ -281,7 +294,7 @@ class Subscription:
 
     def _reset(self, token: str, starts: tuple[tuple[LogId, int], ...]) -> None:
         self.token = token
-        self.skipped = 0
+        self.skipped = self.parked = 0
         self.transactions.clear()
         self.settled.clear()
         self.progress.clear()
@@ -316,6 +329,7 @@ class Subscription:
         progress = self.of(log)
         known = progress.parked.pop(offset, None)
         if known is not None:
+            self.parked -= 1
             progress.open[offset] = Delivery(known.count, known.count, at_ms, known.key)
 
 
@@ -379,7 +393,7 @@ class SubscriptionTable:
                 progress.open[offset] = Delivery(*delivery)
         else:
             for offset, *parked in rows:
-                progress.parked[offset] = Parked(*parked)
+                self.subscriptions[Key(*key)].park(LogId(log), offset, Parked(*parked))
 
     def _add_transaction(self, key: Key, producer: ProducerId, rows: list[Any]) -> None:
         self._written_by[producer] = key

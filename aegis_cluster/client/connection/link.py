@@ -280,6 +280,10 @@ class Link:
         self._pending[number] = done
         return number
 
+    def new_number(self) -> int:
+        """Return a number that this link uses for nothing else."""
+        return next(self._numbers)
+
     def forget(self, number: int) -> None:
         """Stop waiting for the reply to a request of `send`; its `done` is not called."""
         self._pending.pop(number, None)

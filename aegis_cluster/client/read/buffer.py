@@ -75,6 +75,16 @@ class ReadBuffer:
                 positions[block.partition] = min(positions[block.partition], block.next_offset)
         return positions
 
+    def position(self, partition: TopicPartition) -> int | None:
+        """The same for one partition; None if it is not read."""
+        if self.fetcher is None or not self.fetcher.reads(partition):
+            return None
+        position = self.fetcher.position(partition)
+        for block in chain(self._blocks, self._held.get(partition, ())):
+            if block.partition == partition and not block.is_empty:
+                position = min(position, block.next_offset)
+        return position
+
     # ---- for the membership
 
     def begin(self, positions: Mapping[TopicPartition, int]) -> None:
@@ -207,7 +217,7 @@ class ReadBuffer:
     def give_back(self, message: ReceivedMessage, delay: float | None) -> None:
         """Deliver a message again, before the others of its partition."""
         partition = TopicPartition(message.topic, message.partition)
-        if self.fetcher is None or partition not in self.fetcher.positions:
+        if self.fetcher is None or not self.fetcher.reads(partition):
             return
         if self.membership and not self.membership.given_back(partition, message.offset):
             return
@@ -243,7 +253,7 @@ class ReadBuffer:
             return
         self._put_first(self._held.pop(partition, []))
         reader = self.reader()
-        if partition in reader.positions:
+        if reader.reads(partition):
             reader.hold(partition, held=False)
         reader.wake()
 
@@ -286,7 +296,7 @@ class ReadBuffer:
         partition, self._filled = self._filled, None
         if partition is None or self.membership is None:
             return
-        position = self.positions().get(partition)
+        position = self.position(partition)
         if position:
             self.membership.passed(partition, position - 1)
 

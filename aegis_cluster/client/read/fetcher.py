@@ -1,9 +1,9 @@
 """Fetches records of many partitions from their leaders, with long polls.
 
-The idea: all partitions of one leader that are not being fetched go into one long poll. So a quiet
-topic needs one open request for each leader, and records of a busy one are fetched while the
-program handles earlier ones. A held partition drops its fetched records and fetches them again
-later, so that it takes no memory from the others.
+The idea: the partitions of one leader share a session (`sessions`) with one long poll, and only
+those that were answered are named again. So quiet partitions cost nothing, and records of a busy
+one are fetched while the program handles earlier ones. A held partition drops its fetched records
+and fetches them again later, so that it takes no memory from the others.
 
 The rules it protects: each partition delivers its offsets in order, without a gap or a duplicate,
 over any number of leader changes, because the next fetch starts after the last whole batch. Markers
@@ -14,12 +14,14 @@ for them; every reply of a leader lists the aborted ranges.
 from __future__ import annotations
 
 import asyncio
+import heapq
+import itertools
 import logging
 from bisect import bisect_left
 from collections import defaultdict, deque
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.basics.seldom import Seldom
@@ -27,6 +29,7 @@ from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.link import reply_to
+from aegis_cluster.client.read.sessions import FetchSessions
 from aegis_cluster.errors import (
     AegisError,
     Corruption,
@@ -40,7 +43,7 @@ from aegis_cluster.errors import (
     WrongCluster,
 )
 from aegis_cluster.ids import RecordOffset, TopicPartition
-from aegis_cluster.limits import FETCH_BYTES_DEFAULT, FETCH_BYTES_MAX, KIB, MIB, REQUEST_PARTS_MAX
+from aegis_cluster.limits import FETCH_BYTES_DEFAULT, FETCH_BYTES_MAX, KIB, MIB
 from aegis_cluster.wire.batch import decode_columns
 from aegis_cluster.wire.compression import CODEC_NONE
 from aegis_cluster.wire.frame import FrameKind, frame_annotation, frame_payload, iter_frames
@@ -92,20 +95,6 @@ class _Chunk:
 
 
 @dataclass(slots=True, eq=False)
-class _Poll:
-    """A fetch in flight. wanted: the number of its partitions that still wait for the reply."""
-
-    task: asyncio.Task[None]
-    wanted: int
-
-    def leave(self) -> None:
-        """End the fetch when its last partition leaves, so that it reserves no buffer."""
-        self.wanted -= 1
-        if not self.wanted:
-            self.task.cancel()
-
-
-@dataclass(slots=True, eq=False)
 class _Cursor:
     """The positions in one partition: the next offset to fetch, and the next one to deliver.
 
@@ -117,11 +106,10 @@ class _Cursor:
     fetch_offset: int
     read_offset: int
     skip_before_ms: int | None = None
-    poll: _Poll | None = None
     held: bool = False
-    retry_at: float = 0.0
     failures: int = 0
     log_start: int = 0
+    chunks: int = 0
 
     @property
     def log_id(self) -> LogId:
@@ -143,20 +131,26 @@ class Fetcher:
         isolation: Isolation = Isolation.COMMITTED,
     ) -> None:
         self._cluster = cluster
-        self._isolation = isolation
         self._required = frozenset(required)
         self._cursors: dict[TopicPartition, _Cursor] = {}
+        self._topics: dict[str, dict[int, _Cursor]] = {}
+        """The same by topic and number."""
+        self._idle: dict[TopicPartition, _Cursor] = {}
+        """Those to ask for: they are neither held, nor paused, nor wanted in a session."""
+        self._paused: list[tuple[float, int, _Cursor]] = []
+        """A heap of those that wait after a failure, by the time of their next try."""
+        self._pauses = itertools.count()
+        self._log_starts: dict[TopicPartition, int] = {}
         self._chunks: deque[_Chunk] = deque()
         self.buffer_bytes_max = BUFFER_BYTES_MAX
         self._buffered = 0
-        self._asked = 0
-        """The most bytes that the fetches in flight may return."""
         self._failure: AegisError | None = None
         self.failure_of: TopicPartition | None = None
         """The partition that has caused the failure; None: it concerns several."""
         self._closed = False
         self._seldom = Seldom(log)
         self._tasks = Tasks(self._broke_down)
+        self._sessions = FetchSessions(self, cluster.link, self._tasks, isolation, ANSWER_S)
         self._news = asyncio.Event()
         self._room = asyncio.Event()
         self._tasks.start(self._run())
@@ -169,21 +163,20 @@ class Fetcher:
         """Start to read partitions of a topic, each from its position on."""
         for number, offset in positions.items():
             partition = TopicPartition(info.name, number)
-            self._cursors[partition] = _Cursor(partition, info, offset, offset, skip_before_ms)
-        self._room.set()
+            self._begin(_Cursor(partition, info, offset, offset, skip_before_ms))
 
     def remove(self, topic: str) -> None:
         """Stop reading a topic."""
-        self.remove_partitions(
-            [partition for partition in self._cursors if partition.topic == topic]
-        )
+        self.remove_partitions([cursor.partition for cursor in self._of(topic)])
 
     def remove_partitions(self, partitions: Iterable[TopicPartition]) -> None:
         """Stop reading these partitions."""
         for partition in partitions:
             if partition in self._cursors:
                 self._drop(partition)
-                del self._cursors[partition]
+                del self._cursors[partition], self._topics[partition.topic][partition.partition]
+                if not self._topics[partition.topic]:
+                    del self._topics[partition.topic]
 
     def seek(self, partition: TopicPartition, offset: int) -> None:
         """Continue one partition at another offset. Raises `Misuse` if it is not read here."""
@@ -201,10 +194,17 @@ class Fetcher:
         """The next offset to deliver from each partition."""
         return {partition: cursor.read_offset for partition, cursor in self._cursors.items()}
 
-    @property
-    def log_starts(self) -> dict[TopicPartition, int]:
-        """The first offset that each partition had at its last fetch."""
-        return {partition: cursor.log_start for partition, cursor in self._cursors.items()}
+    def reads(self, partition: TopicPartition) -> bool:
+        return partition in self._cursors
+
+    def position(self, partition: TopicPartition) -> int:
+        """The next offset to deliver from one partition. Raises `Misuse` if it is not read here."""
+        return self._cursor(partition).read_offset
+
+    def take_log_starts(self) -> dict[TopicPartition, int]:
+        """The first offsets above 0 that were learned since the last call."""
+        starts, self._log_starts = self._log_starts, {}
+        return starts
 
     def log_id_of(self, topic: str) -> LogId | None:
         """The log of a topic's first partition. A topic that was deleted and created again has
@@ -214,7 +214,10 @@ class Fetcher:
 
     def partitions_of(self, topic: str) -> int:
         """The number of partitions of a topic that are read."""
-        return sum(partition.topic == topic for partition in self._cursors)
+        return len(self._topics.get(topic, ()))
+
+    def _of(self, topic: str) -> Iterable[_Cursor]:
+        return self._topics.get(topic, {}).values()
 
     def _cursor(self, partition: TopicPartition) -> _Cursor:
         try:
@@ -223,23 +226,33 @@ class Fetcher:
             raise Misuse(f"{partition} is not read here; see `assignment`.") from None
 
     def _renew(self, partition: TopicPartition, offset: int, *, held: bool) -> None:
-        """Replace the cursor of a partition, so that replies for the old one are ignored."""
         old = self._cursors[partition]
-        self._drop(partition)
         skip = old.skip_before_ms if offset == old.read_offset else None
-        self._cursors[partition] = _Cursor(partition, old.info, offset, offset, skip, held=held)
+        self._begin(_Cursor(partition, old.info, offset, offset, skip, held=held))
+
+    def _begin(self, cursor: _Cursor) -> None:
+        """Use this cursor for its partition. Replies for an earlier one are ignored."""
+        partition = cursor.partition
+        if partition in self._cursors:
+            self._drop(partition)
+        self._cursors[partition] = cursor
+        self._topics.setdefault(partition.topic, {})[partition.partition] = cursor
+        if not cursor.held:
+            self._idle[partition] = cursor
         self._room.set()
 
     def _drop(self, partition: TopicPartition) -> None:
         """Drop the fetch and the fetched records of a partition, and the failure if this partition
         has caused it."""
-        if (poll := self._cursors[partition].poll) is not None:
-            poll.leave()
+        self._sessions.forget(self._cursors[partition].log_id)
+        self._idle.pop(partition, None)
+        self._log_starts.pop(partition, None)
         if partition == self.failure_of:
             self._failure = self.failure_of = None
-        dropped = sum(len(c.frames) for c in self._chunks if c.partition == partition)
-        self._chunks = deque(chunk for chunk in self._chunks if chunk.partition != partition)
-        self._release(dropped)
+        if self._cursors[partition].chunks:
+            dropped = sum(len(c.frames) for c in self._chunks if c.partition == partition)
+            self._chunks = deque(chunk for chunk in self._chunks if chunk.partition != partition)
+            self._release(dropped)
 
     async def close(self) -> None:
         """Stop fetching. A waiting call of `next_batches` returns None."""
@@ -308,6 +321,7 @@ class Fetcher:
                 cursor.read_offset = batches[-1].last_offset + 1
             return batches
         self._chunks.popleft()
+        cursor.chunks -= 1
         self._release(len(chunk.frames))
         cursor.read_offset = max(cursor.read_offset, chunk.position)
         return batches
@@ -355,85 +369,76 @@ class Fetcher:
                 continue
 
     def _fetch_idle(self, now: float) -> float | None:
-        """Start long polls for idle partitions. Returns the seconds until the next call; None: wait
-        for a change."""
+        """Ask for the idle partitions, and renew the long polls. Returns the seconds until the next
+        call; None: wait for a change."""
         if self._buffered >= self.buffer_bytes_max or self._failure is not None:
             return None
-        pause: float | None = None
-        by_shard: dict[ShardAddress, list[_Cursor]] = defaultdict(list)
-        for cursor in self._cursors.values():
-            if cursor.poll is not None or cursor.held:
-                continue
-            if cursor.retry_at > now:
-                left = cursor.retry_at - now
-                pause = left if pause is None else min(pause, left)
-                continue
+        while self._paused and self._paused[0][0] <= now:
+            cursor = heapq.heappop(self._paused)[2]
+            if self._cursors.get(cursor.partition) is cursor:
+                self._idle[cursor.partition] = cursor
+        idle, self._idle = self._idle, {}
+        by_shard: dict[str, list[_Cursor]] = defaultdict(list)
+        for cursor in idle.values():
             address = self._cluster.metadata.address_of(cursor.info, cursor.partition.partition)
             if address is None:
                 self._pause(cursor)
                 self._locate(cursor.partition.topic)
-                continue
-            by_shard[address].append(cursor)
-        for address, cursors in by_shard.items():
-            for start in range(0, len(cursors), REQUEST_PARTS_MAX):
-                self._begin(address, cursors[start : start + REQUEST_PARTS_MAX])
-        return pause
-
-    def _begin(self, address: ShardAddress, cursors: list[_Cursor]) -> None:
-        poll = _Poll(self._tasks.start(self._fetch(address, cursors)), len(cursors))
-        for cursor in cursors:
-            cursor.poll = poll
-
-    async def _fetch(self, address: ShardAddress, cursors: list[_Cursor]) -> None:
-        loop = asyncio.get_running_loop()
-        room = (self.buffer_bytes_max - self._buffered - self._asked) // 2
-        whole = min(FETCH_BYTES_DEFAULT, max(room, 0))
-        budget = max(whole // len(cursors), PARTITION_BYTES_MIN)
-        asked = min(budget * len(cursors), FETCH_BYTES_MAX)
-        self._asked += asked
-        items = [
-            FetchItem(cursor.log_id, RecordOffset(cursor.fetch_offset), budget)
-            for cursor in cursors
-        ]
-        try:
-            link = self._cluster.link(address.endpoint)
-            await link.ready(loop.time() + CONNECT_S)
-            request = Fetch(WAIT_MS, items, self._isolation)
-            reply = await link.request_patiently(
-                request.api, request, wait_s=WAIT_MS / 1000, answer_s=ANSWER_S
-            )
-            self._take_reply(cursors, reply_to(request, reply).results, reply.parts)
-        except AegisError as error:
-            for cursor in cursors:
-                self._failed(cursor, error)
-            for topic in dict.fromkeys(cursor.partition.topic for cursor in cursors):
-                self._locate(topic)
-        finally:
-            self._asked -= asked
-            for cursor in cursors:
-                cursor.poll = None
-            self._room.set()
-
-    def _take_reply(
-        self, cursors: Sequence[_Cursor], results: Sequence[Any], parts: Sequence[Part]
-    ) -> None:
-        for cursor, fields, part in zip(cursors, results, parts, strict=False):
-            if not self._is_current(cursor):
-                continue  # the program has called `seek` meanwhile
-            try:
-                result = read_result(FetchResult, fields)
-            except AegisError as error:
-                self._refused(cursor, error)
             else:
-                cursor.failures, cursor.log_start = 0, result.log_start
-                self._take_frames(cursor, bytes(part), result)
+                by_shard[address.endpoint].append(cursor)
+        for endpoint, cursors in by_shard.items():
+            size = max(self._share() // len(cursors), PARTITION_BYTES_MIN)
+            for cursor in cursors:
+                item = FetchItem(cursor.log_id, RecordOffset(cursor.fetch_offset), size)
+                self._sessions.want(endpoint, item, cursor)
+        self._poll()
+        return self._paused[0][0] - now if self._paused else None
 
-    def _is_current(self, cursor: _Cursor) -> bool:
-        return self._cursors.get(cursor.partition) is cursor
+    def _poll(self) -> None:
+        for session in self._sessions:
+            if session.is_due:
+                size = max(self._share(), PARTITION_BYTES_MIN * max(1, len(session.named)))
+                session.poll(WAIT_MS / 1000, min(size, FETCH_BYTES_MAX))
+
+    @property
+    def _asked(self) -> int:
+        """The most bytes that the fetches in flight may return."""
+        return sum(session.asked_bytes for session in self._sessions)
+
+    def _share(self) -> int:
+        """The part of the free buffer that the next fetch may fill."""
+        room = (self.buffer_bytes_max - self._buffered - self._asked) // 2
+        return min(FETCH_BYTES_DEFAULT, max(room, 0))
+
+    def answered(
+        self, cursor: _Cursor, outcome: FetchResult | AegisError, frames: Part | None
+    ) -> None:
+        """See `sessions.Reader`, also for the next two."""
+        if frames is not None:
+            self._idle[cursor.partition] = cursor
+        if isinstance(outcome, AegisError):
+            self._refused(cursor, outcome)
+            return
+        cursor.failures = 0
+        if cursor.log_start != outcome.log_start:
+            cursor.log_start = self._log_starts[cursor.partition] = outcome.log_start
+        if frames:
+            try:
+                self._take_frames(cursor, bytes(frames), outcome)
+            except AegisError as error:
+                self._failed(cursor, error)
+
+    def unanswered(self, cursors: Sequence[_Cursor], error: AegisError) -> None:
+        for cursor in cursors:
+            self._idle[cursor.partition] = cursor
+            self._failed(cursor, error)
+        for topic in dict.fromkeys(cursor.partition.topic for cursor in cursors):
+            self._locate(topic)
+
+    def polled(self) -> None:
+        self._room.set()
 
     def _take_frames(self, cursor: _Cursor, frames: bytes, result: FetchResult) -> None:
-        if not frames:
-            return
         known_to = result.aborted_to
         for position, header in iter_frames(frames):
             if header.kind is FrameKind.DATA:
@@ -443,6 +448,7 @@ class Fetcher:
                     break
                 cursor.fetch_offset = batch.base_offset + batch.last_offset_delta + 1
         self._chunks.append(_Chunk(cursor.partition, frames, cursor.fetch_offset, result.aborted))
+        cursor.chunks += 1
         self._buffered += len(frames)
         self._news.set()
 
@@ -474,7 +480,9 @@ class Fetcher:
         self._pause(cursor, error)
 
     def _pause(self, cursor: _Cursor, error: AegisError | None = None) -> None:
-        cursor.retry_at = asyncio.get_running_loop().time() + RETRY.pause_s(cursor.failures, error)
+        retry_at = asyncio.get_running_loop().time() + RETRY.pause_s(cursor.failures, error)
+        self._idle.pop(cursor.partition, None)
+        heapq.heappush(self._paused, (retry_at, next(self._pauses), cursor))
         cursor.failures += 1
 
     def _fail(self, error: AegisError) -> None:
@@ -508,13 +516,9 @@ class Fetcher:
 
     def _follow(self, fresh: TopicInfo) -> None:
         """Use the newest replicas of the topic."""
-        for cursor in self._cursors.values():
-            partition = cursor.partition
-            if (
-                partition.topic == fresh.name
-                and partition.partition < len(fresh.partitions)
-                and fresh.partitions[partition.partition].log_id == cursor.log_id
-            ):
+        for cursor in self._of(fresh.name):
+            number = cursor.partition.partition
+            if number < len(fresh.partitions) and fresh.partitions[number].log_id == cursor.log_id:
                 cursor.info = fresh
 
     def _broke_down(self, error: BaseException) -> None:

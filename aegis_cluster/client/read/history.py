@@ -126,7 +126,7 @@ async def _read(
             for record in chain.from_iterable(batch.records() for batch in batches):
                 if record.offset < end and record.timestamp_ms >= not_before_ms:
                     yield from_record(*partition, record)
-            if partition in left and fetcher.positions[partition] >= end:
+            if partition in left and fetcher.position(partition) >= end:
                 del left[partition]
                 fetcher.hold(partition, held=True)
     finally:

@@ -126,6 +126,10 @@ class Membership:
         """Partitions for which `on_revoked` was called already."""
         self._partitions: dict[TopicPartition, Handled] = {}
         """The progress in each partition, without the messages of the present run."""
+        self._touched: dict[TopicPartition, None] = {}
+        """Partitions that may have unhandled messages, or have moved since `_in_use` last ran."""
+        self._unsaved: dict[TopicPartition, None] = {}
+        """The others whose positions may not be committed. All the rest are never visited."""
         self._logs: dict[TopicPartition, LogId] = {}
         """The log of each partition. A topic that is deleted and created again has other logs."""
         self._messages = 0
@@ -181,6 +185,24 @@ class Membership:
         self._reading.end_run()
         return self._partitions
 
+    def _in_use(self) -> dict[TopicPartition, Handled]:
+        """The progress in the partitions that have unhandled messages."""
+        progress = self._handled
+        self._unsaved |= self._touched
+        in_use = {p: progress[p] for p in self._touched if p in progress and progress[p].has_open}
+        self._touched = dict.fromkeys(in_use)
+        return in_use
+
+    def unsaved(self) -> list[TopicPartition]:
+        """The partitions that have unhandled messages, or whose positions may not be committed."""
+        self._in_use()
+        return [partition for partition in self._unsaved if partition in self._partitions]
+
+    def _restart(self, partition: TopicPartition, offset: int) -> None:
+        if partition in self._handled:
+            self._handled[partition].restart(offset)
+            self._touched[partition] = None
+
     @property
     def partitions(self) -> frozenset[TopicPartition]:
         return frozenset(self._partitions)
@@ -188,7 +210,7 @@ class Membership:
     @property
     def has_in_hand(self) -> bool:
         """Whether there are delivered messages that do not count as handled yet."""
-        return not all(handled.is_idle for handled in self._handled.values())
+        return not all(handled.is_idle for handled in self._in_use().values())
 
     @property
     def unacknowledged(self) -> int:
@@ -202,6 +224,7 @@ class Membership:
             self.passed(partition, offset)
         elif handled is not None and self._keeps_positions:
             handled.handed_out(offset)
+            self._touched[partition] = None
             self._messages += 1
 
     def run_handed_out(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
@@ -211,6 +234,7 @@ class Membership:
         if handled is not None and self._keeps_positions:
             handled.all_handled()
             handled.handed_out(offsets[-1])
+            self._touched[partition] = None
             self._messages += len(offsets)
             self._moved()
 
@@ -219,6 +243,7 @@ class Membership:
         handled = self._handled.get(partition)
         if handled is not None and self._keeps_positions:
             handled.many_out(offsets)
+            self._touched[partition] = None
 
     def batch_handled(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
         """Mark the messages of a batch as handled."""
@@ -230,7 +255,7 @@ class Membership:
 
     def batches_handled(self) -> None:
         """Mark all delivered batches as handled."""
-        for handled in self._handled.values():
+        for handled in self._in_use().values():
             handled.batches_handled()
         self._moved()
 
@@ -241,6 +266,7 @@ class Membership:
             before = handled.position
             handled.passed(offset)
             if handled.position != before:
+                self._touched[partition] = None
                 self._moved()
 
     def handled(self, partition: TopicPartition, offset: int) -> None:
@@ -260,14 +286,14 @@ class Membership:
     def all_handled(self) -> None:
         """Mark all delivered messages as handled."""
         self._acknowledges = True
-        for handled in self._handled.values():
+        for handled in self._in_use().values():
             handled.all_handled()
         self._moved()
 
     def moved_to(self, partition: TopicPartition, offset: int) -> None:
         """Move the group's position to the target of the program's `seek`."""
         if partition in self._handled:
-            self._handled[partition].restart(offset)
+            self._restart(partition, offset)
             self._sought[partition] = offset
             self._moved()
 
@@ -280,11 +306,11 @@ class Membership:
         `OutcomeUnknown`.
         """
         async with self._alone(deadline):
+            progress = {partition: self._partitions[partition] for partition in self.unsaved()}
+            moved = {p: h for p, h in progress.items() if self._committed.get(p) != h.position}
+            self._unsaved = dict.fromkeys(moved)
             # Where a transaction may hold messages, only that transaction moves the position.
-            wanted = {
-                p: h.position for p, h in self._handled.items() if self._commits or h.is_settled
-            }
-            positions = {p: o for p, o in wanted.items() if self._committed.get(p) != o}
+            positions = {p: h.position for p, h in moved.items() if self._commits or h.is_settled}
             beyond = await self._beyond_the_end(positions, deadline)
             if beyond and asked:
                 raise _out_of_range(*beyond.popitem())
@@ -315,15 +341,13 @@ class Membership:
         """With AT_MOST_ONCE, commit a position before the messages below it are delivered. Raises
         the errors of `commit`."""
         self._acknowledges = True
-        if partition in self._handled:
-            self._handled[partition].restart(upto)
+        self._restart(partition, upto)
         await self.commit(deadline)
 
     def not_handed_out(self, partition: TopicPartition, offset: int) -> None:
         """Move the position back, because messages from this offset on were committed and not
         delivered."""
-        if partition in self._handled:
-            self._handled[partition].restart(offset)
+        self._restart(partition, offset)
 
     async def close(self, *, has_begun: bool = True) -> None:
         """Give up all partitions, commit, and leave the group. Errors of `on_revoked` are raised at
@@ -441,6 +465,7 @@ class Membership:
         for partition in gone:
             self._handled.pop(partition, None)
             self._committed.pop(partition, None)
+        self._unsaved = dict.fromkeys(self.unsaved())
 
     async def _until_handled(self, partitions: frozenset[TopicPartition]) -> None:
         """Wait until the handlers of these partitions have finished."""
@@ -468,6 +493,7 @@ class Membership:
         positions |= await self._starts_of(later, Offset.EARLIEST, deadline)
         for partition, offset in positions.items():
             self._handled[partition] = Handled(offset)
+            self._touched[partition] = None
             self._revoked.discard(partition)
         # Commit a start such as LATEST. Otherwise a restart would skip the messages since then.
         self._committed |= committed
@@ -552,7 +578,7 @@ class Membership:
             )
         leaving = {
             partition: handled.end
-            for partition, handled in self._handled.items()
+            for partition, handled in self._in_use().items()
             if partition not in positions and not handled.is_idle
         }
         moved = {
@@ -587,6 +613,7 @@ class Membership:
             if partition in self._handled:
                 self._committed[partition] = offset
                 self._handled[partition].all_before(offset)
+                self._touched[partition] = None
         self._moved()  # markers may have been read since the positions were added
 
     async def go_back(self, deadline: float) -> dict[TopicPartition, int]:

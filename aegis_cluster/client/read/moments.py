@@ -46,7 +46,7 @@ async def offsets_at(
                 raise RequestTimeout(f"Finding a moment in {topic} took longer than the deadline.")
             partition, batches = fetched
             late = next((batch.first_offset for batch in batches if len(batch)), None)
-            position = fetcher.positions[partition]
+            position = fetcher.position(partition)
             if late is not None or position >= offsets[partition.partition].last_stable_offset:
                 exact[partition.partition] = position if late is None else late
                 fetcher.remove_partitions([partition])

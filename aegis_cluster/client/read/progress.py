@@ -60,6 +60,11 @@ class Handled:
         return not self._open and not self._has_jumped
 
     @property
+    def has_open(self) -> bool:
+        """Whether a delivered message is not handled yet."""
+        return bool(self._open)
+
+    @property
     def is_idle(self) -> bool:
         """Whether all delivered messages are handled or given back."""
         return all(done or offset in self._back for offset, done in self._open.items())

@@ -311,10 +311,10 @@ class Subscriber(EarlierCalls):
         """The next offset to deliver from one partition. Raises `Misuse` if this subscriber does
         not read it."""
         partition = self._named(partition)
-        positions = self._buffer.positions()
-        if partition not in positions:
+        position = self._buffer.position(partition)
+        if position is None:
             raise Misuse(f"{partition} is not read here; see `assignment`.")
-        return positions[partition]
+        return position
 
     async def lag(self, *, timeout: Timeout = None) -> dict[TopicPartition, int]:
         """The number of offsets in each partition that were not delivered yet.
@@ -377,13 +377,13 @@ class Subscriber(EarlierCalls):
             self._buffer.give_back(message, delay)
 
     def _chosen(self, partitions: Iterable[int | TopicPartition] | None) -> list[TopicPartition]:
-        known = [*self._buffer.reader().positions, *self._buffer.coming]
+        reader, coming = self._buffer.reader(), self._buffer.coming
         if partitions is None:
-            return known
+            return [*reader.positions, *coming]
         hint = "give a list of partitions"
         listed = arguments.many(partitions, "partitions", hint)
         chosen = [self._named(partition) for partition in listed]
-        missing = [partition for partition in chosen if partition not in known]
+        missing = [p for p in chosen if p not in coming and not reader.reads(p)]
         if missing:
             raise Misuse(f"{missing[0]} is not read here; see `assignment`.")
         return chosen

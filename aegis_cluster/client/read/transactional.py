@@ -60,9 +60,13 @@ class TransactionalPositions:
                 "The last transaction was not committed, so its messages are delivered again. Read"
                 " them first. If another task reads them, use producer.transaction(subscriber)."
             )
-        if self._buffer.membership is None:
+        buffer, membership = self._buffer, self._buffer.membership
+        if membership is None:
             return {}
-        return self._buffer.membership.moved_since_commit(self._buffer.positions(), unmoved=unmoved)
+        if unmoved:
+            return membership.moved_since_commit(buffer.positions(), unmoved=True)
+        read = ((partition, buffer.position(partition)) for partition in membership.unsaved())
+        return membership.moved_since_commit({p: at for p, at in read if at is not None})
 
     async def commit_within(
         self, producer: Sequence[int], positions: Mapping[TopicPartition, int], deadline: float
@@ -95,7 +99,7 @@ class TransactionalPositions:
             await self._committer.ready(deadline)  # ends a transaction that is still open
         reader = self._buffer.reader()
         for partition, offset in (await membership.go_back(deadline)).items():
-            if partition in reader.positions:  # else it is being revoked, or not read yet
+            if reader.reads(partition):  # else it is being revoked, or not read yet
                 reader.seek(partition, offset)
                 self._buffer.drop(partition)
         self.must_go_back = False

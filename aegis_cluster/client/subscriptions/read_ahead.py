@@ -11,6 +11,7 @@ This consumer also sees when retention moves the start of a log, and then asks w
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.read.fetcher import Fetcher
@@ -22,18 +23,19 @@ from aegis_cluster.limits import SUBSCRIPTION_REPORT_OFFSETS_MAX
 from aegis_cluster.wire.messages.subscriptions import DescribeSubscription, ReportMessages
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from aegis_cluster.client.subscriptions.calls import ConsumerKey, SubscriptionCalls
     from aegis_cluster.client.subscriptions.notices import Notices
     from aegis_cluster.client.subscriptions.record_reader import RecordReader
     from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import RecordColumns
 
 PATIENCE_S: Final = 60.0
 """Reading ahead starts over if the coordinator does not answer for this time."""
 ROOM_S: Final = 0.05
-"""Pause before asking again whether the coordinator has room for more."""
+"""Pause before a report is sent again. Coordinators up to release 0.2 do not wait for room."""
 FETCH_S: Final = 1.0
 LOOK_BACK_S: Final = 1.0
 """The shortest time between two requests about lost messages."""
@@ -64,56 +66,70 @@ class AheadReader:
         self._notices = notices
         self._loop = asyncio.get_running_loop()
         self._fetcher: Fetcher
+        self._wake: Callable[[], None] = lambda: None
         self._logs: dict[int, LogId] = {}
         self._reported: dict[int, int] = {}
         """The offset after the last reported one, for each partition."""
-        self._has_partitions = asyncio.Event()
+        self._has_changed = asyncio.Event()
+        """Set while the partitions that are read may not be the right ones."""
         self._restarts = False
         self._again_at: dict[int, float] = {}
         """Partitions that stop at lost messages, with the time of the next attempt."""
-        self._starts: set[tuple[int, int]] = set()
-        """Partitions with their first offsets, for which the losses are known."""
+        self._starts: dict[int, int] = {}
+        """The first offset of each partition, up to which the losses are known."""
         self._look_back_at = 0.0
 
     def tell(self, partitions: tuple[int, ...], *, restart: bool) -> None:
         """Read these partitions. restart: the coordinator has forgotten all reports."""
-        if restart or partitions != self.partitions:
+        if restart or (partitions is not self.partitions and partitions != self.partitions):
             self.partitions = partitions
             self._restarts |= restart
-            self._has_partitions.set()
+            self._has_changed.set()
+            self._wake()
 
     async def run(self) -> None:
         """Read and report until cancelled. After an error, a new call starts over."""
         info = await self._calls.cluster.topic(self._calls.topic, self._deadline())
         self._fetcher = Fetcher(self._calls.cluster, required=[self._calls.topic])
+        self._wake = self._fetcher.wake
         self._reported.clear()
+        self._has_changed.set()
         try:
             while True:
-                kept = set() if self._restarts else set(self.partitions)
-                self._restarts = False
-                self._give_up(set(self._reported) - kept)
                 now = self._loop.time()
-                self._again_at = {number: at for number, at in self._again_at.items() if at > now}
-                for partition in sorted({*self.partitions} - {*self._reported, *self._again_at}):
-                    if partition >= len(info.partitions):
-                        await self._calls.cluster.refresh([self._calls.topic], self._deadline())
-                        info = self._calls.cluster.metadata.topic(self._calls.topic)
-                    if partition >= len(info.partitions):
-                        continue  # it is new, and the metadata does not have it yet
-                    self._logs[partition] = info.partitions[partition].log_id
-                    next_offset, _ = await self._report(partition, 0, 0, [], b"")
-                    self._fetcher.add(info, {partition: next_offset})
-                    self._reported[partition] = next_offset
+                if self._has_changed.is_set() or any(at <= now for at in self._again_at.values()):
+                    self._has_changed.clear()
+                    info = await self._follow(info, now)
                 if self._reported:
                     await self._read_some()
                     await self._look_back()
-                elif self.partitions:
-                    await asyncio.sleep(ROOM_S)
                 else:
-                    self._has_partitions.clear()
-                    await self._has_partitions.wait()
+                    again_at = min(self._again_at.values(), default=None)
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout_at(again_at):
+                            await self._has_changed.wait()
         finally:
             await self._fetcher.close()
+
+    async def _follow(self, info: TopicInfo, now: float) -> TopicInfo:
+        """Read the assigned partitions, and no others. Returns the topic as it is known then."""
+        kept = set() if self._restarts else set(self.partitions)
+        self._restarts = False
+        self._give_up(set(self._reported) - kept)
+        self._again_at = {number: at for number, at in self._again_at.items() if at > now}
+        missing = sorted({*self.partitions} - {*self._reported, *self._again_at})
+        if missing and missing[-1] >= len(info.partitions):
+            await self._calls.cluster.refresh([self._calls.topic], self._deadline())
+            info = self._calls.cluster.metadata.topic(self._calls.topic)
+        for partition in missing:
+            if partition >= len(info.partitions):  # it is new, and not in the metadata yet
+                self._again_at[partition] = self._loop.time() + ROOM_S
+                continue
+            self._logs[partition] = info.partitions[partition].log_id
+            next_offset, _ = await self._report(partition, 0, 0, [], b"")
+            self._fetcher.add(info, {partition: next_offset})
+            self._reported[partition] = next_offset
+        return info
 
     def _give_up(self, partitions: set[int]) -> None:
         for partition in partitions:
@@ -132,7 +148,7 @@ class AheadReader:
             return
         partition, batches = fetched
         self._reader.remember(self._logs[partition.partition], batches)
-        end = self._fetcher.positions[partition]
+        end = self._fetcher.position(partition)
         behind = await self._report_batches(partition.partition, end, batches)
         self._reported[partition.partition] = behind
         if behind != end:
@@ -165,10 +181,10 @@ class AheadReader:
             return
         self._look_back_at = now + LOOK_BACK_S
         self._calls.cluster.renew_aside(now)  # `nack` needs the present retention
-        starts = {
-            (partition.partition, at) for partition, at in self._fetcher.log_starts.items() if at
-        }
-        if moved := dict(starts - self._starts):
+        starts = {read.partition: at for read, at in self._fetcher.take_log_starts().items()}
+        if moved := {
+            number: at for number, at in starts.items() if at != self._starts.get(number, 0)
+        }:
             request = DescribeSubscription(*self._calls.key, tuple(sorted(moved.items())))
             progress = (await self._calls.ask(request, self._deadline())).progress
             for part in progress:
@@ -180,7 +196,7 @@ class AheadReader:
                         await self._report(part.partition, start, start, [], b"", lost=True)
             if parked := sum(part.lost_parked for part in progress):
                 self._notices.lost_parked(parked)
-            self._starts = {*(dict(self._starts) | moved).items()}
+            self._starts |= moved
 
     async def _report_batches(
         self, partition: int, end: int, batches: Sequence[RecordColumns]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict, deque
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client.connection.leaders import ask_leader
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.connection.metadata import ShardAddress
     from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import Record, RecordColumns
 
 REMEMBERED_BYTES_MAX: Final = 16 * MIB
@@ -142,11 +144,11 @@ class RecordReader:
         """
         cluster, topic = self._cluster, self._topic
         info = await cluster.topic(topic, deadline)
-        partition = next((p.partition for p in info.partitions if p.log_id == log), None)
+        partition = number_of(info, log)
         if partition is None:
             await cluster.refresh([topic], deadline)
             info = cluster.metadata.topic(topic)
-            partition = next((p.partition for p in info.partitions if p.log_id == log), None)
+            partition = number_of(info, log)
         if partition is None:  # the logs of a later topic have higher numbers
             if log < info.partitions[0].log_id:
                 raise cluster.topic_gone(topic)
@@ -178,6 +180,14 @@ class RecordReader:
             try_s=TRY_S,
             is_read=True,
         )
+
+
+def number_of(info: TopicInfo, log: LogId) -> int | None:
+    """The partition with this log, or None. Later partitions have logs with higher numbers."""
+    number = bisect_left(info.partitions, log, key=attrgetter("log_id"))
+    return (
+        number if number < len(info.partitions) and info.partitions[number].log_id == log else None
+    )
 
 
 def _decoded(frames: bytes) -> tuple[list[Kept], int]:

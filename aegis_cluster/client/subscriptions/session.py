@@ -26,7 +26,7 @@ from aegis_cluster.client.connection.retries import RESTART
 from aegis_cluster.client.subscriptions.holdings import Holdings, MessageLock, Portion
 from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, Notices
 from aegis_cluster.client.subscriptions.read_ahead import AheadReader
-from aegis_cluster.client.subscriptions.record_reader import RecordReader
+from aegis_cluster.client.subscriptions.record_reader import RecordReader, number_of
 from aegis_cluster.client.subscriptions.settling import (
     ACK,
     EXTEND,
@@ -132,6 +132,8 @@ class SubscriptionSession:
         """Partitions that could not be read: the time of the next attempt, and how many failed."""
         self._era = ""
         """Changes with the coordinator and with the rules of the subscription."""
+        self._digest = 0
+        """Stands for the partitions that this consumer reads ahead; see `Polled`."""
         self._failure: AegisError | None = None
         self._closed = False
         self._room = asyncio.Event()
@@ -357,10 +359,11 @@ class SubscriptionSession:
             self.client,
             self._polls,
             want,
-            self._ahead_reader.partitions,
+            () if self._digest else self._ahead_reader.partitions,
             self._era,
             min(want, self._asked),
             bool(self._asked and self._held.waiting),
+            self._digest,
         )
         return await self.calls.ask(poll, deadline, ask_s=POLL_S)
 
@@ -375,7 +378,10 @@ class SubscriptionSession:
             # shorter.
             self._held.move_all()
             self.settle_soon(RELEASE, self._held.give_up())
-        self._ahead_reader.tell(reply.reading, restart=is_new)
+        is_same = reply.digest != 0 and reply.digest == self._digest
+        self._digest = reply.digest
+        reading = self._ahead_reader.partitions if is_same else reply.reading
+        self._ahead_reader.tell(reading, restart=is_new)
         self.notices.limited(reply.limits)
         # After a blocked event loop, the reply may be old. The locks count from the poll then.
         now = self._loop.time()
@@ -423,10 +429,8 @@ class SubscriptionSession:
     def partition_of(self, log: LogId) -> int:
         """The partition of a log; -1 if the topic no longer has it."""
         info = self.calls.cluster.metadata.topics.get(self.calls.topic)
-        partitions = () if info is None else info.partitions
-        return next(
-            (described.partition for described in partitions if described.log_id == log), -1
-        )
+        partition = None if info is None else number_of(info, log)
+        return -1 if partition is None else partition
 
     async def _read_dead_letters(self, locks: Sequence[MessageLock]) -> None:
         deadline = self._loop.time() + PATIENCE_S

@@ -312,15 +312,44 @@ class FetchItem(Message):
     bytes_max: Annotated[int, Meta(ge=0, le=FETCH_BYTES_MAX)]
 
 
-class Fetch(Request[Results]):
+class InSession(Message):
+    """Makes a fetch the next request of a session; see `broker.records.sessions`.
+
+    number: chosen by the reader, for its connection. epoch: counts the session's requests from 0.
+    forgotten: partitions that leave it. bytes_max: of all frames in the reply.
+    """
+
+    number: Number
+    epoch: Number
+    forgotten: Annotated[list[Log], Meta(max_length=REQUEST_PARTS_MAX)]
+    bytes_max: Annotated[int, Meta(ge=1, le=FETCH_BYTES_MAX)]
+
+
+class Fetched(Results):
+    """Results of type `FetchResult`.
+
+    logs: in a session, the partition of each result; those with a raw part come first, and have
+    left it. None: the results are those of the request's items. kept: partitions still in it.
+    """
+
+    logs: list[Log] | None = None
+    kept: Number = 0
+
+
+class Fetch(Request[Fetched]):
     """Fetch whole frames from partitions that this shard leads. The reply waits up to `wait_ms` for
-    new ones. The results are `FetchResult`.
+    new ones. items: at least one, except in a session. The releases up to 0.2 ignore `session`.
     """
 
     api = Api.FETCH
     wait_ms: Number
-    items: Annotated[list[FetchItem], Meta(min_length=1, max_length=REQUEST_PARTS_MAX)]
+    items: Annotated[list[FetchItem], Meta(max_length=REQUEST_PARTS_MAX)]
     isolation: Isolation | UnsetType = UNSET
+    session: InSession | UnsetType = UNSET
+
+    def __post_init__(self) -> None:
+        if not self.items and self.session is UNSET:
+            raise ValueError("it names no partition")
 
 
 # ---- writing records

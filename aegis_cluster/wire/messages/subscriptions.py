@@ -138,6 +138,7 @@ class Polled(Message):
 
     reading: partitions that this consumer reads ahead for all consumers. era: changes when the
     coordinator or the rules change. limits: the names of those that hold messages back.
+    digest: stands for `reading`, which is left empty if the poll had this digest; 0: there is none.
     """
 
     reading: tuple[Number, ...]
@@ -146,13 +147,15 @@ class Polled(Message):
     era: Text
     rules: Rules
     limits: tuple[Token, ...] = ()
+    digest: Number = 0
 
 
 class PollSubscription(SubscriptionRequest[Polled]):
     """Request up to `want` messages. The reply comes when there are some.
 
     number: a repeated request has the same number. asked: how many of the messages the program is
-    waiting for. at_once: reply even if there are no messages.
+    waiting for. at_once: reply even if there are no messages. digest: that of the last reply, in
+    the place of `reading`.
     """
 
     api = Api.SUBSCRIPTION_POLL
@@ -165,6 +168,7 @@ class PollSubscription(SubscriptionRequest[Polled]):
     era: Token
     asked: Annotated[int, Meta(ge=-1)] = -1
     at_once: bool = False
+    digest: Number = 0
 
     def __post_init__(self) -> None:
         if self.asked < 0:  # clients of release 0.1 do not send it

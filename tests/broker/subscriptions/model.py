@@ -217,7 +217,7 @@ class Model:
 
         gone: how many of the first messages are no longer in the log.
         """
-        exchange = Exchange()
+        exchange = Exchange(request=SimpleNamespace(ms_left=200))
         runs = [(first + gone, end)] if end > first + gone else []
         request = messages.ReportMessages(*KEY, TOKEN, "reader", LOG, first, end, runs, None)
         self.coordinator.report(exchange, request, keys)

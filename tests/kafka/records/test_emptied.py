@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from aegis_cluster.kafka import fetch as fetches
+from aegis_cluster.kafka import reading
 from aegis_cluster.kafka.emptied import aborted_among
 from aegis_cluster.wire.batch import decode_batch, encode_batch
 from aegis_cluster.wire.frame import decode_header, frame_payload, rewrite_frame
@@ -55,7 +55,7 @@ def answers(wire, end: int, **options) -> list[list[int | str]]:
 
 @pytest.mark.parametrize("isolation", [0, 1])
 def test_the_gateway_reads_on_to_the_next_record(wire, keep, monkeypatch, isolation):
-    monkeypatch.setattr(fetches, "READ_ON_BYTES", 300)
+    monkeypatch.setattr(reading, "READ_ON_BYTES", 300)
     keep(20, {30, 46, 59})
     assert answers(wire, 60, isolation_level=isolation) == [[30, 46, 59]]
     assert answers(wire, 60, isolation_level=isolation, partition_bytes=1) == [[30], [46], [59]]
@@ -68,7 +68,7 @@ def test_a_marker_leads_to_an_end_without_a_record(wire, keep, last):
 
 
 def test_a_marker_saves_the_progress_of_a_read_that_takes_too_long(wire, keep, monkeypatch):
-    monkeypatch.setattr(fetches, "READ_ON_S", 0)
+    monkeypatch.setattr(reading, "READ_ON_S", 0)
     keep(3, {8})
     assert answers(wire, 9, partition_bytes=1) == [["marker 2"], ["marker 5"], [8]]
 

@@ -1,0 +1,99 @@
+"""Which consumer reads ahead in each partition of a subscription, and their reports that wait.
+
+The choice is by hash among the active consumers, so a change of one only moves its own partitions.
+A poll and its reply name them only when they have changed; otherwise a digest stands for them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster.broker.subscriptions.queues import draw
+from aegis_cluster.errors import NotReady
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.errors import AegisError
+    from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.messages.subscriptions import PollSubscription, ReportMessages
+
+
+class Report(NamedTuple):
+    """until_ms: when it is answered even if there is no room for its messages."""
+
+    exchange: Exchange
+    request: ReportMessages
+    keys: Sequence[int | None] | None
+    partition: int
+    until_ms: int
+
+
+def _digest(partitions: tuple[int, ...]) -> int:
+    """A number above 0 that fits a message."""
+    return int.from_bytes(hashlib.blake2b(repr(partitions).encode(), digest_size=7).digest()) + 1
+
+
+_NONE: Final[tuple[tuple[int, ...], int]] = ((), _digest(()))
+
+
+class Readers:
+    """The readers of one subscription."""
+
+    def __init__(self) -> None:
+        self._chosen_for: tuple[tuple[str, ...], Mapping[LogId, int]] = ((), {})
+        self._names: dict[int, str] = {}
+        self._partitions: dict[str, tuple[tuple[int, ...], int]] = {}
+        """Those of each consumer, with their digest."""
+        self._reports: dict[str, Report] = {}
+        """By consumer, the oldest first."""
+
+    def choose(self, names: tuple[str, ...], logs: Mapping[LogId, int]) -> None:
+        """Give each partition to one of these consumers. logs: with their partition numbers."""
+        is_same = self._chosen_for == (names, logs)  # quick for the same object
+        self._chosen_for = names, logs
+        if is_same:
+            return
+        self._names = {}
+        by_name: dict[str, list[int]] = {name: [] for name in names}
+        for number in sorted(logs.values()) if names else ():
+            name = self._names[number] = max(names, key=lambda name: draw(name, number))
+            by_name[name].append(number)
+        self._partitions = {
+            name: (tuple(numbers), _digest(tuple(numbers))) for name, numbers in by_name.items()
+        }
+
+    def reader_of(self, partition: int) -> str | None:
+        return self._names.get(partition)
+
+    def partitions_of(self, name: str) -> tuple[int, ...]:
+        return self._partitions.get(name, _NONE)[0]
+
+    def digest_of(self, name: str) -> int:
+        return self._partitions.get(name, _NONE)[1]
+
+    def is_known_by(self, poll: PollSubscription) -> bool:
+        """Whether the consumer that has sent this poll knows its partitions."""
+        partitions, digest = self._partitions.get(poll.consumer, _NONE)
+        return poll.digest == digest if poll.digest else poll.reading == partitions
+
+    def keep(self, report: Report) -> None:
+        """Let a report wait for room, in the place of an earlier one of its consumer."""
+        earlier = self._reports.pop(report.request.consumer, None)
+        if earlier is not None:
+            earlier.exchange.refuse(NotReady("A newer report has taken this one's place."))
+        self._reports[report.request.consumer] = report
+
+    def next_report(self, now_ms: int, *, has_room: bool) -> Report | None:
+        """Remove the oldest report if there is room for it, or its time is over."""
+        report = next(iter(self._reports.values()), None)
+        if report is None or not (has_room or report.until_ms <= now_ms):
+            return None
+        return self._reports.pop(report.request.consumer)
+
+    def refuse_all(self, error: AegisError) -> None:
+        reports, self._reports = self._reports, {}
+        for report in reports.values():
+            report.exchange.refuse(error)

@@ -1,0 +1,89 @@
+"""Fetch sessions hold under faults, and the run that shows it can fail."""
+
+from __future__ import annotations
+
+import pytest
+
+from aegis_cluster.broker.records import sessions as in_shard
+from aegis_cluster.client.read.sessions import FetchSession
+from aegis_cluster.kafka.reading import Reading
+from aegis_cluster.kafka.repeated_fetch import RepeatedFetch
+from tests.chaos.fetch_sessions import Run
+from tests.planted import find
+from tests.testing.gateway_mistakes import edit
+
+pytestmark = pytest.mark.usefixtures("quiet")
+
+
+def problems_of(seed):
+    with pytest.MonkeyPatch.context() as patch:
+        return Run(seed, patch).play()
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize("seed", range(6))
+def test_every_reader_gets_what_was_committed(seed):
+    assert problems_of(seed) == []
+
+
+def a_session_without_a_request_misses_changes(patch):
+    old = "session.due[log_id] = session.untold[log_id] = None"
+    edit(patch, in_shard.FetchSessions.wake, old, f"if session.call: {old}")
+
+
+def an_old_request_of_a_session_counts_again(patch):
+    edit(
+        patch,
+        in_shard.FetchSessions.of,
+        "session.epoch != step.epoch",
+        "step.epoch > session.epoch",
+    )
+    edit(patch, FetchSession._take, "if is_last and", "if False and")
+
+
+def a_new_session_lacks_the_quiet_partitions(patch):
+    edit(patch, FetchSession.renew, "self.named = {", "self._is_kept = True; _ = {")
+
+
+def a_session_takes_answers_for_an_earlier_offset(patch):
+    edit(
+        patch,
+        FetchSession._is_current,
+        "self._sent.get(log_id, _NEVER) <= epoch",
+        "log_id in self._sent",
+    )
+
+
+def records_that_did_not_fit_are_not_read_again(patch):
+    edit(patch, Reading.end, "self._due |= self._spent", "pass")
+
+
+def records_between_two_fetches_are_forgotten(patch):
+    edit(patch, Reading.answered, "self._due[cursor] = None", "pass")
+
+
+def a_fetch_that_waits_forgets_aborted_transactions(patch):
+    edit(patch, Reading._take, "if earlier and cursor.result", "if False and cursor.result")
+
+
+def a_changed_row_of_librdkafka_is_not_kept(patch):
+    edit(patch, RepeatedFetch._changed_rows, "self._bytes[row.at : row.at + size] = ", "_ = ")
+
+
+MISTAKES = (
+    a_session_without_a_request_misses_changes,
+    an_old_request_of_a_session_counts_again,
+    a_new_session_lacks_the_quiet_partitions,
+    a_session_takes_answers_for_an_earlier_offset,
+    records_that_did_not_fit_are_not_read_again,
+    records_between_two_fetches_are_forgotten,
+    a_fetch_that_waits_forgets_aborted_transactions,
+    a_changed_row_of_librdkafka_is_not_kept,
+)
+
+
+@pytest.mark.mistakes
+@pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.__name__)
+def test_some_seed_finds_the_planted_mistake(mistake, monkeypatch):
+    mistake(monkeypatch)
+    find(mistake, lambda seed: bool(problems_of(seed)), seeds=40)
