@@ -378,7 +378,7 @@ def _addresses(value: object) -> tuple[NodeAddress, ...]:
     if not isinstance(value, list):
         raise TypeError(value)
     addresses = tuple(_address(item) for item in value)
-    if not addresses or len(set(addresses)) != len(addresses):
+    if len(set(addresses)) != len(addresses):
         raise ValueError(value)
     return addresses
 
@@ -427,6 +427,10 @@ PEERS: Final = Kind(
     '["[::1]:7100", …]',
     _addresses,
 )
+JOIN: Final = Kind(
+    'the `host` and `base_port` of a node of the cluster, such as "10.0.0.1:7100", or a list',
+    lambda value: _addresses([value] if isinstance(value, str) else value),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -460,9 +464,9 @@ class NodeConfig:
     name: str = setting(NODE_NAME)
     base_port: int = setting(integer(BASE_PORT_MIN, PORT_MAX))
     data: Path = setting(PATH)
-    peers: tuple[NodeAddress, ...] = setting(PEERS)
-    """Base addresses of all nodes in the order of their ids, this one included; the same list
-    in every file."""
+    peers: tuple[NodeAddress, ...] = setting(PEERS, default=())
+    """Base addresses of the nodes that found the cluster, in the order of their ids, this one
+    included. A node that is added later has `join` instead."""
     host: str = setting(HOST, default="127.0.0.1")
     """The host at which clients and other nodes reach this node."""
     bind: str | None = setting(BIND, default=None)
@@ -502,10 +506,14 @@ class NodeConfig:
     """More addresses for these clients, beside `kafka`."""
     rack: str | None = setting(NODE_NAME, default=None)
     """What may fail together with it, such as a rack or a zone. Replicas spread over racks."""
+    join: tuple[NodeAddress, ...] = setting(JOIN, default=())
+    """Base addresses of any nodes of the cluster; one that runs is enough."""
+    id: int | None = setting(integer(1, limits.NODE_ID_MAX), default=None)
+    """The id that the cluster has given it, for the case that its directory is lost."""
 
     @property
     def address(self) -> NodeAddress:
-        """This node's entry in `peers`."""
+        """This node's base address."""
         return NodeAddress(self.host, self.base_port)
 
     @property
@@ -546,8 +554,23 @@ class NodeConfig:
 
     @property
     def node_id(self) -> NodeId:
-        """1 + the position of our own address in `peers`."""
-        return NodeId(1 + self.peers.index(self.address))
+        """`id`, or 1 + the position of our own address in `peers`; 0 if only the node's directory
+        knows it."""
+        return NodeId(self.id or self._position)
+
+    @property
+    def _position(self) -> int:
+        return 1 + self.peers.index(self.address) if self.address in self.peers else 0
+
+    @property
+    def numbered_peers(self) -> tuple[NodeAddress, ...]:
+        """`peers`, if its positions are the ids of the nodes as far as this node can tell."""
+        return self.peers if self._position == self.node_id else ()
+
+    @property
+    def others(self) -> tuple[NodeAddress, ...]:
+        """The addresses of other nodes in its file."""
+        return tuple(peer for peer in (*self.join, *self.peers) if peer != self.address)
 
     @property
     def endpoint(self) -> str:
@@ -565,7 +588,16 @@ def load_node_config(file: Path) -> NodeConfig:
     Raises `ConfigError`, also for a node that could be reached from another machine and has
     neither keys nor `insecure = true`.
     """
-    written = _written_in_file(file)
+    return _node_config(_written_in_file(file), file)
+
+
+def node_config_of(text: str, file: Path) -> NodeConfig:
+    """The same as `load_node_config`, for a file that is still to be written with this text."""
+    pairs = _flatten(tomllib.loads(text), "")
+    return _node_config({key: _Written(value, str(file), key) for key, value in pairs}, file)
+
+
+def _node_config(written: dict[str, _Written], file: Path) -> NodeConfig:
     if not written:
         raise ConfigError(f"{file}: there are no settings in it; a node needs `[node]`.")
     config = _build(NodeConfig, "node", written)
@@ -609,9 +641,10 @@ def _check_security(config: NodeConfig, file: Path) -> None:
     if not is_loopback(config.listens_at):
         key = "node.host" if config.bind is None else "node.bind"
         raise _refusal(_Written(config.listens_at, str(file), key), allowed)
-    for peer in config.peers:
+    for peer in config.others:
         if not is_loopback(peer.host):
-            raise _refusal(_Written(str(peer), str(file), "node.peers"), allowed)
+            key = "node.join" if peer in config.join else "node.peers"
+            raise _refusal(_Written(str(peer), str(file), key), allowed)
 
 
 def _check_gateways(config: NodeConfig, file: Path) -> None:
@@ -651,15 +684,23 @@ def _check_gateways(config: NodeConfig, file: Path) -> None:
 def _check_ports(config: NodeConfig, file: Path) -> None:
     """Check that this node is among its peers, and that the ports of nodes do not overlap."""
     span = port_span(config.shards)
-    if config.address not in config.peers:
+    if not (config.peers or config.join):
+        raise ConfigError(
+            f"{file}: `node.peers` is missing; allowed: {PEERS.allowed}. A node that is added to a"
+            f" cluster has `node.join` instead: {JOIN.allowed}",
+            file=str(file),
+            key="node.peers",
+        )
+    if config.address not in config.peers and not config.join:
         raise _refusal(
             _Written([str(peer) for peer in config.peers], str(file), "node.peers"),
-            f"a list with this node's own address in it, {config.address}",
+            f"a list with this node's own address in it, {config.address}. A node that is added to"
+            " a cluster has `node.join` instead",
         )
     if config.base_port + span - 1 > PORT_MAX:
         allowed = f"at most {PORT_MAX - span + 1}: {config.shards} shards take {span} ports"
         raise _refusal(_Written(config.base_port, str(file), "node.base_port"), allowed)
-    for peer in config.peers:
+    for peer in config.others:
         if peer.host == config.host and 0 < abs(peer.base_port - config.base_port) < span:
             allowed = f"at least {span} away from {peer}: {config.shards} shards take {span} ports"
             raise _refusal(_Written(config.base_port, str(file), "node.base_port"), allowed)

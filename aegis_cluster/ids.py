@@ -35,8 +35,8 @@ METADATA_LOG: Final = LogId(0)
 
 METADATA_TOPIC: Final = "__cluster"
 METADATA_VOTERS: Final = 3
-"""The number of voters of `__cluster/0`: the first shards of the first three nodes. A smaller
-cluster has fewer."""
+"""The number of voters with which `__cluster/0` is founded: the first shards of the first three
+nodes. Then they follow the size of the cluster; see `cluster.own_logs`."""
 
 GROUPS_TOPIC: Final = "__groups"
 """Its partitions hold the consumer groups."""

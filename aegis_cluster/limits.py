@@ -225,6 +225,7 @@ ROUNDS_BEHIND_MAX: Final = 128
 
 # A node and its supervisor
 SHARDS_PER_NODE_MAX: Final = 32
+NODE_ID_MAX: Final = 999_999
 NODES_LOCAL_MAX: Final = 32
 """Nodes that `cluster up` starts on one machine."""
 RESTART_BACKOFF_MS_MIN: Final = 100

@@ -266,6 +266,17 @@ UNUSED_GROUPS: Final = Addition(
 MACHINE_FACTS: Final = Addition(
     "the status of a shard", "facts about its machine; why replicas lag", 3, True
 )
+ADDRESSES: Final = Addition(
+    "a node's directory, and requests between nodes of this release",
+    "the file `addresses`; where a node is, and where it reaches the others",
+    3,
+    True,
+)
+OWN_LOGS: Final = Addition(
+    "members of `__cluster`; commands and snapshots of the cluster view",
+    "voters that follow the size of the cluster",
+    3,
+)
 GAPS: Final = Addition(
     "frames of a log, and its segments",
     "`GAP` frames in the place of what compaction has removed; segments that it has joined",

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import versions
+from aegis_cluster.cluster.address_book import AddressBook, at_start
 from aegis_cluster.wire.descriptions import NodeInfo
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.protocol import PROTOCOL_VERSION
@@ -25,6 +26,8 @@ class ShardContext:
     founders: the nodes that found `__cluster` together; empty on a node that joins an existing
     cluster.
     peers: addresses from the node's configuration file; node n is at position n - 1.
+    join: other addresses from that file, of any nodes.
+    book: the addresses that the node has stored.
     in_memory: `durability = "memory"`: users' writes are acknowledged before they are synced.
     event_index: the file for the index of event streams. None keeps it in memory, for simulations.
     embedded: all clients live in this process, so none can remain from an earlier run.
@@ -50,6 +53,15 @@ class ShardContext:
     group_retention_ms: int | None = None
     machine: Callable[[], dict[str, Any]] = dict
     """Measures what `node.machine_facts` describes."""
+    join: tuple[NodeAddress, ...] = ()
+    book: AddressBook | None = None
+
+    def first_book(self) -> AddressBook:
+        """Where the nodes are, as far as this one knows at its start."""
+        me, peers, join = self.me.node, self.peers, self.join
+        return at_start(
+            self.book, me=me, name=self.name, address=self.address, peers=peers, join=join
+        )
 
     @property
     def hello(self) -> Hello:

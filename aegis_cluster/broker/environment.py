@@ -7,12 +7,12 @@ knows `shard.py`, which makes the parts.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.network.links import Call
 from aegis_cluster.broker.network.transport import PeerKey
-from aegis_cluster.config import peers_endpoint
+from aegis_cluster.config import NodeAddress, peers_endpoint
 from aegis_cluster.errors import AegisError, NotLeader, Unavailable
 from aegis_cluster.ids import METADATA_LOG, LogId, Member, NodeId, ShardId
 
@@ -39,6 +39,7 @@ class Environment:
 
     now_ms: the shard's clock, which never goes back.
     partitions: the replicas that are open in this shard.
+    addresses: where the nodes are, or None if that is unknown; see `metadata.addresses`.
     answer_here: answers a call that this shard makes to itself.
     """
 
@@ -53,6 +54,7 @@ class Environment:
     now_ms: int
     is_pinned: bool = False
     """Whether a backup is copying frames, so that retention and compaction wait."""
+    addresses: dict[NodeId, NodeAddress | None] = field(default_factory=dict)
     _candidate: int = 0
     """Selects the node to ask while the controller is unknown."""
 
@@ -112,20 +114,10 @@ class Environment:
         return PeerKey(node, info.shard_of(log_id) if info else ShardId(0))
 
     def ensure_link(self, key: PeerKey) -> None:
-        """Open a link to a shard, unless there is one already or its address is unknown.
-
-        Addresses from this node's configuration file take precedence, because the operator
-        maintains them. The metadata only has the address that a node had when it last registered.
-        """
-        if 1 <= key.node <= len(self.context.peers):
-            address = self.context.peers[key.node - 1]
-            endpoint = peers_endpoint(address.host, address.base_port, key.shard)
-        else:
-            info = self.table.nodes.get(key.node)
-            if info is None:
-                return
-            endpoint = peers_endpoint(info.host, info.base_port, key.shard)
-        self.links.ensure(key, endpoint)
+        """Open a link to a shard, unless there is one already or its address is unknown."""
+        address = self.addresses.get(key.node)
+        if address is not None:
+            self.links.ensure(key, peers_endpoint(address.host, address.base_port, key.shard))
 
     def call(self, key: PeerKey, request: Request[Any], done: Done, *, wait_ms: int) -> None:
         """Send a request to a shard, possibly this one. `done` gets the reply or the error."""

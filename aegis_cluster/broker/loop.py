@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.supervisor_line import SupervisorLine
     from aegis_cluster.broker.network.transport import PeerKey
     from aegis_cluster.broker.network.workers import Workers
+    from aegis_cluster.cluster.address_book import AddressBook
     from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult
     from aegis_cluster.storage.journal.tickets import Round
     from aegis_cluster.storage.store import ShardStore
@@ -71,10 +72,11 @@ class ShardLoop:
         supervisor: SupervisorLine | None = None,
         compact: Callable[[ShardStore, CompactionJob], CompactionResult | None] = compact_here,
         note_release: Callable[[int], None],
+        store_book: Callable[[AddressBook], None] = lambda _: None,
     ) -> None:
         """supervisor: the connection to the process that started this one, if there is one.
         compact: makes one pass of compaction, in a helper thread.
-        note_release: see `Finalizing`; also called in a helper thread.
+        note_release: see `Finalizing`; also called in a helper thread, as is `store_book`.
         """
         self._compact_pass = compact
         self._store = store
@@ -103,6 +105,7 @@ class ShardLoop:
             now_ms=monotonic_ms(),
             supervisor=supervisor,
             note_release=note_release,
+            store_book=store_book,
         )
         sockets.count_in(store.disk.count)
         self._workers_fd = workers.fd

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from aegis_cluster.cluster.own_logs import follows_size, is_left_out, keepers, metadata_members
 from aegis_cluster.ids import METADATA_LOG, METADATA_VOTERS, NodeId
 
 if TYPE_CHECKING:
@@ -33,17 +34,30 @@ def not_caught_up(env: Environment) -> str:
     return missing_majority(env) or usual
 
 
-def _voters(env: Environment) -> list[NodeId]:
+def wanted_voters(env: Environment) -> list[NodeId]:
+    """Return the nodes that should elect the controller."""
     partition = env.partitions.get(METADATA_LOG)
-    if partition is not None and partition.replica.membership.voters:
-        return sorted({member.node for member in partition.replica.membership.voters})
-    nodes = sorted(env.table.nodes) or [NodeId(n + 1) for n in range(len(env.context.peers))]
-    return nodes[:METADATA_VOTERS]
+    if partition is None or not partition.leads:
+        return _voters(env)
+    members = metadata_members(partition.replica.membership.members, env.table)
+    return [member.node for member in members]
+
+
+def _voters(env: Environment) -> list[NodeId]:
+    partition, table = env.partitions.get(METADATA_LOG), env.table
+    if partition is not None and not is_left_out(table, env.here.node):
+        voters = partition.replica.membership.voters
+        if voters and partition.replica.log.last_index:
+            return sorted({member.node for member in voters})
+    if follows_size(table):
+        return keepers(table)
+    if env.context.book is not None and env.context.book.voters:
+        return list(env.context.book.voters)
+    return sorted(table.nodes or env.addresses)[:METADATA_VOTERS]
 
 
 def _name(env: Environment, node: NodeId) -> str:
-    info = env.table.nodes.get(node)
+    info, address = env.table.nodes.get(node), env.addresses.get(node)
     if info is not None:
         return info.name
-    peers = env.context.peers[node - 1 : node]
-    return f"node {node}" + "".join(f" ({peer.host}:{peer.base_port})" for peer in peers)
+    return f"node {node}" if address is None else f"node {node} ({address})"

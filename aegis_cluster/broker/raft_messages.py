@@ -57,8 +57,10 @@ class RaftMessages:
         env = self.env
         key = self._routes.get((recipient.node, log_id))
         if key is None:
-            key = self._routes[recipient.node, log_id] = env.shard_of(recipient.node, log_id)
+            key = env.shard_of(recipient.node, log_id)
             env.ensure_link(key)
+            if key in env.links:  # otherwise its address is not known yet
+                self._routes[recipient.node, log_id] = key
         fields = message_to_fields(message)
         env.links.queue_raft(key, recipient, log_id=log_id, fields=fields, frames=frames)
 

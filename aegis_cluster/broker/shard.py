@@ -24,9 +24,11 @@ from aegis_cluster.broker.feeds.requests import FeedRequests
 from aegis_cluster.broker.feeds.table import FeedTable
 from aegis_cluster.broker.groups.requests import GroupRequests
 from aegis_cluster.broker.groups.table import GroupFold
+from aegis_cluster.broker.metadata.addresses import AddressKeeper
 from aegis_cluster.broker.metadata.controller import Controller
 from aegis_cluster.broker.metadata.finalizing import Finalizing
 from aegis_cluster.broker.metadata.fold import MetadataFold
+from aegis_cluster.broker.metadata.joining import Joining
 from aegis_cluster.broker.metadata.known import Metadata
 from aegis_cluster.broker.metadata.removal import Removal
 from aegis_cluster.broker.metadata.requests import MetadataRequests
@@ -34,7 +36,6 @@ from aegis_cluster.broker.metadata.users import UserRequests
 from aegis_cluster.broker.moves import parts as moves
 from aegis_cluster.broker.network.clients import Clients
 from aegis_cluster.broker.network.links import Links
-from aegis_cluster.broker.network.transport import Listener, PeerKey
 from aegis_cluster.broker.network.violations import ViolationLog
 from aegis_cluster.broker.parts import Parts
 from aegis_cluster.broker.raft_messages import RaftMessages
@@ -77,8 +78,6 @@ from aegis_cluster.ids import (
     TRANSACTIONS_TOPIC,
     LogId,
     Member,
-    NodeId,
-    ShardId,
     TopicPartition,
 )
 from aegis_cluster.limits import RAFT_TICK_MS
@@ -90,9 +89,10 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.context import ShardContext
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.network.supervisor_line import SupervisorLine
-    from aegis_cluster.broker.network.transport import Transport
+    from aegis_cluster.broker.network.transport import Listener, PeerKey, Transport
     from aegis_cluster.broker.replica.fold import Fold
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.cluster.address_book import AddressBook
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.raft.messages import InstallSnapshot
     from aegis_cluster.storage.store import ShardStore
@@ -141,8 +141,9 @@ class Shard:
         now_ms: int,
         supervisor: SupervisorLine | None = None,
         note_release: Callable[[int], None] = lambda _: None,
+        store_book: Callable[[AddressBook], None] = lambda _: None,
     ) -> None:
-        """note_release: see `Finalizing`."""
+        """note_release: see `Finalizing`. store_book: see `AddressKeeper`."""
         self.context = context
         self.store = store
         self.supervisor = supervisor
@@ -152,7 +153,7 @@ class Shard:
         self.links = Links(
             me=context.hello,
             transport=transport,
-            on_up=lambda key, member: self.raft.link_up(key, member),
+            on_up=self._link_up,
             on_lost=lambda key, member: self.raft.link_lost(key, member),
             on_refused=self._link_refused,
         )
@@ -200,6 +201,7 @@ class Shard:
         self.repairs = Repairs(env, self.manager, copies, clients)
         self.metadata = metadata = Metadata(env, copies, self.metadata_changed)
         self.removal = Removal(env, metadata)
+        self.addresses = AddressKeeper(env, metadata, store_book)
         self.controller = controller = Controller(env)
         self.finalizing = finalizing = Finalizing(env, controller, note_release)
         self.producer_ids = ProducerIds(env)
@@ -213,6 +215,7 @@ class Shard:
         self.topics = MetadataRequests(
             env, metadata, controller, finalizing, self.fetches, self.backend.waiting
         )
+        Joining(env, controller, finalizing)
         UserRequests(env, metadata, controller, finalizing)
         self.groups = GroupRequests(env)
         self.subscriptions = SubscriptionRequests(env)
@@ -247,10 +250,7 @@ class Shard:
         if known is None and self.context.me in voters and self.context.shard == 0:
             self.manager.create(METADATA_LOG, TopicPartition(METADATA_TOPIC, 0), voters)
         self.metadata.tick()
-        for number in range(len(self.context.peers)):
-            key = PeerKey(NodeId(number + 1), ShardId(0))
-            if key != self.env.here:
-                self.env.ensure_link(key)
+        self.addresses.start()
         self.groups.metadata_changed()
 
     def _join_metadata(self, leader: Member) -> Partition | None:
@@ -258,7 +258,7 @@ class Shard:
 
         The new replica starts as a non-member. It learns from the log when it became a member.
         """
-        if self.context.shard != 0 or self.context.me in self.context.founders:
+        if self.context.shard != 0 or self.context.me in self.context.founders[:METADATA_VOTERS]:
             return None
         log.info("This node now holds a replica of the cluster's metadata.")
         name = TopicPartition(METADATA_TOPIC, 0)
@@ -347,8 +347,6 @@ class Shard:
         """Handle a change of the committed metadata, or that this shard has caught up with it."""
         self.raft.metadata_changed()
         self.backend.reconcile(is_fresh=self.metadata.is_fresh)
-        for key in self.links.open():
-            self.env.ensure_link(key)  # its address may have changed
         for metadata_changed in self.env.parts.on_metadata:
             metadata_changed()
 
@@ -374,6 +372,10 @@ class Shard:
         else:
             return False
         return True
+
+    def _link_up(self, key: PeerKey, member: Member) -> None:
+        self.raft.link_up(key, member)
+        self.addresses.link_up(key)
 
     def _link_refused(self, key: PeerKey, error: AegisError) -> None:
         self.removal.refused(error)

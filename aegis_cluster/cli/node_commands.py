@@ -12,6 +12,7 @@ from aegis_cluster.cli import move_commands
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, prints, step_down, timeout_option
 from aegis_cluster.cli.explain.findings import counted
+from aegis_cluster.cli.node_add import add
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.config import load_node_config
@@ -24,7 +25,10 @@ CONFIG_TYPE: Final = UserPath(exists=True, dir_okay=False, path_type=Path)
 
 @click.group()
 def node() -> None:
-    """Format and run single nodes; `aegis cluster` does both for a whole directory."""
+    """Add, run and retire single nodes; `aegis cluster` runs those of a whole directory."""
+
+
+node.add_command(add)
 
 
 node.add_command(move_commands.list_nodes)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.wall_clock import clock_problem
 from aegis_cluster.cli.explain.findings import counted, listed, seconds
+from aegis_cluster.cli.explain.gather import metadata_topic
 from aegis_cluster.cli.tables import Red, show, size
 from aegis_cluster.cli.terminal import say
 from aegis_cluster.cli.topic_report import (
@@ -18,6 +19,7 @@ from aegis_cluster.cli.topic_report import (
     trouble_of,
     why_behind,
 )
+from aegis_cluster.ids import INTERNAL_TOPICS, METADATA_TOPIC
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -35,25 +37,52 @@ def print_status(
     if not view["nodes"]:
         return
     say(_controller(view))
+    if "metadata" in view:
+        say(_own_logs(view))
     way_back = view.get("release", {}).get("way_back")
     if way_back:
         say(f"Nodes may go back to release {way_back} until `aegis cluster finalize`.")
     say("")
     _show_nodes(view["nodes"])
     _show_leases(view.get("view", {}))
-    if topics:
+    shown = [t for t in metadata_topic(view) if with_internal or trouble_of(t)] + topics
+    if shown:
         say("")
-        (show_partitions if partitions else show_topics)(topics)
+        (show_partitions if partitions else show_topics)(shown)
     note_hidden(len(view["topics"]) - len(topics))
 
 
 def _controller(view: dict[str, Any]) -> str:
     name = view.get("controller")
-    if name is None:
+    is_alive = any(node["name"] == name and node["alive"] for node in view["nodes"])
+    if name is not None and not is_alive:
+        return f"The last controller was {name}, which does not answer."
+    if name is None or _lacks_controller(view):
         return "There is no controller now."
-    if any(node["name"] == name and node["alive"] for node in view["nodes"]):
-        return f"The controller is {name}."
-    return f"The last controller was {name}, which does not answer."
+    return f"The controller is {name}."
+
+
+def _lacks_controller(view: dict[str, Any]) -> bool:
+    return bool(view["nodes"]) and "metadata" in view and view["metadata"]["leader"] is None
+
+
+def _own_logs(view: dict[str, Any]) -> str:
+    """Say where the cluster's own state is, and how many more nodes may fail."""
+    own = view["metadata"]
+    voters, alive = own["replicas"], {node["name"] for node in view["nodes"] if node["alive"]}
+    where = f"{METADATA_TOPIC} is on {listed(voters, 7)}"
+    if set(own["wanted"]) != set(voters):
+        where += f" (soon on {listed(own['wanted'], 7)})"
+    if own["leader"] is None:
+        needed, have = len(voters) // 2 + 1, len(alive.intersection(voters))
+        return f"{where}; a controller needs {needed} of them, and has {have}."
+    logs = [
+        own,
+        *(p for t in view["topics"] if t["name"] in INTERNAL_TOPICS for p in t["partitions"]),
+    ]
+    spare = min(len(log["in_sync"]) - len(log["replicas"]) // 2 - 1 for log in logs)
+    bears = counted(spare, "node") if spare > 0 else "no node"
+    return f"{where}; the cluster's own state bears the loss of {bears}."
 
 
 def _partitions(view: dict[str, Any]) -> dict[str, dict[str, Any]]:
@@ -79,6 +108,8 @@ def problems(view: dict[str, Any], expected: Sequence[str] = ()) -> Iterator[str
         yield f"{listed(absent)} {'has' if len(absent) == 1 else 'have'} not joined the cluster yet"
     elif not known:
         yield "no node has joined the cluster yet"
+    if _lacks_controller(view):
+        yield "there is no controller, so topics cannot be changed and new clients may wait"
     if leaderless:
         yield f"no leader for {listed(leaderless, 3)}"
     if behind:

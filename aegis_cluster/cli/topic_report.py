@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from aegis_cluster.cli.explain.findings import counted, listed
@@ -10,7 +9,7 @@ from aegis_cluster.cli.tables import Red, amount, offsets, show, size
 from aegis_cluster.cli.terminal import note
 from aegis_cluster.client.connection.lagging import REASONS
 from aegis_cluster.ids import is_internal_topic
-from aegis_cluster.limits import MESSAGE_BYTES_MAX
+from aegis_cluster.wire.topic_rules import is_of_processor
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -20,12 +19,6 @@ Partition: TypeAlias = dict[str, Any]
 
 _HELPERS: Final = ("aegis.cdc", "_schemas")
 """The topics of the commands to connectors, and of the schema registry."""
-_OF_PROCESSORS: Final = (
-    (re.compile(r".+\.(repartition|changelog(-\d+)?)"), "max_message_bytes", MESSAGE_BYTES_MAX),
-    (re.compile(r".+\.(progress|questions)"), "retention_ms", 3_600_000),
-)
-"""The names of the topics that `stream.layout` creates, each with a setting that tells them from
-a user's `game.progress`."""
 
 
 def is_internal(topic: Topic) -> bool:
@@ -34,10 +27,7 @@ def is_internal(topic: Topic) -> bool:
     return (
         is_internal_topic(name)
         or name in _HELPERS
-        or any(
-            form.fullmatch(name) and settings.get(key) == value
-            for form, key, value in _OF_PROCESSORS
-        )
+        or is_of_processor(name, settings.get("max_message_bytes"), settings.get("retention_ms"))
     )
 
 

@@ -22,6 +22,7 @@ from aegis_cluster.cluster.metadata import (
     RegisterNode,
     ReplaceMember,
 )
+from aegis_cluster.cluster.own_logs import size_for
 from aegis_cluster.cluster.placement import new_partitions, resize
 from aegis_cluster.errors import (
     InvalidTopic,
@@ -258,24 +259,14 @@ def internal_topic(table: MetadataTable, name: str, founders: int) -> CreateTopi
         raise InvalidTopic(f"{name!r} is not one of the cluster's own topics.")
     if name in table.topics:
         return None
-    known = founders if len(table.nodes) < DEFAULT_REPLICATION else DEFAULT_REPLICATION
-    replicas = max(1, min(DEFAULT_REPLICATION, known))
+    awaited = set(range(1, founders + 1)) - table.nodes.keys() - table.removed.keys()
+    nodes = len(table.holders())
+    if nodes < DEFAULT_REPLICATION:
+        nodes = min(DEFAULT_REPLICATION, nodes + len(awaited))
+    replicas = 1 if nodes <= 2 and founders < 2 else max(1, size_for(table, nodes))
     _check_registered(table, name, replicas)
     infos = new_partitions(table, 0, INTERNAL_PARTITIONS, replicas)
     return CreateTopic(TopicInfo(name, TopicSettings(), infos))
-
-
-def widen_internal_topic(table: MetadataTable, name: str) -> AlterTopic | None:
-    """Give an internal topic from a smaller cluster its three replicas.
-
-    Returns None if there is nothing to do. This waits for three nodes, because with two replicas
-    both would have to be alive.
-    """
-    info = table.topics.get(name)
-    if info is None or not info.replication_factor < DEFAULT_REPLICATION <= len(table.nodes):
-        return None
-    moved = resize(table, info, DEFAULT_REPLICATION)
-    return AlterTopic(name, info.settings, moved=_placements(moved))
 
 
 def delete_topic(table: MetadataTable, name: str) -> DeleteTopic:

@@ -167,8 +167,8 @@ class MetadataTable:
         return self.states.get(node, NodeState.ACTIVE)
 
     def holders(self) -> list[NodeInfo]:
-        """Return the nodes that may hold replicas, by id: the registered ones that do not leave."""
-        nodes = sorted(self.nodes.items())
+        """Return the nodes that may hold replicas, by id: those that have run, and do not leave."""
+        nodes = sorted(item for item in self.nodes.items() if item[1].boot_id)
         return [info for node, info in nodes if self.states.get(node) is not NodeState.LEAVING]
 
     def may_lead(self, node: NodeId) -> bool:

@@ -23,8 +23,8 @@ from aegis_cluster.cluster.metadata import (
     SetNodeState,
     SetRebalancing,
 )
+from aegis_cluster.cluster.own_logs import is_own
 from aegis_cluster.errors import ConfigError, NotEnoughReplicas, UnsupportedVersion
-from aegis_cluster.ids import INTERNAL_TOPICS
 from aegis_cluster.limits import REPLICATION_FACTOR_MAX
 from aegis_cluster.raft.quorum import quorum_size
 from aegis_cluster.wire.messages.moves import ROWS_MAX, Refusal
@@ -114,7 +114,7 @@ def _check_nodes_left(table: MetadataTable, leaving: NodeInfo) -> None:
     wide = {
         name: count
         for name, topic in sorted(table.topics.items())
-        if name not in INTERNAL_TOPICS
+        if not is_own(topic)
         and (count := max(len(partition.replicas) for partition in topic.partitions)) > len(left)
     }
     if wide:

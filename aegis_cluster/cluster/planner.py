@@ -18,8 +18,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.cluster.metadata import NodeState
+from aegis_cluster.cluster.own_logs import is_own
 from aegis_cluster.cluster.placement import rack_of
-from aegis_cluster.ids import INTERNAL_TOPICS
 from aegis_cluster.limits import KIB
 
 if TYPE_CHECKING:
@@ -76,8 +76,8 @@ def plan(table: MetadataTable, facts: Facts) -> Plan:
     for are_own in (False, True):
         logs = {
             partition.log_id: partition.replicas
-            for name, topic in table.topics.items()
-            if (name in INTERNAL_TOPICS) == are_own
+            for topic in table.topics.values()
+            if is_own(topic) == are_own
             for partition in topic.partitions
         }
         layout = _Layout(table, logs, facts.sizes, room)

@@ -75,7 +75,7 @@ def separate_nodes(
     for file, config in nodes:
         old, source = cluster_id_in(config.data), original_of(config, file) or original
         # With any other id, these are no nodes of one cluster, which the caller reports.
-        if old and source is not None and ids <= {old, _copy_id(old, config)}:
+        if old and source is not None and ids <= {old, _copy_id(old, configs[0])}:
             _separate(configs, old, source, tell)
             return
 

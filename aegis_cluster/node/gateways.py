@@ -100,7 +100,7 @@ def warnings_of(config: NodeConfig) -> Iterator[str]:
 
 def arguments_of(config: NodeConfig, cluster_id: str = "") -> GatewayArguments:
     """Return what all gateways of a node are told."""
-    others = [control_endpoint(*peer) for peer in config.peers if peer != config.address]
+    others = [control_endpoint(*peer) for peer in config.others]
     plain = GatewayArguments(
         node=config.node_id,
         nodes=(config.endpoint, *others),

@@ -20,6 +20,7 @@ from __future__ import annotations
 import contextlib
 import os
 import uuid
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -27,6 +28,7 @@ import msgspec
 from aegis_cluster import versions
 from aegis_cluster.errors import AegisError, ConfigError, CorruptLog, NotReady
 from aegis_cluster.ids import Member, NodeId
+from aegis_cluster.node.address_file import ADDRESSES_NAME, read_book
 from aegis_cluster.node.log import LOG_NAME, OLD_LOG_NAME
 from aegis_cluster.node.polling import tries_for
 from aegis_cluster.node.run_file import RUN_NAME, holder_of
@@ -52,7 +54,7 @@ LOCK_NAME: Final = "lock"
 PLAN_NAME: Final = "format-plan"
 RESTORE_NAME: Final = "unfinished-restore"
 """The folder in which a backup is restored; see `backup.restore.staging`."""
-_NO_DATA: Final = {HOME_NAME, LOCK_NAME, LOG_NAME, OLD_LOG_NAME, RUN_NAME}
+_NO_DATA: Final = {ADDRESSES_NAME, HOME_NAME, LOCK_NAME, LOG_NAME, OLD_LOG_NAME, RUN_NAME}
 """Files that do not matter for voting. A directory with only these counts as empty."""
 
 _LOCK_WAIT_S: Final = 0.05
@@ -160,13 +162,24 @@ def cluster_id_in(data: Path) -> str:
     return ""
 
 
+def identified(config: NodeConfig) -> NodeConfig:
+    """Return the settings with the id in the node's directory, if that is its own."""
+    with contextlib.suppress(AegisError, OSError):
+        identity = read_identity(ReadOnlyDisk(), str(config.data))
+        if identity is not None and identity.node != config.node_id:
+            check_identity(config, identity)
+            return replace(config, id=identity.node)
+    return config
+
+
 def load_identity(disk: Disk, config: NodeConfig) -> Identity:
     """Return the identity of a formatted node. Raises `ConfigError`."""
     identity = read_identity(disk, str(config.data))
     if identity is None:
         raise ConfigError(
             f"{config.data} is not formatted; `aegis cluster up` does it for all nodes of this "
-            "machine, `aegis node format` for the nodes it is given",
+            "machine, `aegis node format` for those of a new cluster, and `aegis node add` for one "
+            "more",
             path=str(config.data),
         )
     check_identity(config, identity)
@@ -298,6 +311,12 @@ def _sync_names(disk: Disk, configs: Sequence[NodeConfig], plan_path: str) -> No
 
 
 def _new_plan(configs: Sequence[NodeConfig]) -> FormatPlan:
+    for config in configs:
+        if not config.node_id or not config.numbered_peers:
+            raise ConfigError(
+                f"{config.name} was added to a cluster, and founds none. Add it to a running"
+                " one with `aegis node add`, or write new node files."
+            )
     founders = tuple(
         Founder(config.node_id, uuid.uuid4().hex, *config.address) for config in configs
     )
@@ -360,21 +379,41 @@ def join_cluster(
 
 def format_joining(disk: Disk, config: NodeConfig, cluster_id: str) -> Identity:
     """Write the identity of a new member of an existing cluster into an empty directory."""
+    if not config.node_id:
+        raise ConfigError(
+            f"{config.name} gets its id from the running cluster: use `aegis node add --config`"
+            " with its file, and with --replace if it has lost its data."
+        )
     identity = Identity(cluster_id, config.node_id, uuid.uuid4().hex, ())
     write_identity(disk, str(config.data), identity)
     return identity
 
 
 def check_identity(config: NodeConfig, identity: Identity) -> None:
-    """Raise `ConfigError` if the directory belongs to another node than its file says."""
-    if identity.node != config.node_id:
-        raise ConfigError(
-            f"{config.data} belongs to node {identity.node}, but {config.name} is node "
-            f"{config.node_id}: its address, {config.address}, is number {config.node_id} of "
-            "`node.peers`",
-            have=identity.node,
-            want=config.node_id,
+    """Raise `ConfigError` if the directory belongs to another node than its file says.
+
+    A position in `peers` does not count once the node has run under its name: the lines of nodes
+    that have left may be deleted.
+    """
+    if identity.node == config.node_id:
+        return
+    book = read_book(config.data)
+    if config.id is None and (book.name == config.name if book else not config.node_id):
+        return
+    if config.id is not None:
+        why = f"{config.name} is node {config.id}: its file says so by `node.id`"
+    elif config.node_id:
+        why = (
+            f"{config.name} is node {config.node_id}: its address, {config.address}, is number"
+            f" {config.node_id} of `node.peers`"
         )
+    else:
+        why = f"not to {config.name}. If that is its new name, set `id = {identity.node}`"
+    raise ConfigError(
+        f"{config.data} belongs to node {identity.node}, but {why}",
+        have=identity.node,
+        want=config.node_id,
+    )
 
 
 def _read_plan(disk: Disk, path: str) -> FormatPlan | None:

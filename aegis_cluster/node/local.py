@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 
 from aegis_cluster import limits, versions
 from aegis_cluster.basics import system
+from aegis_cluster.cluster.own_logs import USUAL_MAX
 from aegis_cluster.errors import (
     AegisError,
     ConfigError,
@@ -38,6 +39,7 @@ from aegis_cluster.node.free_ports import free_base_port, is_taken, taken_port
 from aegis_cluster.node.here import runs_here
 from aegis_cluster.node.identity import PLAN_NAME, cluster_id_in, format_nodes
 from aegis_cluster.node.kafka_probe import is_served, serves
+from aegis_cluster.node.local_keys import write_node_key
 from aegis_cluster.node.log import last_lines, size_of_log
 from aegis_cluster.node.moving import moves_for
 from aegis_cluster.node.node_files import (
@@ -172,6 +174,7 @@ class LocalCluster:
                 self._stop(nodes, hand_over=False)
                 dead = nodes
             self._write([change for change in changes if change.node in dead])
+            is_new = not any(cluster_id_in(node.config.data) for node in nodes)
             format_nodes(RealDisk(), [node.config for node in nodes], str(folder / PLAN_NAME))
             try:
                 self._start_and_wait(dead, nodes, deadline)
@@ -183,6 +186,8 @@ class LocalCluster:
                     self._restart(change.node, deadline, [change])
             nodes = load_nodes(self._directory)
             self._wait_for_gateways(nodes, deadline)
+            if is_new:
+                self._wait_for_voters(nodes, deadline)
         return nodes
 
     def _move(self, nodes: list[LocalNode], wanted: Wanted) -> None:
@@ -264,12 +269,28 @@ class LocalCluster:
             ) from None
         raise _another_cluster(config, is_twin=view.get("cluster_id") == cluster_id_in(config.data))
 
+    def add(self, change: Change, join: Callable[[NodeConfig], object], seconds: float) -> None:
+        """Give a new node its keys, its directory and its file, and return when it serves.
+
+        join: makes it a member of the cluster.
+        """
+        deadline, node = time.monotonic() + seconds, change.node
+        with alone_in(self._directory / NODES_DIRECTORY):
+            others = [other for other in load_nodes(self._directory) if other.name != node.name]
+            self._require_ports(node.config)
+            write_node_key(node.config, [other.config for other in others])
+            join(node.config)
+            write([change])
+            self._start_and_wait([node], [node], deadline)
+            if all(runs_here(other.config.data) for other in others):
+                self._wait_for_gateways(load_nodes(self._directory), deadline)
+
     def down(self) -> list[LocalNode]:
         """Stop every node. Returns those that were running.
 
         Leaders do not hand over, because all nodes stop.
         """
-        nodes = load_nodes(self._directory)
+        nodes = load_nodes(self._directory, with_removed=True)
         with alone_in(self._directory / NODES_DIRECTORY):
             running = [node for node in nodes if running_mark(node.config.data) is not None]
             self._stop(running, hand_over=False)
@@ -380,6 +401,14 @@ class LocalCluster:
                 _wait_for_gateway(node, config.kafka, partial(serves, config, brokers), deadline)
             if config.http is not None:
                 _wait_for_gateway(node, config.http, partial(is_served, config.http), deadline)
+
+    def _wait_for_voters(self, nodes: list[LocalNode], deadline: float) -> None:
+        """Return when the metadata of a new cluster has all its voters; three found it."""
+        for _ in tries_until(deadline) if len(nodes) >= USUAL_MAX else ():
+            with contextlib.suppress(AegisError):
+                own = self._probe(nodes[0].config.endpoint, _PROBE_SECONDS).get("metadata")
+                if own is None or len(own["in_sync"]) >= USUAL_MAX:
+                    return
 
     def _wait_until_caught_up(self, node: LocalNode, deadline: float) -> None:
         catching_up = CatchingUp(node.name)

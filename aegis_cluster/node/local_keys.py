@@ -18,7 +18,7 @@ from aegis_cluster.security.keys import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
     from pathlib import Path
 
     from aegis_cluster.config import NodeConfig
@@ -68,6 +68,19 @@ def write_keys(folder: Path, node: NodeConfig, settings: Mapping[str, object]) -
                 key=GATEWAY_KEY,
             )
         _write_pair(keys, "gateway", clients)
+
+
+def write_node_key(node: NodeConfig, others: Iterable[NodeConfig]) -> None:
+    """Create the pair of a new node, and let the others accept it. Raises `ConfigError`."""
+    if node.security.key is None:
+        return
+    for accepted in dict.fromkeys(filter(None, (other.security.peers for other in others))):
+        if accepted.is_file():
+            raise ConfigError(
+                f"The nodes accept only the key {accepted}, so none can be added. Write a file for"
+                " the new node that uses this key, and add it with --config."
+            )
+        _write_pair(node.security.key.parent, node.name, accepted)
 
 
 def _write_pair(keys: Path, name: str, accepted: Path) -> None:

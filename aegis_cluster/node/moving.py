@@ -26,12 +26,17 @@ def moves_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[Change]:
     if base is None:
         return []
     peers = tuple(
-        peer._replace(base_port=base + PORTS_PER_NODE * number)
-        for number, peer in enumerate(nodes[0].config.peers, start=1)
+        config.address._replace(base_port=base + PORTS_PER_NODE * config.node_id)
+        for _, config in nodes
     )
-    if peers == nodes[0].config.peers:
+    if peers == tuple(config.address for _, config in nodes):
         return []
-    check_wanted(len(nodes), max(node.config.shards for node in nodes), base)
+    last = nodes[-1].config.node_id
+    check_wanted(
+        len(nodes),
+        max(node.config.shards for node in nodes),
+        base + PORTS_PER_NODE * (last - len(nodes)),
+    )
     changes = []
     for index, (file, config) in enumerate(nodes):
         if config.kafka_listeners:
@@ -40,8 +45,8 @@ def moves_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[Change]:
                 " ports and `peers` in the node files while the cluster is down.",
                 file=str(file),
             )
-        kafka = (wanted.kafka_port or base + KAFKA_OFFSET) + index
-        http = (wanted.http_port or base + HTTP_OFFSET) + index
+        kafka = (wanted.kafka_port or base + KAFKA_OFFSET) + config.node_id - 1
+        http = (wanted.http_port or base + HTTP_OFFSET) + config.node_id - 1
         ports = {"kafka": kafka, "kafka_advertised": kafka, "http": http}
         gateways: dict[str, Any] = {
             key: address._replace(port=port)
@@ -51,6 +56,10 @@ def moves_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[Change]:
         moved = replace(config, base_port=peers[index].base_port, peers=peers, **gateways)
         values: dict[str, object] = {key: str(address) for key, address in gateways.items()}
         values |= {"base_port": moved.base_port, "peers": [str(peer) for peer in peers]}
+        if config.node_id != index + 1:
+            moved, values["id"] = replace(moved, id=config.node_id), config.node_id
+        if config.join:
+            moved, values["join"] = replace(moved, join=peers), values["peers"]
         settings = {f"node.{key}": value for key, value in values.items()}
         try:
             text = with_settings(file.read_text("utf-8-sig"), settings)

@@ -4,8 +4,8 @@ The idea: the files define the cluster. `cluster up` writes them only if there a
 can read and change them. Later options must agree with them, but may add what they lack: keys,
 and the gateways for Kafka and HTTP. Only how Kafka's clients create topics can be changed.
 
-The rule it protects: all files describe one cluster. Node ids follow from the list of peers, so two
-files with different lists would give one node two ids.
+The rule it protects: all files describe one cluster. The ids of its founders follow from the list
+of peers, so two files with different lists would give one node two ids.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import errno
 import json
 import os
 import shutil
+import tomllib
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -26,16 +27,18 @@ from aegis_cluster.config import (
     NodeAddress,
     NodeConfig,
     load_node_config,
+    node_config_of,
     port_span,
 )
 from aegis_cluster.errors import ConfigError, NotReady
-from aegis_cluster.node.identity import IDENTITY_NAME, require_no_restore
+from aegis_cluster.node.address_file import read_book
+from aegis_cluster.node.identity import IDENTITY_NAME, identified, require_no_restore
 from aegis_cluster.node.local_keys import KEYS_DIRECTORY, NODE_KEY, key_settings, write_keys
 from aegis_cluster.node.toml_text import with_settings
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
 NODES_DIRECTORY: Final = "nodes"
@@ -55,6 +58,15 @@ peers = [{peers}]
 durability = "fsync"        # or "memory": acknowledged by a majority's memory, like most peers
 insecure = false            # true: bind beyond loopback without keys
 """
+
+_ADDED: Final = """\
+# {name} of the local cluster. Written by `aegis node add`; yours to change while it is down.
+[node]
+"""
+_NOT_INHERITED: Final = (
+    *("name", "id", "base_port", "data", "peers", "join", "rack"),
+    *("kafka_advertised", "kafka_listeners"),
+)
 
 KAFKA_PORT_DEFAULT: Final = 9092
 HTTP_PORT_DEFAULT: Final = 8081
@@ -147,8 +159,11 @@ def _files_in(folder: Path) -> list[Path]:
     return sorted(folder.glob("*.toml"))
 
 
-def load_nodes(directory: Path) -> list[LocalNode]:
-    """Return the nodes of `directory/nodes`, by id. Raises `ConfigError`."""
+def load_nodes(directory: Path, *, with_removed: bool = False) -> list[LocalNode]:
+    """Return the nodes of `directory/nodes`, by id. Raises `ConfigError`.
+
+    with_removed: also those that have left the cluster for good.
+    """
     folder = directory / NODES_DIRECTORY
     files = _files_in(folder)
     if not files:
@@ -157,29 +172,51 @@ def load_nodes(directory: Path) -> list[LocalNode]:
             "address with --bootstrap",
             file=str(folder),
         )
-    nodes = [LocalNode(file, load_node_config(file)) for file in files]
-    check_one_cluster(nodes)
-    return sorted(nodes, key=lambda node: node.config.node_id)
+    nodes = [LocalNode(file, identified(load_node_config(file))) for file in files]
+    nodes.sort(key=lambda node: node.config.node_id)
+    books = list(filter(None, (read_book(node.config.data) for node in nodes)))
+    removed = {node for book in books for node in book.removed}
+    staying = [node for node in nodes if node.config.node_id not in removed]
+    if not staying and not with_removed:
+        raise ConfigError(
+            f"All nodes in {folder} were decommissioned. Name the cluster's address with"
+            " --bootstrap, or remove their files and data.",
+            file=str(folder),
+        )
+    if removed or any(node.config.join or not node.config.numbered_peers for node in nodes):
+        _check_distinct(staying)  # the cluster is no longer the one that was founded
+    else:
+        check_one_cluster(nodes, is_founded=bool(books))
+    return nodes if with_removed else staying
 
 
-def check_one_cluster(nodes: list[LocalNode]) -> None:
-    """Raise `ConfigError` unless these files describe all nodes of one cluster, each once."""
+def check_one_cluster(nodes: list[LocalNode], *, is_founded: bool = False) -> None:
+    """Raise `ConfigError` unless these files describe all founders of one cluster, each once.
+
+    is_founded: it has run, so a node may have a new address in its own file only.
+    """
     first = nodes[0]
+    for node in nodes:
+        if node.config.peers != first.config.peers and not is_founded:
+            raise ConfigError(f"{node.file} and {first.file} list different `node.peers`")
+    _check_distinct(nodes)
+    ids = {node.config.node_id for node in nodes}
+    missing = [peer for n, peer in enumerate(first.config.peers, start=1) if n not in ids]
+    if missing:
+        raise ConfigError(
+            f"there is no file for {', '.join(map(str, missing))}, which `node.peers` names."
+            " A new cluster needs the files of all nodes; `aegis node add` adds others"
+        )
+
+
+def _check_distinct(nodes: list[LocalNode]) -> None:
     seen: dict[tuple[str, str], Path] = {}
     for node in nodes:
-        if node.config.peers != first.config.peers:
-            raise ConfigError(f"{node.file} and {first.file} list different `node.peers`")
         own = {"name": node.name, "data": node.config.data, "base_port": node.config.address}
         for key, value in own.items():
             other = seen.setdefault((key, str(value)), node.file)
             if other != node.file:
                 raise ConfigError(f"{other} and {node.file} have the same `node.{key}`: {value}")
-    missing = sorted(set(first.config.peers) - {node.config.address for node in nodes})
-    if missing:
-        raise ConfigError(
-            f"there is no file for {', '.join(map(str, missing))}, which `node.peers` names."
-            " A new cluster needs the files of all nodes; `aegis node format --join` adds others"
-        )
 
 
 def new_nodes(directory: Path, wanted: Wanted) -> list[NodeConfig]:
@@ -344,10 +381,39 @@ def check_agrees(nodes: list[LocalNode], wanted: Wanted) -> None:
         rows.append(("--base-port", wanted.base_port, base_port, file))
     for option, value, present, source in rows:
         if present is not None and value not in (None, present):
+            hint = "; `aegis node add` adds a node" if option == "--nodes" else ""
             raise ConfigError(
                 f"{option} is {value}, but {present} according to {source}. Leave the option out,"
-                " or change the node files while the cluster is down"
+                f" or change the node files while the cluster is down{hint}"
             )
+
+
+def added_node(nodes: Sequence[LocalNode], number: int, options: Mapping[str, object]) -> Change:
+    """Return the file of one more node, which is like the last of these; nothing is written.
+
+    options: settings of `[node]` that are to differ. Raises `ConfigError`.
+    """
+    file, like = nodes[-1]
+    name, shift = f"node-{number}", number - like.node_id
+    base_port = like.base_port + PORTS_PER_NODE * shift
+    check_wanted(len(nodes) + 1, like.shards, base_port - PORTS_PER_NODE * (len(nodes) + 1))
+    table = tomllib.loads(file.read_text("utf-8-sig"))["node"]
+    for key in _NOT_INHERITED:
+        table.pop(key, None)
+    own = {"name": name, "id": number, "base_port": base_port, "data": f"../data/{name}"}
+    table = own | {"join": [str(node.config.address) for node in nodes]} | table | dict(options)
+    for key in ("kafka", "http"):
+        if (address := getattr(like, key)) is not None:
+            table[key] = str(address._replace(port=address.port + shift))
+    if like.has_keys:
+        table["security"]["key"] = f"{KEYS_DIRECTORY}/{name}.key"
+    settings: dict[str, object] = {}
+    for key, value in table.items():
+        inner = value.items() if isinstance(value, dict) else [("", value)]
+        settings |= {f"node.{key}.{part}".rstrip("."): item for part, item in inner}
+    text = with_settings(_ADDED.format(name=name), settings)
+    file = file.with_name(f"{name}.toml")
+    return Change(LocalNode(file, node_config_of(text, file)), {}, {}, text)
 
 
 def bootstrap_of(nodes: list[LocalNode]) -> str:

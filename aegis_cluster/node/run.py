@@ -29,7 +29,7 @@ from aegis_cluster.node.gateways import (
     gateways_of,
     warnings_of,
 )
-from aegis_cluster.node.identity import load_identity, lock_directory
+from aegis_cluster.node.identity import identified, load_identity, lock_directory
 from aegis_cluster.node.log import NodeLog
 from aegis_cluster.node.node_security import listening_host, new_operator, operator_links
 from aegis_cluster.node.polling import tries_for
@@ -63,7 +63,7 @@ use the client.
 def run_node(config_file: Path, *, step_down: StepDown) -> bool:
     """Run the node until it is asked to stop. Returns False if it ended for another reason."""
     system.require_nodes()
-    config = load_node_config(config_file)
+    config = identified(load_node_config(config_file))
     disk, directory, boot_id = RealDisk(), str(config.data), uuid.uuid4().hex
     load_identity(disk, config)
     require_member(config.data)

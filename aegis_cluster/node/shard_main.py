@@ -39,8 +39,9 @@ from aegis_cluster.config import (
 from aegis_cluster.errors import AegisError, ConfigError, Refused, StorageFailed
 from aegis_cluster.ids import ShardId
 from aegis_cluster.network.plain_link import is_plain
+from aegis_cluster.node.address_file import read_book, write_book
 from aegis_cluster.node.compaction_child import ChildCompactor
-from aegis_cluster.node.identity import load_identity, note_release
+from aegis_cluster.node.identity import identified, load_identity, note_release
 from aegis_cluster.node.machine_facts import facts_of
 from aegis_cluster.node.node_security import listening_host, node_keys
 from aegis_cluster.node.removal import note_removed
@@ -98,7 +99,9 @@ def open_shard(
         shards=config.shards,
         boot_id=boot_id,
         founders=tuple(founder.member for founder in identity.founders),
-        peers=config.peers,
+        peers=config.numbered_peers,
+        join=config.others,
+        book=read_book(config.data),
         in_memory=config.durability == "memory",
         event_index=str(config.data / "index" / f"streams-{shard}.sqlite"),
         finalized=identity.release,
@@ -125,6 +128,7 @@ def open_shard(
         supervisor=supervisor,
         compact=compactor,
         note_release=partial(note_release, store.disk, str(config.data)),
+        store_book=(lambda _: None) if embedded else partial(write_book, store.disk, config.data),
     )
     after_workers.callback(loop.shard.events.close)
     return loop, workers
@@ -205,7 +209,7 @@ def main(arguments: list[str] | None = None) -> int:
     system.raise_open_files_limit()  # each partition keeps segments open
     try:
         die_with_parent(options.parent_pid)
-        config = load_node_config(options.config)
+        config = identified(load_node_config(options.config))
         run(
             config,
             ShardId(options.shard),

@@ -23,10 +23,13 @@ import psutil
 import zmq
 
 from aegis_cluster.basics.inbox import Inbox
+from aegis_cluster.cluster.address_book import at_start
 from aegis_cluster.config import view_endpoint
 from aegis_cluster.errors import AegisError, InvariantBroken, NotReady, PeerViolation
+from aegis_cluster.ids import METADATA_VOTERS
 from aegis_cluster.limits import VIEW_ANSWER_BYTES_MAX
 from aegis_cluster.network.packet_line import PacketLine
+from aegis_cluster.node.address_file import read_book
 from aegis_cluster.node.load import machine_load, process_load
 from aegis_cluster.node.node_security import listening_host, node_keys
 from aegis_cluster.wire.codes import error_to_reply
@@ -41,8 +44,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import NodeId, ShardId
     from aegis_cluster.node.view.view import View
 
-VOTERS_MAX: Final = 3
-"""The number of voters, which are the first nodes in the list of peers. The others only read."""
+BOOK_S: Final = 0.5
 PROBE_S: Final = 2.0
 STOP_S: Final = 1.0
 _PAUSE_S: Final = 0.2
@@ -92,7 +94,7 @@ class ViewHost:
         # Only the thread uses these:
         self._view: View | None = None
         self._shards: dict[ShardId, _Shard] = {}
-        self._probed_at = 0.0
+        self._probed_at = self._read_at = 0.0
         self._failure = "it is starting"
 
     # ---- for the main thread
@@ -163,6 +165,9 @@ class ViewHost:
         if now - self._probed_at >= PROBE_S:
             self._probed_at = now
             self._view.announcement = self._announcement()
+        if now - self._read_at >= BOOK_S:
+            self._read_at = now
+            self._follow_book(self._view)
         self._view.turn()
 
     def _open_view(self) -> View:
@@ -170,15 +175,27 @@ class ViewHost:
         from aegis_cluster.node.view.transport import Setup
         from aegis_cluster.node.view.view import View
 
-        peers = self._config.peers[:VOTERS_MAX]
-        voters = {
-            number: view_endpoint(peer.host, peer.base_port)
-            for number, peer in enumerate(peers, start=1)
-        }
+        first = self._config.numbered_peers[:METADATA_VOTERS]
+        voters = {number: view_endpoint(*peer) for number, peer in enumerate(first, start=1)}
         listen = view_endpoint(listening_host(self._config), self._config.base_port)
         keys = node_keys(self._config)
         setup = Setup(self._cluster_id, self._node, voters, listen=listen, keys=keys)
-        return View(setup, log=self._log)
+        view = View(setup, log=self._log)
+        self._follow_book(view)
+        return view
+
+    def _follow_book(self, view: View) -> None:
+        """Tell the view what the first shard has found out about the other nodes."""
+        config = self._config
+        book = at_start(
+            read_book(config.data),
+            me=self._node,
+            name=config.name,
+            address=config.address,
+            peers=config.numbered_peers,
+            join=config.others,
+        )
+        view.follow({n: view_endpoint(*at) for n, at in book.nodes.items() if at}, book.voters)
 
     def _wait(self) -> bool:
         """Wait until something arrives, or the view is due. Returns whether there is something from

@@ -70,6 +70,8 @@ class Api(IntEnum):
     DISK_STATE = 16
     FINALIZE = 17
     COMPACTED = 19
+    NODE_ADD = 20
+    ADDRESSES = 21
     USER_SET = 25
     USER_REMOVE = 26
     USER_LIST = 27

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicSettings
 
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]+")
+_OF_STATE: Final = re.compile(r"repartition|changelog(-\d+)?")
 _KAFKAS: Final = (
     "__cluster_metadata",
     "__consumer_offsets",
@@ -106,3 +107,12 @@ def check_settings(name: str, settings: TopicSettings) -> None:
     ):
         if limit is not None and limit < 1:
             raise InvalidTopic(f"Topic {name!r}: {what} must be positive, or absent for no limit.")
+
+
+def is_of_processor(name: str, max_message_bytes: int | None, retention_ms: int | None) -> bool:
+    """Whether `stream.layout` has created this topic. A setting tells it from a user's
+    `game.progress`."""
+    ending = name.rpartition(".")[2] if "." in name[1:] else ""
+    if ending in ("progress", "questions"):
+        return retention_ms == 3_600_000
+    return max_message_bytes == MESSAGE_BYTES_MAX and bool(_OF_STATE.fullmatch(ending))

@@ -7,8 +7,10 @@ from dataclasses import replace
 import pytest
 
 from aegis_cluster.broker.metadata.requests import MetadataRequests
-from aegis_cluster.broker.reconcile.members import metadata_members, next_step
+from aegis_cluster.broker.reconcile.members import next_step
 from aegis_cluster.cluster.metadata import CODEC, ReplaceMember
+from aegis_cluster.cluster.metadata_table import MetadataTable
+from aegis_cluster.cluster.own_logs import metadata_members
 from aegis_cluster.ids import LogId, LogIndex, Member, NodeId
 from aegis_cluster.raft.voters import Membership
 from aegis_cluster.wire.descriptions import NodeInfo
@@ -53,11 +55,11 @@ def test_no_member_leaves_for_a_learner_that_has_not_caught_up() -> None:
     )
 
 
-def registered(*members: Member) -> dict[NodeId, NodeInfo]:
-    return {
-        one.node: NodeInfo(one.node, one.incarnation, f"node-{one.node}", "127.0.0.1", 7100, 1, "")
-        for one in members
-    }
+def registered(*members: Member) -> MetadataTable:
+    table = MetadataTable()
+    for one in members:
+        table.nodes[one.node] = NodeInfo(*one, f"node-{one.node}", "127.0.0.1", 7100, 1, "boot")
+    return table
 
 
 @pytest.mark.parametrize(

@@ -18,19 +18,21 @@ def ports_for_clients(cluster, host):
 def test_clients_learn_no_address_that_a_cluster_had_before_it_was_copied(monkeypatch):
     cluster = Cluster()
     cluster.registered()
-    for host in cluster.alive:  # the files have other addresses than the metadata
-        peers = tuple(NodeAddress("127.0.0.1", port) for port in (8100, 8200, 8300))
-        monkeypatch.setattr(host.alive.env, "context", replace(host.alive.context, peers=peers))
-        monkeypatch.setattr(host.alive.links, "ensure", lambda *_: None)
-        host.alive.metadata.is_fresh = False
-    first = cluster.host(1)
-    assert ports_for_clients(cluster, first) == [8100, 8200, 8300]
-    cluster.tick(40)
-    assert first.alive.metadata.is_fresh
-    cluster.kill(cluster.host(3))
-    assert ports_for_clients(cluster, first)[2] == 8300
-
     context = Host.context
+    peers = tuple(NodeAddress("127.0.0.1", port) for port in (8100, 8200, 8300))
+
+    def copied(host):  # the files have other addresses than the metadata
+        return replace(context(host), peers=peers, address=peers[host.key.node - 1])
+
+    monkeypatch.setattr(Host, "context", copied)
+    for host in list(cluster.alive):
+        cluster.kill(host)
+    cluster.host(1).start()
+    cluster.host(2).start()
+    first = cluster.host(1)
+    cluster.until(lambda: first.alive.metadata.is_fresh, "it has caught up")
+    assert ports_for_clients(cluster, first) == [8100, 8200, 8300]
+
     elsewhere = NodeAddress("127.0.0.1", 9300)
     monkeypatch.setattr(Host, "context", lambda self: replace(context(self), address=elsewhere))
     cluster.host(3).start()

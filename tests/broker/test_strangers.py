@@ -65,6 +65,8 @@ SHAPES: dict[Api, list[Any]] = {
     Api.CLUSTER_VIEW: [],
     Api.LEASE: ["acquire", "job", "holder", 0, 5_000],
     Api.REGISTER_NODE: [[1, "incarnation-1", "node-1", "127.0.0.1", 7100, 1, "boot"]],
+    Api.NODE_ADD: [[1, "incarnation-9", "node-9", "127.0.0.1", 7900, 1, ""], False, True],
+    Api.ADDRESSES: [0, "127.0.0.1", 7900],
     Api.PRODUCER_IDS: [],
     Api.COPY_LOG: [1, 1],
     Api.COPY_SNAPSHOT: [1, 0, 0, False],

@@ -58,6 +58,9 @@ class BrokenView:
         self.sockets: list[object] = []
         self._closed = closed
 
+    def follow(self, *_: object) -> None:
+        pass
+
     def turn(self) -> None:
         invariant(False, "a view of two leaders")
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster import versions
 from aegis_cluster.broker.events.table import EventFold
-from aegis_cluster.broker.majority import missing_majority
+from aegis_cluster.broker.majority import missing_majority, wanted_voters
 from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX
 from aegis_cluster.raft.progress import Following
 from aegis_cluster.wire.messages.records import AskStatus
@@ -55,6 +55,7 @@ class Status:
             "scrub": self.scrub.report() if logs is None else None,
             "no_majority": missing_majority(env),
             "machine": context.machine() if logs is None else None,
+            "keepers": wanted_voters(env),
         }
         replicas = [
             _replica_status(partition) | {"compaction": self.compaction.report(partition)}

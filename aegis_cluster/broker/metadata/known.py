@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.metadata.fold import MetadataFold
 from aegis_cluster.broker.metadata.reader import MetadataReader
+from aegis_cluster.broker.reconcile.members import is_elsewhere
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_LOG, RecordOffset
 from aegis_cluster.wire.messages.base import Results, read, read_result
@@ -34,6 +35,9 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Reply
 
 FETCH_TIMEOUT_MS: Final = 1_000
+BEHIND_MS: Final = 2_000
+NO_PORT: Final = 1
+"""Clients are told this for a node whose address is unknown."""
 
 
 class Metadata:
@@ -53,6 +57,8 @@ class Metadata:
         self.is_fresh = False
         self._inherited: dict[NodeId, NodeInfo] = {}
         """The nodes as they were registered when the metadata became fresh."""
+        self._heard = self._heard_ms = self._looked_at = 0
+        self._is_to_go = False
         self._asking = False
         self._needed: RecordOffset | None = None
         """The controller's high watermark at some time after this process started."""
@@ -74,13 +80,13 @@ class Metadata:
         """Return the nodes with the addresses for clients.
 
         An address that was registered before this start may be one of the original, of which this
-        cluster is a copy. So this node's file counts until that node has registered again, and
-        one that has moved is no broker until then.
+        cluster is a copy. So the address at which this shard looks for a node counts until that
+        has registered again, and one that has moved is no broker until then.
         """
-        peers, nodes = self._env.context.peers, []
+        env, nodes = self._env, []
         for node, info in sorted(self.table().nodes.items()):
-            if node <= len(peers) and (not self.is_fresh or self._inherited.get(node) == info):
-                host, base_port = peers[node - 1]
+            if node in env.addresses and (not self.is_fresh or self._inherited.get(node) == info):
+                host, base_port = env.addresses[node] or (env.context.address.host, NO_PORT)
                 is_moved = (host, base_port) != (info.host, info.base_port)
                 listeners = () if is_moved and info.listeners else info.listeners
                 nodes.append(replace(info, host=host, base_port=base_port, listeners=listeners))
@@ -89,19 +95,37 @@ class Metadata:
         return nodes
 
     def tick(self) -> None:
-        """Read the metadata elsewhere while the local replica is missing, damaged or behind."""
+        """Read the metadata elsewhere while the local replica is missing, damaged or behind, and
+        once it is to go."""
         if self._is_replica_good():
             self.reader = None
         elif self.reader is None:
             self.reader = MetadataReader(self._env, self._copies, self._on_change, self._caught_up)
+            partition, fold = self._env.partitions.get(METADATA_LOG), self._fold
+            if partition is not None and fold is not None and not partition.replica.damaged:
+                self.reader.begin_at(fold.table.copy(), partition.high_watermark)
         if self.reader is not None:
             self.reader.tick()
         self.catch_up()
 
+    def heard_of(self, index: int) -> None:
+        """Note that another node has metadata of this index. Nobody may have told the local replica
+        that it is no member any more."""
+        if self._fold is not None and self._heard <= self._fold.table.index < index:
+            self._heard, self._heard_ms = index, self._env.now_ms
+
     def _is_replica_good(self) -> bool:
-        """Whether the local replica is intact and not behind the table that was read elsewhere."""
-        partition, fold = self._env.partitions.get(METADATA_LOG), self._fold
+        """Whether the local replica is intact, stays, and is not behind."""
+        env, fold = self._env, self._fold
+        partition = env.partitions.get(METADATA_LOG)
         if partition is None or fold is None or partition.replica.damaged:
+            return False
+        if partition.leads:
+            return self.reader is None or fold.table.index >= self.reader.table.index
+        if self._looked_at != env.table.index:
+            self._looked_at, self._is_to_go = env.table.index, is_elsewhere(env, METADATA_LOG)
+        is_late = fold.table.index < self._heard and env.now_ms - self._heard_ms >= BEHIND_MS
+        if self._is_to_go or is_late:
             return False
         return self.reader is None or fold.table.index >= self.reader.table.index
 

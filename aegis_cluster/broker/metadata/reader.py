@@ -53,6 +53,10 @@ class MetadataReader:
     _asking: bool = False
     _candidate: int = 0
 
+    def begin_at(self, table: MetadataTable, offset: RecordOffset) -> None:
+        """Continue a table that has all commands before this offset."""
+        self.table, self._offset = table, offset
+
     def tick(self) -> None:
         """Start a fetch if none is pending and a node is connected."""
         key = None if self._asking else self._next_node()

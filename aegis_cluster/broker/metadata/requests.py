@@ -5,19 +5,16 @@ Only the controller (`controller`) decides on changes. All other shards refuse t
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.broker.majority import not_caught_up
 from aegis_cluster.cluster import controller
 from aegis_cluster.cluster.metadata import GrantProducerIds
 from aegis_cluster.errors import AegisError, InvalidTopic, NotReady, Throttled
-from aegis_cluster.ids import INTERNAL_TOPICS, LogId, LogIndex
 from aegis_cluster.limits import REQUESTS_WAITING_MAX, TOPIC_PARTITIONS_MAX
 from aegis_cluster.wire.descriptions import (
     TopicSettings,
-    node_from_fields,
     node_to_fields,
     settings_from_fields,
     settings_with,
@@ -37,7 +34,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.records.fetch import Fetches
     from aegis_cluster.cluster.metadata import Command, CreateTopic
     from aegis_cluster.cluster.metadata_table import MetadataTable
-    from aegis_cluster.ids import NodeId
+    from aegis_cluster.ids import LogId, LogIndex, NodeId
     from aegis_cluster.wire.descriptions import TopicInfo
 
 _FINALIZES: Final = "This node finalizes its cluster first."
@@ -82,7 +79,6 @@ class MetadataRequests:
             },
             peer_handlers={
                 messages.Fetch: self._fetch,
-                peers.RegisterNode: self._register_node,
                 peers.TakeProducerIds: self._grant_producer_ids,
             },
             tick=self.tick,
@@ -273,16 +269,9 @@ class MetadataRequests:
         self._metadata.catch_up()
         if not self._metadata.is_fresh:
             raise NotReady("This shard has not caught up with the metadata since it started.")
+        if self._metadata.reader is not None:
+            raise NotReady("This shard reads the metadata elsewhere itself.")
         self._fetches.handle(exchange, request, strict=False)
-
-    def _register_node(self, exchange: Exchange, request: peers.RegisterNode) -> None:
-        """Register a node in the metadata."""
-        info, noted = node_from_fields(request.node), self._finalizing.release
-        self._controller.submit(
-            lambda table: controller.register_node(table, info, noted), with_index(exchange)
-        )
-        for name in INTERNAL_TOPICS:  # the topics may have been waiting for this node
-            self._controller.submit(partial(_widened, name), _ignore)
 
     def _grant_producer_ids(self, exchange: Exchange, _: peers.TakeProducerIds) -> None:
 
@@ -319,11 +308,3 @@ def with_index(exchange: Exchange) -> Answer:
             exchange.reply([index])
 
     return answer
-
-
-def _widened(name: str, table: MetadataTable) -> Command | None:
-    return controller.widen_internal_topic(table, name)
-
-
-def _ignore(_result: Any, _index: LogIndex) -> None:
-    """Ignore the result, because the next node that registers tries again."""

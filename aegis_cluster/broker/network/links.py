@@ -81,6 +81,7 @@ class Links:
         self._on_lost = on_lost
         self._on_refused = on_refused
         self._links: dict[PeerKey, Link] = {}
+        self._unexpected: dict[PeerKey, NodeId] = {}
         self._correlation = 0
         self.finalized = 0
         """The release at which the cluster is finalized. Links to older nodes do not come up."""
@@ -90,11 +91,21 @@ class Links:
         link = self._links.get(key)
         if link is not None and link.endpoint == endpoint:
             return
-        if link is not None:
-            self.disconnected(key)
-            self._transport.close_peer(key)
+        self.close(key)
         self._links[key] = Link(key, endpoint)
         self._transport.open_peer(key, endpoint)
+
+    def close(self, key: PeerKey) -> None:
+        if key in self._links:
+            self.disconnected(key)
+            self._transport.close_peer(key)
+            del self._links[key]
+            self._unexpected.pop(key, None)
+
+    def take_unexpected(self) -> list[tuple[PeerKey, NodeId]]:
+        """Return the links at which another node of our cluster has answered, with that node."""
+        unexpected, self._unexpected = self._unexpected, {}
+        return list(unexpected.items())
 
     def __contains__(self, key: PeerKey) -> bool:
         """Whether there is a link to this shard, up or not."""
@@ -173,7 +184,7 @@ class Links:
 
     def expire(self, now_ms: int) -> None:
         """Fail the calls whose deadline has passed, and repeat unanswered hellos."""
-        for link in self._links.values():
+        for link in list(self._links.values()):  # a call that fails may open a link
             if link.state is LinkState.GREETING and link.greet_again_ms <= now_ms:
                 if link.greet_again_ms:
                     self._greet(link)
@@ -251,10 +262,14 @@ class Links:
             agree(hello, self.finalized)
             if hello.cluster_id != self._me.cluster_id:
                 raise WrongCluster(f"Node at {link.endpoint} belongs to another cluster.")
+            if hello.node != link.key.node and hello.shard == link.key.shard:
+                self._unexpected[link.key] = NodeId(hello.node)
+                if link.key.node < 0:
+                    return  # this link was opened to find that out
             if hello.node != link.key.node or hello.shard != link.key.shard:
                 raise PeerViolation(
                     f"At {link.endpoint}, where node {link.key.node} should be, node {hello.node}"
-                    " answers. Check the peers in the node files."
+                    " answers."
                 )
         except AegisError as error:
             self._on_refused(link.key, error)

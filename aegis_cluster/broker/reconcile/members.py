@@ -4,8 +4,7 @@ A node with an empty disk returns as a new member. It registers, and the metadat
 of the old one. The leader of each affected partition then adds it as a learner, waits until it has
 caught up, removes the old member, and makes the new one a voter. In this order, no change needs
 more live voters than the previous one. `__cluster/0` is not in the metadata table, so its members
-follow the registered nodes. In a cluster that started smaller, they become three once three nodes
-are registered. There are never two, because then both would have to be alive.
+follow the registered nodes; see `cluster.own_logs`.
 
 The rule it protects: a member only counts towards a majority after it has caught up, and there is
 one change at a time. If a majority of disks is lost, no leader is elected and nothing is changed or
@@ -20,8 +19,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.changes import Follower
 from aegis_cluster.broker.replica.patrol import Patrol
+from aegis_cluster.cluster.own_logs import is_left_out, metadata_members
 from aegis_cluster.errors import Refused
-from aegis_cluster.ids import METADATA_LOG, METADATA_VOTERS, LogId, LogIndex, Member
+from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex, Member
 from aegis_cluster.raft.quorum import quorum_size
 
 if TYPE_CHECKING:
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import NodeId
     from aegis_cluster.raft.voters import Membership
-    from aegis_cluster.wire.descriptions import NodeInfo
 
 EVERY_MS: Final = 250
 LOOK_EVERY_MS: Final = 1_000
@@ -78,23 +77,9 @@ def next_step(
 def wanted_members(partition: Partition, table: MetadataTable) -> list[Member]:
     """Return the members that the partition should have according to the metadata."""
     if partition.log_id == METADATA_LOG:
-        return metadata_members(partition.replica.membership.members, table.nodes)
+        return metadata_members(partition.replica.membership.members, table)
     _, info = table.partition_of(partition.log_id) or (None, None)
     return list(info.replicas if info else partition.replica.membership.voters)
-
-
-def metadata_members(now: Collection[Member], nodes: Mapping[NodeId, NodeInfo]) -> list[Member]:
-    """Return the members that `__cluster/0` should have.
-
-    These are the nodes of its current members, as they are registered now. If there are fewer than
-    three, the first other nodes are added, once there are enough of them.
-
-    now: the voters and learners.
-    """
-    kept = {nodes[member.node].member if member.node in nodes else member for member in now}
-    others = [nodes[node].member for node in sorted(nodes) if nodes[node].member not in kept]
-    missing = METADATA_VOTERS - len(kept)
-    return sorted([*kept, *(others[:missing] if 0 < missing <= len(others) else ())])
 
 
 def is_elsewhere(env: Environment, log_id: LogId) -> bool:
@@ -102,6 +87,8 @@ def is_elsewhere(env: Environment, log_id: LogId) -> bool:
 
     The log may still need the local replica until its members have changed.
     """
+    if log_id == METADATA_LOG:
+        return is_left_out(env.table, env.context.me.node)
     replicas = env.replicas_of(log_id)
     return bool(replicas) and env.context.me not in replicas
 

@@ -36,6 +36,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.ids import (
     GROUPS_TOPIC,
+    METADATA_TOPIC,
     SUBSCRIPTIONS_TOPIC,
     TRANSACTIONS_TOPIC,
     TopicPartition,
@@ -55,6 +56,14 @@ ANSWER_S: Final = 4.0
 """The time that a coordinator has to answer, in seconds."""
 
 Partitions = dict[TopicPartition, PartitionFacts]
+
+
+def metadata_topic(status: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return `__cluster` in the shape of the topics of a status, if that has it."""
+    own = status.get("metadata")
+    if not own or not own["replicas"]:
+        return []
+    return [{"name": METADATA_TOPIC, "partitions": [own], "settings": {}}]
 
 
 def partitions_of(status: Mapping[str, Any]) -> Partitions:
@@ -78,8 +87,10 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
         s.get("no_majority") for node in status["nodes"] for s in node["shards"] if s.get("alive")
     ]
     no_majority = said[0] if said and all(said) else None
+    if metadata_topic(status) and status["metadata"]["leader"] is None:
+        no_majority = next(filter(None, said), "The cluster has no controller at this moment.")
     partitions: Partitions = {}
-    for topic in status["topics"]:
+    for topic in (*status["topics"], *metadata_topic(status)):
         for report in topic["partitions"]:
             replicas = tuple(
                 ReplicaFacts(

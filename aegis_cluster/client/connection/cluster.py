@@ -86,6 +86,8 @@ RENEW_S: Final = 30.0
 FIRST_PARTITIONS_MAX: Final = 1_000
 """A new client gets all topics of a cluster with up to so many partitions. In a larger one, it asks
 for those that it uses."""
+NODES_S: Final = 10.0
+"""Seconds after which even an idle client asks for the nodes, because all that it knows may go."""
 
 
 class ClusterClient:
@@ -131,6 +133,9 @@ class ClusterClient:
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self._renew_at = self._loop.time() + RENEW_S
+        self._heard_at = 0.0
+        """The time at which a node has last named the others."""
+        self._nodes_timer: asyncio.TimerHandle | None = None
 
     def deadline(self, timeout: float) -> float:
         """The deadline of a call with this timeout, in the event loop's time. Raises `Misuse` on
@@ -196,6 +201,8 @@ class ClusterClient:
     async def close(self) -> None:
         """Close all links. No new one can be opened after this."""
         self._closed = True
+        if self._nodes_timer is not None:
+            self._nodes_timer.cancel()
         for link in self._links.values():
             link.close()
         self._links.clear()
@@ -252,6 +259,22 @@ class ClusterClient:
                     link.expect(self.metadata.cluster_id)
             except PeerViolation as error:
                 raise Unavailable(f"A node's reply makes no sense. {error}") from error
+        self._heard_at = self.now()
+        if self._nodes_timer is None and isinstance(self.metadata.routes, TcpRoutes):
+            self._follow_nodes()
+
+    async def _ask_for_nodes(self, deadline: float) -> None:
+        with contextlib.suppress(AegisError):
+            await self.refresh([], deadline)
+
+    def _follow_nodes(self) -> None:
+        if self._closed or self.failure is not None:
+            return
+        now = self.now()
+        if now >= self._heard_at + NODES_S:
+            self._heard_at = now
+            self._tasks.once("nodes", partial(self._ask_for_nodes, now + NODE_REPLY_S))
+        self._nodes_timer = self._loop.call_at(self._heard_at + NODES_S + 0.01, self._follow_nodes)
 
     async def topic(self, name: str, deadline: float) -> TopicInfo:
         """The description of a topic, which is requested if it is not known. Raises

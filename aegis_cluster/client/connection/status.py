@@ -20,6 +20,7 @@ from msgspec.structs import asdict
 from aegis_cluster import versions
 from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
 from aegis_cluster.client.connection.lagging import Lags
+from aegis_cluster.client.connection.metadata_status import metadata_status
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import AegisError
 from aegis_cluster.wire.messages.records import AskMetadata, AskStatus, AskView, StepDown
@@ -81,9 +82,11 @@ async def cluster_status(
             asyncio.gather(*(ask_node(cluster, info, soon) for info in infos)),
         )
         nodes = dict(zip(infos, answers, strict=True))
+        own = metadata_status(nodes)
         status = {
             "cluster_id": cluster.metadata.cluster_id,
-            "controller": _name(cluster, cluster.metadata.controller),
+            "controller": own["leader"] or _name(cluster, cluster.metadata.controller),
+            "metadata": own,
             "release": _release(cluster.metadata.release, nodes),
             "nodes": [_node_status(info, shards) for info, shards in nodes.items()],
             "topics": _topics(cluster, nodes),

@@ -69,12 +69,12 @@ def admits(
 ) -> bool:
     """Whether the library may get a message.
 
-    term: the term in its frame. from_voter: whether a voter sent it; other nodes may send only few
-    kinds. blank: whether this node may have forgotten a vote, so that it takes no part in elections
-    yet.
+    term: the term in its frame. from_voter: whether a voter sent it. Other nodes take no part in
+    elections, but a leader may be a voter of which we have not heard yet. blank: whether this node
+    may have forgotten a vote, so that it takes no part in elections yet.
     """
     kind = message.get("type")
-    if not from_voter and kind not in ("next_node_idx", "apply_command"):
+    if not from_voter and kind in ("request_vote", "response_vote"):
         return False
     match kind:
         case "append_entries":

@@ -11,6 +11,9 @@ that was not restarted adopts that term, stands for election first and wins with
 The library neither undoes nor reapplies entries that were applied here and then replaced by others.
 So this class notices them (`has_diverged`), and the owner discards the replica.
 
+The voters are those in the table (`voters`). The library's own changes of members would be lost
+with its log, and could not make a voter of a node that reads.
+
 A process that was paused reads all waiting messages before it stands for election.
 
 All of this uses private names, so only versions that were tried are accepted.
@@ -43,9 +46,10 @@ from aegis_cluster.errors import (
 from aegis_cluster.node.view import frames, no_pickle
 from aegis_cluster.node.view.table import ViewTable
 from aegis_cluster.node.view.transport import Setup, ZmqTransport
+from aegis_cluster.node.view.voters import next_voters
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
     import zmq
 
@@ -69,6 +73,8 @@ _CONNECTION_S: Final = 3.5
 """The library only checks this value. The transport monitors the links."""
 _COMMANDS_QUEUED_MAX: Final = 1_024
 _FOLLOWER: Final = 0
+_IN_STEP: Final = 64
+"""A node that lacks more entries than this is not made a voter yet."""
 
 # The library checks these with `assert`, which `python -O` removes.
 invariant(ELECTION_S_MIN > 3 * APPEND_S, "a follower waits for more than three appends")
@@ -140,8 +146,13 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
         self._snapshot_bytes = 0
         self._leaderless_since: float | None = None
         self._stepped_at = _library_s()
+        self.voters = tuple(sorted(setup.voters))
+        """Those with which this replica counts."""
+        self._written: tuple[int, ...] = ()
+        self._changed_at = 0
+        """The index of the last change of voters that this replica has proposed as leader."""
         super().__init__(
-            Node(str(setup.me)) if setup.is_voter else None,
+            Node(str(setup.me)) if setup.me in setup.voters else None,
             [Node(str(node)) for node in setup.voters if node != setup.me],
             library_settings(),
             consumers=[self.replicated],
@@ -202,7 +213,11 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
         if self.blank:
             self._leave_blank(now)
         try:
+            if not self.leads:  # a candidate must know all voters that were committed
+                self._SyncObj__applyLogEntries()
+            self._follow_table()
             self.doTick(0.0)
+            self._follow_table()
         except Exception as error:  # noqa: BLE001 - of the library, counted in `failures`
             self.pysyncobj_raised(error)
         self._compare_cut()
@@ -229,6 +244,58 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
         for descriptor in (notifier._PipeNotifier__pipeR, notifier._PipeNotifier__pipeW):
             with contextlib.suppress(OSError):
                 os.close(descriptor)
+
+    # ---- voters
+
+    def _follow_table(self) -> None:
+        """Use the table's voters, but not those of long ago while a leader sends its log."""
+        is_behind = self.raftLastApplied < (self._SyncObj__leaderCommitIndex or 0)
+        if self.table.voters != self._written and not (is_behind and self.leader):
+            self._written = self.table.voters
+            self.count_with(self._written or self.voters)
+
+    def count_with(self, voters: Collection[int]) -> None:
+        """Use these voters from now on. The log stays."""
+        me, before = self._setup.me, self.otherNodes
+        others = {Node(str(node)) for node in voters if node != me}
+        self.voters = tuple(sorted(voters))
+        self._SyncObj__otherNodes = others
+        self._SyncObj__selfNode = Node(str(me)) if me in voters else None
+        if me not in voters and self._SyncObj__raftState != _FOLLOWER:
+            if self.leads:
+                self._SyncObj__sendAppendEntries()  # so that the others learn of the commit
+            self._SyncObj__setState(_FOLLOWER)
+            self._SyncObj__raftLeader = None
+        for node in before - others:
+            self.transport.dropNode(node)
+        for node in others - before:
+            self.transport.addNode(node)
+            self._SyncObj__raftNextIndex[node] = self._SyncObj__getCurrentLogIndex() + 1
+            self._SyncObj__raftMatchIndex[node] = 0
+            self._SyncObj__lastResponseTime[node] = _library_s()
+
+    def change_voters(self, wanted: Collection[int]) -> None:
+        """As leader, take the next step towards these voters, unless one is under way."""
+        is_settled = self.table.reign == self.raftCurrentTerm  # so earlier leaders' steps count
+        if not (self.leads and is_settled):
+            self._changed_at = 0
+            return
+        if self.raftLastApplied < self._changed_at:
+            return
+        in_step = [self._setup.me] + [
+            int(node.id)
+            for node in (*self.otherNodes, *self.readonlyNodes)
+            if self.isNodeConnected(node)
+            and self._SyncObj__raftMatchIndex.get(node, 0)
+            >= max(self._changed_at, self.raftCommitIndex - _IN_STEP)
+        ]
+        voters: tuple[int, ...] | None = self.voters
+        if self.table.voters == self.voters:
+            voters = next_voters(self.voters, wanted, in_step=in_step)
+        if voters is not None:
+            self.propose(("voters", voters), lambda _: None)
+            self._checkCommandsToApply()
+            self._changed_at = self._SyncObj__getCurrentLogIndex()
 
     # ---- elections after a restart
 

@@ -59,6 +59,8 @@ class ViewTable:
         """The term of the leader whose ticks advance the clock; 0 before the first."""
         self.nodes: dict[int, NodeRecord] = {}
         self.leases = LeaseTable()
+        self.voters: tuple[int, ...] = ()
+        """Empty until a leader has written them; see `versions.OWN_LOGS`."""
         self.ticks = 0
         self.digest = b""
         """The digest of the table after `ticks` ticks."""
@@ -95,6 +97,8 @@ class ViewTable:
                     return self._node(node, announcement)
                 case ("reign", int(term)):
                     return self._reign(term)
+                case ("voters", tuple(voters)):
+                    return self._voters(voters)
                 case ("tick", int(term), int(delta_ms), int(ticks), bytes(digest)):
                     return self._tick(term, delta_ms, ticks, digest)
                 case (("acquire" | "renew" | "release") as action, *fields):
@@ -113,6 +117,13 @@ class ViewTable:
     def _reign(self, term: int) -> Outcome:
         self.reign = max(self.reign, term)
         return Outcome("reigns")
+
+    def _voters(self, voters: tuple[Any, ...]) -> Outcome:
+        is_valid = all(type(node) is int and 0 < node <= limits.NODE_ID_MAX for node in voters)
+        if not is_valid or not 0 < len(voters) <= limits.VIEW_NODES_MAX:
+            return REFUSAL
+        self.voters = tuple(sorted(set(voters)))
+        return Outcome("voters")
 
     def _tick(self, term: int, delta_ms: int, ticks: int, digest: bytes) -> Outcome:
         if term != self.reign or delta_ms < 0:
@@ -149,7 +160,8 @@ class ViewTable:
         version, state, digest = fields
         if version != _VERSION:
             raise ValueError(f"a view of version {version}")
-        clock_ms, reign, ticks, last_token, nodes, leases = state
+        clock_ms, reign, ticks, last_token, nodes, leases, *voters = state
+        self.voters = tuple(voters)
         self.clock_ms, self.reign, self.ticks = clock_ms, reign, ticks
         self.nodes = {node: NodeRecord(dict(record), seen_ms) for node, record, seen_ms in nodes}
         self.leases = LeaseTable({name: Lease(*lease) for name, *lease in leases}, last_token)
@@ -158,7 +170,8 @@ class ViewTable:
     def _state(self) -> tuple[Any, ...]:
         nodes = tuple((node, r.announcement, r.seen_ms) for node, r in sorted(self.nodes.items()))
         leases = tuple((name, *lease) for name, lease in sorted(self.leases.held.items()))
-        return (self.clock_ms, self.reign, self.ticks, self.leases.last_token, nodes, leases)
+        last_token = self.leases.last_token
+        return (self.clock_ms, self.reign, self.ticks, last_token, nodes, leases, *self.voters)
 
 
 def check_lease(fields: Sequence[Any]) -> tuple[str, str, int, int]:

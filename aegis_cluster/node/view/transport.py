@@ -1,8 +1,8 @@
 """PySyncObj's transport over ZeroMQ: the links between nodes, and the checks on messages.
 
-The idea: each voter binds one ROUTER and sends to each other voter through a DEALER, so each
-direction is one ordered stream. A node that only reads binds nothing; voters reply to its routing
-id. A link is up while frames arrive, and each side sends at least pings.
+The idea: each node binds one ROUTER and sends to each voter through a DEALER, so each direction is
+one ordered stream. Any other node gets replies by its routing id; it may be a voter of which this
+one has not heard yet. A link is up while frames arrive, and each side sends at least pings.
 
 With keys, every link is encrypted, and the ROUTER accepts only nodes' keys, as a shard's listener
 for peers does.
@@ -50,9 +50,9 @@ _READER_ID_MAX: Final = 1_000_000
 class Setup(NamedTuple):
     """A node's role in the view, and the addresses of the voters.
 
-    voters: endpoint of every voter by its node id, equal on all nodes. listen: the endpoint to
-    bind; empty for our own among the voters. keys: encrypt the links; None for links without
-    encryption.
+    voters: endpoint of every voter by its node id; they count until the view's table has others.
+    listen: the endpoint to bind; empty for our own among the voters. keys: encrypt the links;
+    None for links without encryption.
     """
 
     cluster_id: str
@@ -60,10 +60,6 @@ class Setup(NamedTuple):
     voters: Mapping[int, str]
     listen: str = ""
     keys: NodeKeys | None = None
-
-    @property
-    def is_voter(self) -> bool:
-        return self.me in self.voters
 
 
 class Receiver(Protocol):
@@ -99,8 +95,8 @@ class _ViewSocket(LinkSocket):
 class _Link:
     """The link to one other node.
 
-    dialer: our link to a voter. None for a node that only reads, which gets replies through
-    `routing_id`.
+    dialer: our link to a voter, once its address is known. None for a node that only reads, which
+    gets replies through `routing_id`.
     """
 
     node: Node
@@ -113,7 +109,7 @@ class _Link:
 
     @property
     def is_voter(self) -> bool:
-        return self.dialer is not None
+        return not self.routing_id
 
     @property
     def socket(self) -> zmq.Socket[bytes] | None:
@@ -143,10 +139,11 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         self._links: dict[str, _Link] = {}
         self._readers: dict[str, _Link] = {}
         self._keep_at = 0.0
+        self._endpoints = dict(setup.voters)
         self._router: zmq.Socket[bytes] | None = None
         self._ahead: ReadAhead | None = None
-        if setup.is_voter:
-            endpoint, keys = setup.listen or setup.voters[setup.me], setup.keys
+        if endpoint := setup.listen or setup.voters.get(setup.me):
+            keys = setup.keys
             size_max, beat_ms = _ViewSocket.part_bytes_max, _ViewSocket.heartbeat_ms
             self._router = listen(
                 context, endpoint, size_max, keys, PEERS_DOMAIN, heartbeat_ms=beat_ms
@@ -170,10 +167,24 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
 
     def addNode(self, node: Node) -> None:
         """Start to send to a voter."""
+        if (reader := self._readers.get(node.id)) is not None:
+            self._down(reader)
+        endpoint = self._endpoints.get(int(node.id))
+        if endpoint is None:
+            self._links[node.id] = _Link(node, None)
+            return
         keys = None if self._setup.keys is None else self._setup.keys.links
-        dialer = Dialer(self._setup.voters[int(node.id)], keys, self._open, who="this node")
+        dialer = Dialer(endpoint, keys, self._open, who="this node")
         self._links[node.id] = _Link(node, dialer)
         dialer.dial(time.monotonic())
+
+    def follow(self, endpoints: Mapping[int, str], voters: Iterable[Node]) -> None:
+        """Dial those of these voters again whose addresses have changed, or are known now."""
+        before, self._endpoints = self._endpoints, self._endpoints | dict(endpoints)
+        for node in voters:
+            if before.get(int(node.id)) != self._endpoints.get(int(node.id)):
+                self.dropNode(node)
+                self.addNode(node)
 
     def _open(self, address: str, handshakes: Handshakes) -> LinkSocket:
         sender = _routing_id(str(self._setup.me), self._incarnation)
@@ -182,8 +193,9 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
     def dropNode(self, node: Node) -> None:
         """Stop sending to a voter."""
         link = self._links.pop(node.id, None)
-        if link is not None and link.dialer is not None:
-            link.dialer.close()
+        if link is not None:
+            if link.dialer is not None:
+                link.dialer.close()
             self._down(link)
 
     def send(self, node: Node, message: dict[str, Any]) -> bool:
@@ -248,7 +260,7 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # the library ships no typ
         if known is not None and known.routing_id == routing_id:
             return known
         is_node = sender.isdecimal() and 0 < int(sender[:9]) < _READER_ID_MAX
-        if not is_node or int(sender) in self._setup.voters:
+        if not is_node or int(sender) == self._setup.me:
             raise PeerViolation("a frame of the view from an unknown sender", sender=sender)
         if known is not None:
             self._down(known)

@@ -27,7 +27,7 @@ from aegis_cluster.node.view.table import ViewTable, check_lease
 from aegis_cluster.security.admission import ZapHandler
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from aegis_cluster.node.view.replica import Answer
     from aegis_cluster.node.view.transport import Setup
@@ -42,6 +42,8 @@ COMMAND_ANSWER_S: Final = 2.0
 """The longest wait for a command. Its answer may never come if the leader changes."""
 FAILURES_MAX: Final = 20
 """The number of turns in a row with an exception of the library before the replica is discarded."""
+STRANDED_S: Final = 10.0
+"""After this time without a leader, voters that should have been replaced are given up."""
 REBUILDS: Final = Backoff(0.2, 5.0)
 CALM_S: Final = 30.0
 """Once a replica has run for this long, the pauses between rebuilds are short again."""
@@ -89,6 +91,9 @@ class View:
         self.announcement: dict[str, Any] = {}
         """This node's announcement, which the owner replaces."""
         self.rebuilds = 0
+        self._wanted: tuple[int, ...] = ()
+        self._endpoints: Mapping[int, str] = {}
+        self._led_at = 0.0
 
     # ---- running it
 
@@ -116,12 +121,32 @@ class View:
                 replica.step()
                 self._write_clock(replica, now)
                 self._announce(replica, now)
+                self._follow_voters(replica, now)
             except Exception as error:  # noqa: BLE001 - the library's, counted like its others
                 replica.pysyncobj_raised(error)
             if replica.failures == failures:
                 replica.failures = 0
             self._judge(replica, now)
         self._expire(now)
+
+    def follow(self, endpoints: Mapping[int, str], voters: Sequence[int]) -> None:
+        """Note where the nodes are, and which of them should vote; none: the voters stay."""
+        self._endpoints, self._wanted = endpoints, tuple(sorted(voters))
+        first = voters or self._setup.voters
+        known = {**self._setup.voters, **endpoints}
+        self._setup = self._setup._replace(voters={n: known[n] for n in first if n in known})
+        if self._replica is not None:
+            self._replica.transport.follow(endpoints, self._replica.otherNodes)
+
+    def _follow_voters(self, replica: ViewReplica, now: float) -> None:
+        """Change the voters by steps. If most of them went before that was done, no leader takes
+        the steps any more, and each node goes over to the wanted ones with what it has."""
+        if replica.leader or self._wanted in ((), replica.voters):
+            self._led_at = now
+        elif now - self._led_at >= STRANDED_S or not replica.table.reign:
+            replica.count_with(self._wanted)
+        if self._wanted:
+            replica.change_voters(self._wanted)
 
     def _follow_keys(self, now: float) -> None:
         """Admit nodes by their keys, and close all links after a key was withdrawn."""
@@ -160,7 +185,8 @@ class View:
         except Exception as error:  # noqa: BLE001 - a taken port, or any exception of the library
             self._retry_later(f"it cannot start: {error}", now)
             return
-        self._built_at = now
+        self._replica.transport.follow(self._endpoints, ())
+        self._built_at = self._led_at = now
         self._why = ""
 
     def _judge(self, replica: ViewReplica, now: float) -> None:
@@ -292,6 +318,7 @@ class View:
             "why": problem or None,
             "role": self._role,
             "leader": 0 if replica is None else replica.leader,
+            "voters": [] if replica is None else list(replica.voters),
             "reign": table.reign,
             "clock_ms": table.clock_ms,
             "rebuilds": self.rebuilds,
@@ -314,7 +341,7 @@ class View:
     def _role(self) -> str:
         if self._replica is None:
             return "none"
-        if not self._setup.is_voter:
+        if self._setup.me not in self._replica.voters:
             return "reader"
         return "leader" if self._replica.leads else "follower"
 

@@ -67,7 +67,7 @@ class SimulatedGateway:
         program = self.program = self._programs.new(host)
         program.port = Port(node.number, port)
         program.loop.set_exception_handler(self._failed)
-        address = node.address_of(node.number)
+        address = node.address
         shards = tuple(control_endpoint(*address, shard) for shard in range(node.shards))
         arguments = replace(self._arguments, shards=shards)
         factory = cache(lambda: self._serve(arguments))  # in the program's loop
@@ -114,7 +114,7 @@ class SimulatedGateway:
 
 def add_gateways(nodes: Sequence[SimulatedNode], programs: Programs) -> None:
     """Give each node its gateways, and a supervisor with a cluster view for them."""
-    endpoints = {node: control_endpoint(*node.address_of(node.number)) for node in nodes}
+    endpoints = {node: control_endpoint(*node.address) for node in nodes}
     for node in nodes:
         node.supervisor = SimulatedSupervisor(node, nodes)
         node.listeners = (Listener(FIRST_LISTENER, node.name, KAFKA_PORT),)

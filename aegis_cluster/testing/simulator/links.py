@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.client.connection.socket import MESSAGES_PER_TURN, SILENT_MS
-from aegis_cluster.config import control_endpoint, data_endpoint
+from aegis_cluster.config import control_endpoint, data_endpoint, host_of
 from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.testing.simulator.event_loop import SimulatedLoop
 from aegis_cluster.testing.simulator.machine import Machine
-from aegis_cluster.testing.simulator.network import Port
+from aegis_cluster.testing.simulator.network import FIRST_HOST, Port
 from aegis_cluster.testing.simulator.scheduler import MS
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import Part
 
 LOOK_US: Final = SILENT_MS * MS // 2
-NODES_MAX: Final = 20
+NODES_MAX: Final = 40
 SHARDS_MAX: Final = 10
 
 ADDRESSES: Final = {
@@ -73,9 +73,10 @@ class SimulatedSocket:
         self._heard_us = 0
         """The time of the last sign of life from the other end."""
         self._program.at_end[self] = self.close
-        port, listener = ADDRESSES.get(endpoint, NOWHERE)
+        host = host_of(endpoint) or FIRST_HOST
+        port, listener = ADDRESSES.get(endpoint.replace(host, FIRST_HOST), NOWHERE)
         self._connection = self._network.dial(
-            self._program.port, port, listener, _News(self), repeats=False
+            self._program.port, port, listener, _News(self), repeats=False, host=host
         )
 
     def send(self, message: Sequence[Part]) -> bool:

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster import versions
 from aegis_cluster.broker.context import ShardContext
 from aegis_cluster.broker.machine_clock import MachineClock
-from aegis_cluster.config import NodeAddress
-from aegis_cluster.ids import ShardId
+from aegis_cluster.config import PORTS_PER_SHARD, NodeAddress
+from aegis_cluster.ids import Member, NodeId, ShardId
 from aegis_cluster.testing.plan import MachineTraits
 from aegis_cluster.testing.simulator.disk import SimulatedDisk
+from aegis_cluster.testing.simulator.network import FIRST_HOST, Port
 from aegis_cluster.testing.simulator.scheduler import MS, START_MS
 
 if TYPE_CHECKING:
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from aegis_cluster.broker.network.supervisor_line import SupervisorLine
-    from aegis_cluster.ids import Member
+    from aegis_cluster.cluster.address_book import AddressBook
     from aegis_cluster.storage.types import StoreLimits
     from aegis_cluster.testing.simulator.network import Network
     from aegis_cluster.testing.simulator.scheduler import Scheduler
@@ -45,7 +46,14 @@ class Machine:
     ) -> None:
         self.number = number
         self.name = f"node-{number}"
-        self.member = founders[number - 1]
+        self.member = Member(NodeId(number), f"incarnation-{number}")
+        if number <= len(founders):
+            self.member = founders[number - 1]
+        self.address = self.address_of(number)
+        self.join: tuple[NodeAddress, ...] = ()
+        """The addresses in its file, if it was added or has moved."""
+        self.book: AddressBook | None = None
+        """The addresses in its directory."""
         self.directory = NODE_DIR
         self.disk = new_disk()
         self.finalized = finalized
@@ -109,12 +117,14 @@ class Machine:
             cluster_id=CLUSTER_ID,
             me=self.member,
             name=self.name,
-            address=self.address_of(self.number),
+            address=self.address,
             shard=ShardId(shard),
             shards=self.shards,
             boot_id=f"{self.number}-{boot}",
             founders=self._founders if self.is_founder else (),
-            peers=tuple(self.address_of(number) for number in range(1, len(self._founders) + 1)),
+            peers=() if self.join else tuple(self.address_of(m.node) for m in self._founders),
+            join=self.join,
+            book=self.book,
             finalized=self.finalized,
             listeners=self.listeners,
             rack=self.rack,
@@ -125,15 +135,25 @@ class Machine:
         """Note that the cluster is finalized, so that no older program opens the directory."""
         self.finalized = release
 
+    def store_book(self, book: AddressBook) -> None:
+        self.book = book
+
     @staticmethod
     def address_of(node: int) -> NodeAddress:
-        """The address of a simulated node; no real socket is bound there."""
-        return NodeAddress("127.0.0.1", 7_000 + 100 * node)
+        """The first address of a simulated node; no real socket is bound there."""
+        return NodeAddress(FIRST_HOST, 7_000 + 100 * node)
 
     def checkpointed(self, shard: int, stored: dict[str, bytes]) -> None:
         """Note the segments that a shard's checkpoint found stored."""
         self.older[shard] = self.settled.get(shard, {})
         self.settled[shard] = stored
+
+
+def process_at(endpoint: str) -> tuple[str, Port]:
+    """The host of a node's endpoint, and the process that has its port."""
+    host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
+    node, rest = divmod(int(port) - 7_000, 100)
+    return host, Port(node, rest // PORTS_PER_SHARD)
 
 
 def new_disk() -> SimulatedDisk:

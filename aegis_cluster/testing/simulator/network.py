@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 CLIENTS_FROM: Final = 2_000
 """Clients' machines have numbers from here on; nodes count from 1."""
+FIRST_HOST: Final = "127.0.0.1"
 RESEND_US: Final = 200 * MS
 """The time after which TCP sends lost data again; later data waits for it."""
 RECONNECT_US: Final = 50 * MS
@@ -117,6 +118,7 @@ class Connection:
     repeats: bool = True
     """Whether messages may arrive twice or never. False for clients: a refusal means that *this*
     request was not carried out, so a request that TCP delivers once must not be repeated."""
+    host: str = FIRST_HOST
     boot: int = 0
     up: bool = False
     closed: bool = False
@@ -158,6 +160,8 @@ class Network:
         """By machine, what happens while its next request with data is under way."""
         self.streams: dict[object, Callable[[], None]] = {}
         """By connection to a gateway, the function that resets it."""
+        self.moved: dict[int, str] = {}
+        """The hosts of the machines that are not at `FIRST_HOST`. Their ports stay."""
         self.messages = 0
         self.bytes_under_way = 0
         self._second_ends_us = SECOND
@@ -177,12 +181,19 @@ class Network:
     # ---- connections
 
     def dial(
-        self, source: Port, target: Port, listener: Listener, sink: Sink, *, repeats: bool = True
+        self,
+        source: Port,
+        target: Port,
+        listener: Listener,
+        sink: Sink,
+        *,
+        repeats: bool = True,
+        host: str = FIRST_HOST,
     ) -> Connection:
         """Start to connect; `sink` is called when the connection is up."""
         self._count += 1
         origin = b"%d-%d" % (source.machine, self._count)
-        connection = Connection(self, source, target, listener, sink, origin, repeats)
+        connection = Connection(self, source, target, listener, sink, origin, repeats, host)
         self._scheduler.after(self._latency(), self._attempt, connection, RECONNECT_US)
         return connection
 
@@ -190,7 +201,8 @@ class Network:
         if connection.closed:
             return
         host = self._hosts.get(connection.target)
-        if host is not None and host.accepts and self._open_both_ways(connection):
+        is_there = self.moved.get(connection.target.machine, FIRST_HOST) == connection.host
+        if host is not None and is_there and host.accepts and self._open_both_ways(connection):
             connection.up = True
             connection.boot = host.boot
             self._connections[connection.origin] = connection

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from aegis_cluster import versions
 from aegis_cluster.broker.metadata.removal import NodeRemoved
-from aegis_cluster.config import control_endpoint
+from aegis_cluster.config import NodeAddress, control_endpoint
 from aegis_cluster.errors import Corruption, StorageFailed
 from aegis_cluster.ids import LogId, Member, NodeId
 from aegis_cluster.storage.node_dir import prepare_node_dir
@@ -21,7 +21,7 @@ from aegis_cluster.testing.simulator.process import SimulatedProcess
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.shard import Shard
@@ -139,8 +139,14 @@ class SimulatedNode(Machine):
         lost, self.disk = self.disk, new_disk()
         self.member = self._next_member()
         self.finalized = versions.FIRST  # until it has joined, and reads the cluster's release
-        self.settled, self.older = {}, {}
+        self.settled, self.older, self.book = {}, {}, None
         return lost
+
+    def move_to(self, host: str, join: Sequence[NodeAddress]) -> None:
+        """Restart at another address. join: the addresses of other nodes in its file."""
+        self.kill(f"it moves to {host}")
+        self.network.moved[self.number] = host
+        self.address, self.join = self.address._replace(host=host), tuple(join)
 
     def _next_member(self) -> Member:
         """The member that an empty directory makes of this node."""
@@ -226,7 +232,7 @@ class SimulatedNode(Machine):
 
 def bootstrap_of(nodes: Iterable[SimulatedNode]) -> str:
     """The addresses of the nodes, for `StreamingEngine.connect`."""
-    return ",".join(control_endpoint(*node.address_of(node.number)) for node in nodes)
+    return ",".join(control_endpoint(*node.address) for node in nodes)
 
 
 def founders_of(nodes: int) -> tuple[Member, ...]:

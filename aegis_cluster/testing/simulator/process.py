@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.shard import Shard
 from aegis_cluster.broker.upkeep.compaction import compact_here
-from aegis_cluster.config import peers_endpoint
 from aegis_cluster.storage.files.manifest import PARTITIONS_DIR, entry_from_directory
 from aegis_cluster.storage.log.segment import parse_segment_name
 from aegis_cluster.storage.store import ShardStore
+from aegis_cluster.testing.simulator.machine import process_at
 from aegis_cluster.testing.simulator.network import Port
 from aegis_cluster.testing.simulator.scheduler import MS
 
@@ -121,6 +121,7 @@ class SimulatedProcess:
             now_ms=node.now_ms,
             supervisor=node.supervisor,
             note_release=node.note_release,
+            store_book=node.store_book,
         )
 
     def end(self, *, silent: bool) -> None:
@@ -212,9 +213,9 @@ class SimulatedProcess:
         if is_up:
             self._running.links.connected(key)
             return
-        if key in self._links:
+        if (lost := self._links.get(key)) is not None:
             self.close_peer(key)
-            self._dial(key)
+            self._dial(key, lost.host, lost.target)
         self._running.links.disconnected(key)
 
     # ---- disk work that takes time
@@ -318,14 +319,12 @@ class SimulatedProcess:
     # ---- Transport
 
     def open_peer(self, key: PeerKey, endpoint: str) -> None:
-        assert endpoint == peers_endpoint(*self.node.address_of(key.node), key.shard)
-        self._dial(key)
+        host, target = process_at(endpoint)
+        self._dial(key, host, target)
 
-    def _dial(self, key: PeerKey) -> None:
+    def _dial(self, key: PeerKey, host: str, target: Port) -> None:
         sink = _PeerSink(self, key, self.boot)
-        self._links[key] = self._network.dial(
-            self.port, Port(key.node, key.shard), Listener.PEERS, sink
-        )
+        self._links[key] = self._network.dial(self.port, target, Listener.PEERS, sink, host=host)
 
     def close_peer(self, key: PeerKey) -> None:
         connection = self._links.pop(key, None)

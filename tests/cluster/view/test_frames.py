@@ -77,9 +77,14 @@ def test_an_acknowledgement_of_another_term_is_dropped() -> None:
     assert not admits(ACK, term=4)
 
 
-@pytest.mark.parametrize("message", [APPEND, SNAPSHOT, VOTE, VOTED, STAND, APPLIED, DENIED])
-def test_entries_votes_and_results_of_a_reader_are_dropped(message: dict[str, Any]) -> None:
+@pytest.mark.parametrize("message", [VOTE, VOTED])
+def test_a_reader_takes_no_part_in_elections(message: dict[str, Any]) -> None:
     assert not admits(message, from_voter=False)
+
+
+@pytest.mark.parametrize("message", [APPEND, SNAPSHOT, STAND, APPLIED, DENIED])
+def test_a_leader_is_heard_before_it_is_known_as_a_voter(message: dict[str, Any]) -> None:
+    assert admits(message, from_voter=False)
 
 
 def test_a_reader_can_acknowledge_entries_and_propose_commands() -> None:

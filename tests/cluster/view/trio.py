@@ -79,8 +79,8 @@ class Views:
 
     def __init__(self, nodes: int) -> None:
         TIME.begin()
-        endpoints = free_endpoints(min(nodes, 3))
-        self.voters = dict(enumerate(endpoints, start=1))
+        self.endpoints = dict(enumerate(free_endpoints(nodes), start=1))
+        self.voters = {node: at for node, at in self.endpoints.items() if node <= 3}
         self.nodes = range(1, nodes + 1)
         self.views: dict[int, View] = {}
         self.paused: set[int] = set()
@@ -90,7 +90,7 @@ class Views:
 
     def start(self, node: int) -> View:
         """Start a node without any earlier state."""
-        setup = Setup(CLUSTER_ID, node, self.voters)
+        setup = Setup(CLUSTER_ID, node, self.voters, self.endpoints[node])
         view = self.views[node] = View(setup, log=self.told.append)
         view.announcement = {"name": f"node-{node}"}
         return view

@@ -1,0 +1,123 @@
+"""Lets nodes join, and keeps the cluster's own topics at the size that fits it, as controller."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.broker.metadata.addresses import first_shard
+from aegis_cluster.broker.metadata.requests import with_index
+from aegis_cluster.cluster import controller, own_logs
+from aegis_cluster.cluster.joining import admitted
+from aegis_cluster.cluster.metadata import NodeState, SetNodeState
+from aegis_cluster.errors import AegisError, NotReady
+from aegis_cluster.ids import METADATA_LOG, LogIndex
+from aegis_cluster.wire.descriptions import node_from_fields
+from aegis_cluster.wire.messages.joining import Added, AddNode
+from aegis_cluster.wire.messages.peers import RegisterNode
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.metadata.controller import Controller
+    from aegis_cluster.broker.metadata.finalizing import Finalizing
+    from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.cluster.metadata import Command
+    from aegis_cluster.cluster.metadata_table import MetadataTable
+    from aegis_cluster.ids import NodeId
+    from aegis_cluster.wire.descriptions import NodeInfo
+
+EVERY_MS: Final = 250
+
+
+class Joining:
+    """Handles the requests of nodes that are new, or have started again."""
+
+    def __init__(self, env: Environment, controller: Controller, finalizing: Finalizing) -> None:
+        self._env = env
+        self._controller = controller
+        self._finalizing = finalizing
+        self._sized_at = LogIndex(0)
+        """The index of the last table whose own topics needed no change."""
+        env.parts.register(
+            handlers={AddNode: self._add},
+            peer_handlers={RegisterNode: self._register},
+            jobs=[(EVERY_MS, self._resize)],
+        )
+
+    def _runs(self, info: NodeInfo) -> bool:
+        """Whether a node answers as it is registered."""
+        env = self._env
+        is_here = info.node == env.here.node
+        hello = env.context.hello if is_here else env.links.greeting(first_shard(info.node))
+        return (
+            hello is not None
+            and hello.incarnation == info.incarnation
+            and env.addresses.get(info.node) == (info.host, info.base_port)
+        )
+
+    def _running(self) -> set[NodeId]:
+        return {node for node, info in self._env.table.nodes.items() if self._runs(info)}
+
+    def _register(self, exchange: Exchange, request: RegisterNode) -> None:
+        info, noted = node_from_fields(request.node), self._finalizing.release
+
+        def decide(table: MetadataTable) -> Command | None:
+            known = table.nodes.get(info.node, info)
+            if (known.host, known.base_port) != (info.host, info.base_port) and self._runs(known):
+                # Two processes would replace each other for ever.
+                raise NotReady(f"Node {info.node} runs at {known.host}:{known.base_port}.")
+            return controller.register_node(table, info, noted)
+
+        self._controller.submit(decide, with_index(exchange))
+
+    def _add(self, exchange: Exchange, request: AddNode) -> None:
+        info = node_from_fields(request.node)
+        is_new, keepers = False, 0
+
+        def register(table: MetadataTable) -> Command | None:
+            nonlocal info, is_new, keepers
+            info = admitted(
+                table,
+                info,
+                replaces=request.replaces,
+                running=self._running(),
+                reserved=self._env.addresses,
+            )
+            is_new = not table.nodes.get(info.node, info).boot_id
+            keepers = own_logs.size_for(table, len(table.holders()) + is_new)
+            if request.dry_run or not is_new:  # a successor registers when it starts
+                return None
+            return controller.register_node(table, info)
+
+        def announce(table: MetadataTable) -> Command | None:
+            is_due = is_new and not request.dry_run and info.node not in table.states
+            return SetNodeState(info.node, NodeState.JOINING) if is_due else None
+
+        def answer(result: Command | AegisError | None, index: LogIndex) -> None:
+            if isinstance(result, AegisError):
+                exchange.refuse(result)
+            else:
+                exchange.reply(Added(index, info.node, is_new, keepers))
+
+        def registered(result: Command | AegisError | None, _: LogIndex) -> None:
+            if isinstance(result, AegisError):
+                exchange.refuse(result)
+            else:
+                self._controller.submit(announce, answer)
+
+        self._controller.submit(register, registered)
+
+    def _resize(self) -> None:
+        env = self._env
+        partition, table = env.partitions.get(METADATA_LOG), env.table
+        if partition is None or not partition.serving or table.index == self._sized_at:
+            return
+        if next(own_logs.to_resize(table), None) is None:
+            self._sized_at = table.index
+            return
+        down = table.nodes.keys() - self._running()
+        self._controller.submit(partial(own_logs.resized, down=down), _ignore)
+
+
+def _ignore(_result: Any, _index: LogIndex) -> None:
+    """Ignore the result, because the next look tries again."""

@@ -1,0 +1,35 @@
+"""Asks a cluster to accept a node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aegis_cluster import versions
+from aegis_cluster.wire.descriptions import node_to_fields
+from aegis_cluster.wire.messages.joining import AddNode
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.wire.descriptions import NodeInfo
+    from aegis_cluster.wire.messages.joining import Added
+
+
+async def add_node(
+    cluster: ClusterClient,
+    info: NodeInfo,
+    deadline: float,
+    *,
+    replaces: bool = False,
+    dry_run: bool = False,
+) -> Added:
+    """Get the id of a node, and metadata that has it. A repeat gets the same id.
+
+    Raises `ConfigError` with the controller's reason; `UnsupportedVersion` before the cluster is
+    finalized; `RequestTimeout`, `OutcomeUnknown`.
+    """
+    await cluster.refresh([], deadline)
+    if not versions.may_write(versions.MOVES, cluster.metadata.release):
+        raise versions.not_finalized("New nodes", cluster.metadata.release)
+    added = await cluster.ask_controller(AddNode(node_to_fields(info), replaces, dry_run), deadline)
+    await cluster.refresh([], deadline, added.index)
+    return added
