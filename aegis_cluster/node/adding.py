@@ -19,6 +19,7 @@ from aegis_cluster.node.identity import (
     write_identity,
 )
 from aegis_cluster.node.node_security import listening_host, node_keys
+from aegis_cluster.node.removal import require_member
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.wire.descriptions import NodeInfo
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 def examine(config: NodeConfig) -> Identity | None:
     """Return the identity in the node's directory, or None if that is empty. Raises `ConfigError`
     or `CorruptLog` for a node that could not start, before its cluster hears of it."""
+    require_member(config.data)
     node_keys(config)
     listening_host(config)
     identity = read_identity(RealDisk(), str(config.data))

@@ -34,6 +34,7 @@ from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.node.address_file import read_book
 from aegis_cluster.node.identity import IDENTITY_NAME, identified, require_no_restore
 from aegis_cluster.node.local_keys import KEYS_DIRECTORY, NODE_KEY, key_settings, write_keys
+from aegis_cluster.node.removal import is_removed
 from aegis_cluster.node.toml_text import with_settings
 from aegis_cluster.storage.files.disk import RealDisk
 
@@ -176,6 +177,7 @@ def load_nodes(directory: Path, *, with_removed: bool = False) -> list[LocalNode
     nodes.sort(key=lambda node: node.config.node_id)
     books = list(filter(None, (read_book(node.config.data) for node in nodes)))
     removed = {node for book in books for node in book.removed}
+    removed |= {config.node_id for _, config in nodes if is_removed(config.data)}
     staying = [node for node in nodes if node.config.node_id not in removed]
     if not staying and not with_removed:
         raise ConfigError(

@@ -1,10 +1,11 @@
-"""The file `removed`, by which a node remembers that it has left its cluster for good.
+"""The file `decommissioned`, by which a node remembers that it has left its cluster for good.
 
 So it refuses to start even when all the nodes that it has known are gone too.
 """
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -13,13 +14,17 @@ from aegis_cluster.errors import ConfigError
 if TYPE_CHECKING:
     from pathlib import Path
 
-REMOVED_NAME: Final = "removed"
+REMOVED_NAME: Final = "decommissioned"
 
 
 def note_removed(data: Path, why: str) -> None:
     """If the file is lost, the other nodes refuse this one again."""
     with suppress(OSError):
         (data / REMOVED_NAME).write_text(f"{why}\n", encoding="utf-8")
+
+
+def is_removed(data: Path) -> bool:
+    return os.path.exists(data / REMOVED_NAME)
 
 
 def require_member(data: Path) -> None:

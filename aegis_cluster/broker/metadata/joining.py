@@ -84,7 +84,8 @@ class Joining:
                 reserved=self._env.addresses,
             )
             is_new = not table.nodes.get(info.node, info).boot_id
-            keepers = own_logs.size_for(table, len(table.holders()) + is_new)
+            nodes = len(table.holders()) + is_new
+            keepers = 1 if nodes == 2 else own_logs.size_for(table, nodes)
             if request.dry_run or not is_new:  # a successor registers when it starts
                 return None
             return controller.register_node(table, info)

@@ -13,6 +13,7 @@ from aegis_cluster.cluster.metadata import NodeState
 from aegis_cluster.errors import AegisError, NotLeader, NotReady, Refused
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
 from aegis_cluster.limits import MOVE_RATE_DEFAULT
+from aegis_cluster.wire.descriptions import node_from_fields
 from aegis_cluster.wire.messages.moves import (
     ROWS_MAX,
     AskMoves,
@@ -26,6 +27,7 @@ from aegis_cluster.wire.messages.moves import (
     Reassigned,
     Rebalance,
 )
+from aegis_cluster.wire.protocol import NUMBER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -117,11 +119,16 @@ class MoveRequests:
         leaving: NodeId | None,
     ) -> None:
         """Plan for the table as it will be. leaving: refuse if this node cannot be emptied."""
+        fields = request.newcomer if isinstance(request, Rebalance) and request.dry_run else None
+        newcomer = None if fields is None else node_from_fields(fields)
 
         def surveyed(survey: Survey) -> None:
             if not survey.is_sure:
                 raise NotReady("The controller waits for the answers of all nodes.")
             table, facts = self._table().copy(), survey.facts
+            if newcomer is not None:
+                table.nodes[newcomer.node] = newcomer
+                facts = facts._replace(room={**facts.room, newcomer.node: NUMBER_MAX})
             if (command := decide(table)) is not None:
                 table.apply(LogIndex(table.index + 1), command)
             done = _refusing(exchange, partial(planned, table, survey))
@@ -134,7 +141,8 @@ class MoveRequests:
                 f"{info.name} {'is drained' if info.node in survey.room else 'does not answer'},"
                 " and is left as it is."
                 for info in (table.holders() if table.is_rebalancing else ())
-                if info.node not in survey.room or not table.may_lead(info.node)
+                if info != newcomer
+                and (info.node not in survey.room or not table.may_lead(info.node))
             ]
             decides: list[Decide] = [decide]
             if request.rate:

@@ -4,7 +4,7 @@ The controller answers them, apart from `AskHeld` and `ElectPreferred`. Each may
 """
 
 from enum import StrEnum
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
@@ -80,12 +80,16 @@ class ChangeNode(Request[Planned]):
 
 
 class Rebalance(Request[Planned]):
-    """Begin to even out bytes and leaders, or stop that and take back the running moves."""
+    """Begin to even out bytes and leaders, or stop that and take back the running moves.
+
+    newcomer: for a dry run, a node that is to count as registered; see `wire.descriptions`.
+    """
 
     api = Api.REBALANCE
     cancel: bool = False
     dry_run: bool = False
     rate: Number = 0
+    newcomer: list[Any] | None = None
 
 
 class NodeRow(Message):
