@@ -85,8 +85,9 @@ async def create_backup(
         async with cutter.pinning():
             copying = _Copying(cutter, chunks, copies, patience_s, on_progress)
             cut, logs = await copying.run()
-        await presence.outlast(REMOVING)
-        return await asyncio.to_thread(_finish, archive, cutter, cut, logs, chunks.written_bytes)
+        return await asyncio.to_thread(
+            _finish, archive, presence, cutter, cut, logs, chunks.written_bytes
+        )
 
 
 def _earlier(archive: Archive, chunks: Chunks, cluster_id: str) -> dict[LogId, LogCopy]:
@@ -102,14 +103,16 @@ def _earlier(archive: Archive, chunks: Chunks, cluster_id: str) -> dict[LogId, L
 
 
 def _finish(
-    archive: Archive, cutter: Cutter, cut: Cut, logs: list[SavedLog], written_bytes: int
+    archive: Archive, presence: Presence, cutter: Cutter, cut: Cut, logs: list[SavedLog], written_bytes: int
 ) -> Manifest:
     number = 1 + max(map(number_of, backup_names(archive)), default=0)
     name, cluster_id = f"{number:06}-{cutter.token[:8]}", cutter.cluster.metadata.cluster_id
     manifest = Manifest(
         name, cluster_id, cut.time_ms, cut.release, versions.PROGRAM, written_bytes, logs
     )
-    if not all(map(Chunks(archive).has, manifest.chunks())):
+    presence.renew()
+    is_overtaken = presence.has_lapsed and presence.others(REMOVING)
+    if is_overtaken or not all(map(Chunks(archive).has, manifest.chunks())):
         raise RequestTimeout(
             f"No backup was taken: files were removed from {archive} meanwhile. Try again."
         )

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-RENEW_S: Final = 2.0
+RENEW_S = 2.0
 PIN_S: Final = 2.0
 """A shard that does not answer in this time is not held, so nobody's writes wait for it."""
 CUT_S: Final = 5.0

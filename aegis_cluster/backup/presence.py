@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 FOLDER: Final = "running"
 CREATING: Final = "create"
 REMOVING: Final = "remove"
-RENEW_S: Final = 3.0
-DEAD_S: Final = 30.0
+RENEW_S = 3.0
+DEAD_S = 30.0
 LOOK_S: Final = 0.5
 
 
 class Presence:
-    """The file of this command."""
+    """The file of this command. The plain methods block."""
 
     def __init__(self, archive: Archive, kind: str) -> None:
         self._archive = archive
@@ -49,8 +49,8 @@ class Presence:
     @asynccontextmanager
     async def kept(self) -> AsyncIterator[Presence]:
         """Raises `StorageFailed`."""
-        await self._write()
-        async with meanwhile(self._renew()) as (renewing,):
+        await asyncio.to_thread(self.renew)
+        async with meanwhile(self._keep_renewing()) as (renewing,):
             try:
                 yield self
             finally:
@@ -59,24 +59,21 @@ class Presence:
                 with suppress(StorageFailed):
                     await asyncio.to_thread(self._archive.delete, self._name)
 
-    async def _renew(self) -> None:
+    async def _keep_renewing(self) -> None:
         while not self._stop.is_set():
             try:
                 await asyncio.wait_for(self._stop.wait(), RENEW_S)
             except TimeoutError:
                 with suppress(StorageFailed):  # the command meets the failure itself
-                    await self._write()
+                    await asyncio.to_thread(self.renew)
 
-    async def _write(self) -> None:
+    def renew(self) -> None:
         begun_s = self._now()
-        await asyncio.to_thread(self._archive.write, self._name, b"")
+        self._archive.write(self._name, b"")
         self._has_lapsed, self._renewed_s = self.has_lapsed, begun_s
 
-    async def others(self, kind: str) -> dict[str, float]:
+    def others(self, kind: str) -> dict[str, float]:
         """Return the living commands of a kind, each with the time of its file."""
-        return await asyncio.to_thread(self._others, kind)
-
-    def _others(self, kind: str) -> dict[str, float]:
         times = {entry.name: entry.modified_s for entry in self._archive.entries(FOLDER)}
         now_s, living = times.pop(self._name, float("-inf")), {}
         for name, time_s in times.items():
@@ -89,5 +86,5 @@ class Presence:
 
     async def outlast(self, kind: str) -> None:
         """Wait until no command of a kind is at work."""
-        while await self.others(kind):  # noqa: ASYNC110 - other processes end
+        while await asyncio.to_thread(self.others, kind):  # noqa: ASYNC110 - other processes end
             await asyncio.sleep(LOOK_S)

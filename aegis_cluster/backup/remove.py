@@ -78,19 +78,23 @@ async def _remove(
         unused, freed_bytes = await asyncio.to_thread(_unused, archive), 0
         total_bytes = sum(unused.values())
         for path, size in unused.items():
-            if presence.has_lapsed:
-                raise NotReady(f"The removal from {archive} was paused too long. Run it again.")
-            await asyncio.to_thread(archive.delete, path)
+            await asyncio.to_thread(_delete, archive, presence, path)
             freed_bytes += size
             if on_progress is not None:
                 on_progress(freed_bytes, total_bytes)
         return Removed(names, freed_bytes)
 
 
+def _delete(archive: Archive, presence: Presence, path: str) -> None:
+    if presence.has_lapsed:  # a new backup may use the file by now
+        raise NotReady(f"The removal from {archive} was paused for too long. Run it again.")
+    archive.delete(path)
+
+
 async def _be_alone(archive: Archive, presence: Presence) -> None:
     """Wait until the files of killed commands are old. Raises `NotReady` if one is alive."""
-    first = await presence.others(CREATING)
-    while others := await presence.others(CREATING):
+    first = await asyncio.to_thread(presence.others, CREATING)
+    while others := await asyncio.to_thread(presence.others, CREATING):
         if any(time_s > first.setdefault(name, time_s) for name, time_s in others.items()):
             raise NotReady(
                 f"A backup is being taken into {archive}, so nothing was removed. Try again when"

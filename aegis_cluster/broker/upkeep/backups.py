@@ -23,7 +23,6 @@ from aegis_cluster.errors import Corruption, NotReady, Throttled
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
 from aegis_cluster.limits import MIB
 from aegis_cluster.wire.messages.backups import (
-    PIN_MS,
     CutLogs,
     HoldLogs,
     LogCut,
@@ -44,6 +43,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.snapshots import Package
     from aegis_cluster.storage.types import ReadResult
 
+PIN_MS = 15_000
+"""A pin ends if it is not renewed for this time."""
 PINS_MAX: Final = 8
 FRAMES_BYTES = MIB
 """The size of one read, so that clients' reads do not wait long for the helper thread."""

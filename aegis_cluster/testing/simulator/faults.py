@@ -101,12 +101,15 @@ class Adversary:
             self._scheduler.after(pause_us, self._act)
 
     def _act(self) -> None:
-        if not self._active:
-            return
+        if self._active:
+            self.strike()
+            self._plan_next()
+
+    def strike(self) -> None:
+        """Cause one of the plan's faults now."""
         kind = self._rng.choices(self._kinds, self._weights)[0]
         self.acts.append(f"{self._scheduler.now_us} {kind}")
         getattr(self, f"_{kind}")()
-        self._plan_next()
 
     def _restart_pause(self) -> int | None:
         """The time until an ended process starts again, in microseconds."""

@@ -8,8 +8,6 @@ from aegis_cluster.ids import Member
 from aegis_cluster.wire.messages.base import Log, Message, Nothing, Number, Request, Token
 from aegis_cluster.wire.protocol import Api
 
-PIN_MS: Final = 15_000
-"""A pin ends if it is not renewed for this time."""
 HOLD_MS_MAX: Final = 3_200
 
 Point = tuple[Number, Number, bytes, Number]

@@ -1,0 +1,1 @@
+"""Backups in the simulator: taken, killed and removed under faults, and each one checked."""

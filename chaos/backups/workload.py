@@ -1,0 +1,134 @@
+"""Commands that take and remove backups all the time, and are disturbed at any of their steps.
+
+A step is a request to a shard, or a change of the archive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.backup import create, cut, log_copy, presence
+from aegis_cluster.backup.cut import ask_shard
+from aegis_cluster.backup.manifest import CHUNKS, MANIFESTS
+from aegis_cluster.backup.reader import backup_names, read_manifest
+from aegis_cluster.backup.remove import prune_backups
+from aegis_cluster.backup.verify import verify_backups
+from aegis_cluster.broker.upkeep import backups
+from aegis_cluster.errors import ConfigError, Refused
+from aegis_cluster.testing.load.workload import Workload
+from aegis_cluster.testing.simulator.archive import MemoryArchive
+from aegis_cluster.testing.simulator.scheduler import MS, SECOND
+from aegis_cluster.wire.messages.backups import CutLogs, HoldLogs
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.testing.simulator.node import SimulatedNode
+    from aegis_cluster.wire.protocol import Reply
+    from chaos.backups.checker import BackupWatch
+
+TAKERS: Final = ("backup-1", "backup-2")
+PRUNER: Final = "pruner"
+PIN_MS: Final = 1_000
+"""Shorter than some pauses, as is the time after which a command counts as dead."""
+DISTURBED_SHARE: Final = 0.01
+"""The share of steps at which something fails. For the few steps of a cut it is four times that."""
+
+
+class Backups(Workload):
+    """Two commands that take backups into one archive, and one that prunes it."""
+
+    nodes: Sequence[SimulatedNode]
+    watch: BackupWatch
+    fail_cluster: Callable[[], None]
+    """The simulation sets these."""
+    troubles = ("kill", "close", "pause", "pause")
+    trouble_every_us = 3 * SECOND
+    passing = (Refused,)
+
+    async def prepare(self, engine: StreamingEngine) -> None:
+        self.archive = MemoryArchive()
+        self.archive.before_change = self._before_change
+        self.counts["backups"] = 0
+
+    @property
+    def knobs(self) -> Sequence[tuple[Any, str, object]]:  # type: ignore[override]
+        return (
+            (backups, "PIN_MS", PIN_MS),
+            (backups, "FRAMES_BYTES", 700),
+            (log_copy, "RUN_BYTES", 500),
+            (cut, "RENEW_S", 0.3),
+            (presence, "RENEW_S", 0.3),
+            (presence, "DEAD_S", 1.0),
+            (cut, "ask_shard", self._ask_shard),
+            (create, "ask_shard", self._ask_shard),
+        )
+
+    def begin(self) -> None:
+        for name in TAKERS:
+            self.keep(name, self._take_again)
+        self.keep_running(PRUNER, self._prune_again)
+
+    async def _take_again(self, engine: StreamingEngine) -> None:
+        while not self.is_calm:
+            await asyncio.sleep(self.rng.choice((0.05, 0.4, 2.5)))
+            await self._take(engine)
+
+    async def _take(self, engine: StreamingEngine) -> None:
+        begun_turn = self.watch.turn
+        made = await create.create_backup(engine.cluster, self.archive, patience_s=10)
+        if made.name in backup_names(self.archive):
+            self.watch.violations += self.watch.check(self.archive, made.name, begun_turn)
+            self.counts["backups"] += 1
+
+    async def _prune_again(self) -> None:
+        while not self.is_calm:
+            await asyncio.sleep(self.rng.random() * 2)
+            with suppress(ConfigError):  # there is none yet
+                await prune_backups(self.archive, keep=1)
+
+    # ---- steps
+
+    async def _ask_shard(self, *arguments: Any) -> Reply:
+        self._step(4 if isinstance(arguments[2], HoldLogs | CutLogs) else 1)
+        return await ask_shard(*arguments)
+
+    def _before_change(self, name: str) -> None:
+        self._step(1)
+        if name.startswith(CHUNKS) and self._running == PRUNER:
+            for other in backup_names(self.archive):
+                if any(chunk.path == name for chunk in read_manifest(self.archive, other).chunks()):
+                    self.watch.violations.append(f"backup {other} loses its file {name}")
+
+    def _step(self, weight: int) -> None:
+        if self.rng.random() < weight * DISTURBED_SHARE:
+            self._scheduler.after(self.rng.choice((0, MS // 4)), self._strike, self._running)
+
+    @property
+    def _running(self) -> str:
+        """The name of the program that calls this."""
+        return getattr(self._programs.surroundings.process, "name", "")
+
+    def _strike(self, name: str) -> None:
+        if not self.is_calm and name in self.under_way:
+            if self.rng.random() < 0.6:
+                self.disturb(name)
+            else:
+                self.fail_cluster()
+
+    async def finish(self, engine: StreamingEngine) -> None:
+        await self.until(lambda: not self.under_way)
+        await self._take(engine)
+        await prune_backups(self.archive, keep=1)
+        (name,) = backup_names(self.archive)
+        if damage := verify_backups(self.archive)[name]:
+            self.broken(f"the last backup is damaged: {damage}")
+        needed = {chunk.path for chunk in read_manifest(self.archive, name).chunks()}
+        for path in sorted(self.archive.files.keys() - needed - {f"{MANIFESTS}/{name}"}):
+            self.broken(f"{path} stays for ever")
+        await self.until(
+            lambda: not any(shard.env.is_pinned for n in self.nodes for shard in n.running())
+        )
