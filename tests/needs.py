@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 COMPOSE = Path(sys.prefix, "compose", "bin", "docker-compose")
+MINIO = Path(sys.prefix, "minio", "bin", "minio")
 CONDA_PYTHON = Path(os.environ.get("AEGIS_OTHER_PYTHON") or f"{sys.prefix}/conda-python/bin/python")
 
 
@@ -34,6 +35,7 @@ def needs_mysql(version: str = "9") -> pytest.MarkDecorator:
 
 
 needs_mariadb = needs("databases", "MariaDB", mariadb_server.is_there)
+needs_minio = needs("databases", "MinIO", MINIO.exists)
 needs_root = needs("system", "the rights of root", lambda: os.geteuid() == 0)
 needs_gcc = needs("system", "GCC", lambda: shutil.which("gcc"))
 needs_conda_python = needs("system", "conda's Python", CONDA_PYTHON.exists)

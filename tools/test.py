@@ -89,7 +89,7 @@ TIERS: Final = {
     "mistakes": Tier("planted mistakes are found", [pytest("mistakes", dist="worksteal")]),
     "processes": Tier("real nodes, commands, pages and faults", [pytest("processes", workers=3)]),
     "databases": Tier(
-        "capture from PostgreSQL, MariaDB and MySQL",
+        "capture from PostgreSQL, MariaDB and MySQL; backups in MinIO",
         [pytest("databases", workers=3)],
         has_servers=True,
     ),

@@ -103,7 +103,12 @@ def _earlier(archive: Archive, chunks: Chunks, cluster_id: str) -> dict[LogId, L
 
 
 def _finish(
-    archive: Archive, presence: Presence, cutter: Cutter, cut: Cut, logs: list[SavedLog], written_bytes: int
+    archive: Archive,
+    presence: Presence,
+    cutter: Cutter,
+    cut: Cut,
+    logs: list[SavedLog],
+    written_bytes: int,
 ) -> Manifest:
     number = 1 + max(map(number_of, backup_names(archive)), default=0)
     name, cluster_id = f"{number:06}-{cutter.token[:8]}", cutter.cluster.metadata.cluster_id

@@ -16,8 +16,6 @@ if TYPE_CHECKING:
 SCHEMES: Final = ("s3", "gs", "az")
 PATIENCE: Final = timedelta(seconds=30)
 """For how long a request that fails is repeated."""
-TRANSFER: Final = timedelta(minutes=5)
-"""The time for one request, which may carry 16 MB."""
 
 
 class ObjectStore:
@@ -40,9 +38,8 @@ class ObjectStore:
         self._url = url.rstrip("/")
         self._errors = (exceptions.BaseError, OSError, ValueError)
         with self._explained("opened"):
-            self._store = store.from_url(
+            self._store = store.from_url(  # options of its client would replace the environment's
                 self._url,
-                client_options={"timeout": TRANSFER},
                 retry_config={"max_retries": 10, "retry_timeout": PATIENCE},
             )
 

@@ -1,0 +1,273 @@
+"""Backups of a simulated cluster, in cases that are set up one by one."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+
+import pytest
+
+from aegis_cluster import StreamingEngine
+from aegis_cluster.backup import create, cut, log_copy
+from aegis_cluster.backup.create import create_backup
+from aegis_cluster.backup.cut import ask_shard
+from aegis_cluster.backup.reader import backup_names
+from aegis_cluster.backup.summary import summary_of
+from aegis_cluster.backup.verify import verify_backups
+from aegis_cluster.broker.upkeep import backups, compaction
+from aegis_cluster.client.message import Message
+from aegis_cluster.errors import RequestTimeout
+from aegis_cluster.testing import simulated
+from aegis_cluster.testing.simulator.archive import MemoryArchive
+from aegis_cluster.wire.messages.backups import CutLogs, ReadFrames
+
+pytestmark = pytest.mark.usefixtures("quiet")
+RNG = random.Random(0)
+
+
+class Site:
+    """A cluster and its archive."""
+
+    def __init__(self, world, monkeypatch):
+        self.world, self.archive = world, MemoryArchive()
+        self.on_step = lambda _: None
+        """Gets each request of a backup, and the name of each file that it changes."""
+        self.archive.before_change = lambda name: self.on_step(name)
+
+        async def ask(*arguments):
+            if seconds := self.on_step(arguments[2]):
+                await asyncio.sleep(seconds)
+                arguments = (*arguments[:3], arguments[3] + seconds)
+            return await ask_shard(*arguments)
+
+        for module in (cut, create):
+            monkeypatch.setattr(module, "ask_shard", ask)
+
+    async def _connected(self, work):
+        async with StreamingEngine.connect(self.world.bootstrap) as engine:
+            return await work(engine)
+
+    def do(self, work):
+        return self.world.run(self._connected(work))
+
+    def start(self, work):
+        return self.world.start(self._connected(work))
+
+    def fill(self, count, key=lambda _: None):
+        async def publish(engine):
+            for number in range(count):
+                await engine.publish("orders", RNG.randbytes(1_000), key=key(number))
+
+        self.do(publish)
+
+    async def backup(self, engine):
+        return summary_of(await create_backup(engine.cluster, self.archive, patience_s=10))
+
+    def wait(self, seconds):
+        self.world.run(asyncio.sleep(seconds))
+
+    def leader(self):
+        nodes = self.world.nodes
+        return next(n for n in nodes for _, p in n.partitions() if p.serving and not p.is_internal)
+
+    @property
+    def is_pinned(self):
+        return any(shard.env.is_pinned for node in self.world.nodes for shard in node.running())
+
+    def is_whole(self):
+        return not any(verify_backups(self.archive).values())
+
+
+@pytest.fixture
+def site(monkeypatch):
+    monkeypatch.setattr(log_copy, "RUN_BYTES", 4_000)
+    monkeypatch.setattr(backups, "FRAMES_BYTES", 8_000)
+    with simulated() as world:
+        yield Site(world, monkeypatch)
+
+
+def orders(site, **settings):
+    site.do(lambda engine: engine.create_topic("orders", **{"partitions": 1, **settings}))
+
+
+def test_a_second_backup_from_another_leader_writes_little(site):
+    orders(site)
+    site.fill(100)
+    first = site.do(site.backup)
+    site.leader().kill()
+    site.fill(1)
+    assert site.do(site.backup).written_bytes < first.written_bytes / 20
+    assert site.is_whole()
+
+
+def test_a_compaction_between_two_backups_does_not_enlarge_the_second(site, monkeypatch):
+    orders(site, cleanup="compact")
+    with monkeypatch.context() as patch:
+        patch.setattr(compaction.Compaction, "_begin", lambda *_: False)
+        site.fill(100, key=lambda number: str(number - (number % 4 == 1)))
+        first = site.do(site.backup)
+    site.fill(1, key=str)
+    site.wait(6)
+    assert any(shard.compaction.last_pass(p) for shard in site.leader().running()
+        for p in shard.env.partitions.values())  # fmt: skip
+    assert site.do(site.backup).written_bytes < first.written_bytes / 20
+
+
+def test_a_large_state_is_not_written_again_for_a_few_frames(site):
+    """Each producer leaves more in the state than in the log."""
+    orders(site)
+
+    def publish(count):
+        async def from_many(engine):
+            for _ in range(count):
+                async with engine.producer() as producer:
+                    await producer.send("orders", Message(payload=b""))
+
+        site.do(from_many)
+
+    def state():
+        return (
+            site.do(lambda e: create_backup(e.cluster, site.archive, patience_s=9)).logs[-1].state
+        )
+
+    publish(50)
+    first = state()
+    publish(1)
+    assert state() == first
+    publish(20)
+    assert state().folded > first.folded
+
+
+def test_many_small_backups_do_not_leave_as_many_files(site, monkeypatch):
+    monkeypatch.setattr(log_copy, "SHORT_RUNS_MAX", 2)
+    monkeypatch.setattr(log_copy, "RUN_BYTES", 100_000)
+    orders(site)
+    for _ in range(5):
+        site.fill(1)
+        manifest = site.do(lambda engine: create_backup(engine.cluster, site.archive, patience_s=9))
+        assert len(manifest.logs[-1].runs) <= 2
+    assert site.is_whole()
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_a_command_that_dies_in_its_hold_stops_writes_for_under_a_second(site, is_noticed):
+    orders(site)
+    ended = []
+
+    def end():
+        """Simulated shards do not learn by themselves that a connection has closed."""
+        command.kill()
+        for shard in (shard for node in site.world.nodes for shard in node.running()):
+            for pin in list(shard.backups._pins.values()) if is_noticed else ():
+                shard.client_gone(*pin.client)
+
+    def end_before_the_cut(step):
+        if isinstance(step, CutLogs):
+            ended.append(site.world.now)
+            site.world.scheduler.after(0, end)
+            return 1
+        return 0
+
+    async def longest_write(engine):
+        times = [site.world.now]
+        while not ended or site.world.now < ended[0] + 1:
+            await engine.publish("orders", 1)
+            times.append(site.world.now)
+            await asyncio.sleep(0.03)
+        return max(later - earlier for earlier, later in itertools.pairwise(times))
+
+    site.on_step, command = end_before_the_cut, site.start(site.backup)
+    assert site.do(longest_write) == pytest.approx(0 if is_noticed else 0.45, abs=0.15)
+    site.wait(0 if is_noticed else 15)
+    assert not site.is_pinned
+
+
+def test_retention_waits_for_a_slow_backup_and_then_goes_on(site):
+    orders(site, retention="3s")
+    site.fill(30)
+    cuts = set()
+
+    def slowly(step):
+        if isinstance(step, ReadFrames):
+            cuts.add(step.cut)
+            return 3
+        return 0
+
+    site.on_step = slowly
+    assert site.do(site.backup).size_bytes > 30_000
+    assert len(cuts) == 1
+    site.wait(3)
+    assert all(len(p.log.segments) == 1 for _, p in site.leader().partitions())
+
+
+def test_a_topic_that_is_deleted_meanwhile_is_not_in_the_backup(site):
+    orders(site)
+    site.fill(30)
+
+    def delete(step):
+        if isinstance(step, ReadFrames) and step.first > 1:
+            site.on_step = lambda _: None
+            site.start(lambda engine: engine.delete_topic("orders"))
+            return 1
+        return 0
+
+    site.on_step = delete
+    assert site.do(site.backup).topics == ()
+
+
+def test_a_partition_without_a_leader_is_named(site):
+    orders(site, partitions=3, replication_factor=1)
+    site.world.nodes[2].kill()
+    with pytest.raises(RequestTimeout, match=r"orders/\d has no leader that answers.*node-3"):
+        site.do(site.backup)
+    assert not site.archive.files
+    assert not site.is_pinned
+
+
+def kill_at_step(site, fatal, victim):
+    """Take a backup with a kill at one of its steps. Returns whether it had that many."""
+    steps, leader = [], site.leader()
+
+    def step(what):
+        steps.append(what)
+        if len(steps) == fatal:
+            site.world.scheduler.after(0, (command if victim == "command" else leader).kill)
+            site.world.scheduler.after(100_000, leader.start)
+
+    async def until_it_ends():
+        while command.is_alive and not ended:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+    async def work(engine):
+        ended.append(await site.backup(engine))
+
+    site.on_step, command, ended = step, site.start(work), []
+    site.world.run(until_it_ends())
+    count = len(steps)
+    assert site.is_whole()
+    if not ended:
+        assert victim == "command"
+        site.do(site.backup)
+    assert len(backup_names(site.archive)) >= 2
+    assert site.is_whole()
+    chunks = [name for name in steps if isinstance(name, str) and name.startswith("chunks")]
+    assert len(chunks) == len(set(chunks))
+    site.on_step = lambda _: None
+    site.wait(16 if site.is_pinned else 0.5)
+    assert not site.is_pinned
+    return count >= fatal
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize("victim", ["command", "leader"])
+def test_a_kill_at_each_step_does_no_harm_and_nothing_is_written_twice(site, victim):
+    orders(site)
+    site.fill(5)
+    site.do(site.backup)
+    earlier = dict(site.archive.files)
+    site.fill(15)
+    fatal = 1
+    while kill_at_step(site, fatal, victim):
+        site.archive.files, fatal = dict(earlier), fatal + 1
+    assert fatal > 20

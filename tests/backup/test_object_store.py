@@ -1,0 +1,73 @@
+"""Backups in a real S3 server."""
+
+from __future__ import annotations
+
+import json
+import random
+
+import pytest
+
+from aegis_cluster import sync
+from aegis_cluster.backup.location import open_archive
+from aegis_cluster.cli.app import run
+from tests.backup.s3_server import BUCKET, s3_server, use
+from tests.needs import needs_minio
+
+pytestmark = [needs_minio, pytest.mark.timeout(600)]
+
+
+@pytest.fixture(scope="module")
+def server(module_path):
+    with s3_server(module_path) as environment:
+        yield environment
+
+
+@pytest.fixture(autouse=True)
+def _environment(server, monkeypatch, tmp_path):
+    use(monkeypatch, server)
+    monkeypatch.chdir(tmp_path)
+
+
+def test_backups_are_taken_checked_and_removed(capsys):
+    location, rng = f"s3://{BUCKET}/shop/daily", random.Random(0)
+    with sync.StreamingEngine.open("data") as engine:
+        engine.create_topic("orders", partitions=2)
+        engine.publish_many("orders", [rng.randbytes(1_000) for _ in range(3_000)])
+        first = engine.backup(location)
+        engine.backup(f"{location}-other")
+        engine.publish_many("orders", [rng.randbytes(1_000) for _ in range(30)])
+        archive = open_archive(location)
+        earlier = set(archive.entries("chunks"))
+        second = engine.backup(location)
+    assert second.written_bytes < first.written_bytes / 20
+    assert run(["backup", "verify", location]) == 0
+
+    name = max(set(archive.entries("chunks")) - earlier, key=lambda entry: entry.size).name
+    archive.write(name, archive.read(name)[:-1])
+    assert run(["backup", "verify", location]) == 1
+    assert run(["backup", "verify", location, "--backup", "1"]) == 0
+    assert run(["backup", "delete", location, "2"]) == 0
+    assert archive.read(name) is None
+    assert not list(archive.entries("running"))
+    assert run(["backup", "verify", location]) == 0
+    assert run(["backup", "verify", f"{location}-other"]) == 0
+    capsys.readouterr()
+    assert run(["backup", "list", location, "--json"]) == 0
+    assert [backup["number"] for backup in json.loads(capsys.readouterr().out)] == [1]
+
+
+@pytest.mark.parametrize(
+    ("bucket", "changed", "says"),
+    [
+        ("no-such-bucket", {}, "bucket does not exist"),
+        (BUCKET, {"AWS_SECRET_ACCESS_KEY": "wrong-secret"}, "signature"),
+        (BUCKET, {"AWS_ALLOW_HTTP": "false"}, "AWS_ALLOW_HTTP=true"),
+    ],
+)
+def test_a_store_that_refuses_gives_a_sentence(bucket, changed, says, monkeypatch, capsys):
+    for name, value in changed.items():
+        monkeypatch.setenv(name, value)
+    assert run(["backup", "verify", f"s3://{bucket}/shop"]) == 1
+    (line,) = capsys.readouterr().err.splitlines()
+    assert says in line
+    assert "secret" not in line
