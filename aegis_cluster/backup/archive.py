@@ -5,6 +5,7 @@ The rule it protects: a file that has its name is whole and durable.
 
 from __future__ import annotations
 
+import errno
 import os
 import uuid
 from contextlib import contextmanager, suppress
@@ -120,5 +121,8 @@ def _sync_folder(path: Path) -> None:
         descriptor = system.open_directory(path)
         try:
             system.sync_file(descriptor)
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # some network file systems have no such sync
+                raise
         finally:
             os.close(descriptor)

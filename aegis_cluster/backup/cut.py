@@ -153,7 +153,7 @@ class Cutter:
 
     async def _pin_all(self) -> dict[str, int]:
         """Return the serial of each pin. Raises `NotReady`, `UnsupportedVersion`."""
-        replies = await self._ask_all(self._pins(keep=True), PIN_S)
+        replies = await self._ask_all(self._pins(keep=True, cuts_soon=True), PIN_S)
         for shard, reply in replies.items():
             if isinstance(reply, UnsupportedVersion):
                 raise UnsupportedVersion(
@@ -166,10 +166,10 @@ class Cutter:
             raise NotReady(str(refusals[0]))
         return {shard: read(Pinned, reply.fields).serial for shard, reply in pinned.items()}
 
-    def _pins(self, *, keep: bool) -> dict[str, PinLogs]:
+    def _pins(self, *, keep: bool, cuts_soon: bool = False) -> dict[str, PinLogs]:
         metadata = self.cluster.metadata
         return {
-            metadata.routes.control(node, shard): PinLogs(self.token, keep)
+            metadata.routes.control(node, shard): PinLogs(self.token, keep, cuts_soon)
             for _, node in sorted(metadata.nodes.items())
             for shard in range(node.shards)
         }

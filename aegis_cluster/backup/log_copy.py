@@ -103,12 +103,12 @@ class LogCopy:
 
     def needs_state(self) -> bool:
         """Whether to fetch the state at the cut. An earlier one serves while the frames after it
-        can be applied, and are smaller than it is."""
+        can be applied, and are not much larger than it is."""
         state = self.state
         if state is None or state.folded < min(self.compacted_to, self.end.index):
             return True
         later_bytes = sum(run.size for run in self.runs if run.end.index > state.folded)
-        return later_bytes > sum(chunk.size for chunk in state.chunks)
+        return later_bytes > sum(chunk.size for chunk in state.chunks) + RUN_BYTES // 16
 
     def saved(self, cut: LogCut, state: State) -> SavedLog:
         name = (cut.log, cut.topic, cut.partition)

@@ -55,6 +55,8 @@ class Environment:
     is_pinned: bool = False
     """Whether a backup is copying frames, so that retention and compaction wait."""
     addresses: dict[NodeId, NodeAddress | None] = field(default_factory=dict)
+    awaits_cut: bool = False
+    """Whether a backup needs all logs to have a leader at once, so that hand-overs should wait."""
     _candidate: int = 0
     """Selects the node to ask while the controller is unknown."""
 

@@ -12,7 +12,7 @@ from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.network import NetworkFaults
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from chaos.backups.checker import BackupWatch
-from chaos.backups.workload import Backups
+from chaos.backups.workload import Backups, Killed, SlowCopies, SlowCuts
 from chaos.scenarios import COMPACTING, scenario
 
 if TYPE_CHECKING:
@@ -25,9 +25,9 @@ COMPANIONS: Final = ("tables", "transactions", "events", "subscription", "proces
 """What the other clients do. Some always write to a topic whose records expire."""
 
 
-def backup_plan(seed: int, companion: str | None = None) -> Plan:
+def backup_plan(seed: int) -> Plan:
     rng = random.Random(f"backups {seed}")
-    companion = companion or COMPANIONS[seed % len(COMPANIONS)]
+    companion = COMPANIONS[seed % 8 % len(COMPANIONS)]
     plan = scenario(seed, COMPACTING, nodes=rng.choice((1, 3, 3, 3, 4)))
     plan.faults, plan.fault_every_us, plan.safety_us = dict(FAULTS), 1_500 * MS, 6 * SECOND
     plan.network = NetworkFaults(latency_us=rng.choice((200, 2_000)), jitter_us=3_000)
@@ -42,12 +42,47 @@ def backup_plan(seed: int, companion: str | None = None) -> Plan:
     return plan
 
 
+def slow_cuts(seed: int) -> Plan:
+    """Busy partitions on three nodes, whose leaders are cut off."""
+    plan = backup_plan(seed * 8)
+    plan.nodes, plan.machines, plan.shards = 3, (plan.machines * 3)[:3], 1
+    plan.workloads, plan.faults, plan.safety_us = ("cuts",), {"cut_leader": 1}, 3 * SECOND
+    plan.partitions, plan.retention_ms, plan.value_bytes_max = 3, None, 0
+    return plan
+
+
+def slow_copies(seed: int) -> Plan:
+    """One node with a compacted topic, and no other faults."""
+    plan = backup_plan(seed * 8)
+    plan.nodes, plan.machines, plan.shards = 1, plan.machines[:1], 1
+    plan.workloads, plan.faults = ("copies", "tables"), {}
+    plan.retention_ms, plan.write_every_us = None, SECOND
+    return plan
+
+
+def scavenged(seed: int) -> Plan:
+    """The same with an event store."""
+    return replace(slow_copies(seed), workloads=("copies",), events=True)
+
+
+def killed_commands(seed: int) -> Plan:
+    return replace(
+        slow_copies(seed), workloads=("killed",), safety_us=2 * SECOND, heal_us=5 * SECOND
+    )
+
+
 class BackupSimulation(Simulation):
-    workload_kinds = WORKLOADS | {"backups": Backups}
+    workload_kinds = WORKLOADS | {
+        "backups": Backups,
+        "cuts": SlowCuts,
+        "copies": SlowCopies,
+        "killed": Killed,
+    }
     watch: BackupWatch
 
     def _draw_plan(self) -> Plan:
-        return backup_plan(self.seed)
+        draw = {6: slow_cuts, 7: slow_copies}.get(self.seed % 8, backup_plan)
+        return draw(self.seed)
 
     def _make_nodes(self) -> list[SimulatedNode]:
         self.watch = BackupWatch(lambda: self.scheduler.now_us // MS)

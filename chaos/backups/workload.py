@@ -20,22 +20,19 @@ from aegis_cluster.errors import ConfigError, Refused
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.simulator.archive import MemoryArchive
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
-from aegis_cluster.wire.messages.backups import CutLogs, HoldLogs
+from aegis_cluster.wire.messages.backups import CutLogs, HoldLogs, ReadFrames
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.testing.simulator.node import SimulatedNode
     from aegis_cluster.wire.protocol import Reply
     from chaos.backups.checker import BackupWatch
 
-TAKERS: Final = ("backup-1", "backup-2")
 PRUNER: Final = "pruner"
 PIN_MS: Final = 1_000
 """Shorter than some pauses, as is the time after which a command counts as dead."""
-DISTURBED_SHARE: Final = 0.01
-"""The share of steps at which something fails. For the few steps of a cut it is four times that."""
 
 
 class Backups(Workload):
@@ -48,6 +45,16 @@ class Backups(Workload):
     troubles = ("kill", "close", "pause", "pause")
     trouble_every_us = 3 * SECOND
     passing = (Refused,)
+    takers = 2
+    rests_s: tuple[float, ...] = (0.05, 0.4, 2.5)
+    """Between two backups of one command."""
+    lates_s: tuple[float, ...] = (*[0.0] * 8, 0.03, 0.1)
+    """By how much the requests of a cut are late."""
+    disturbed: Mapping[object, float] = {HoldLogs: 0.04, CutLogs: 0.04}
+    """The share of steps at which something fails, by kind of request, folder, or `PRUNER`."""
+    disturbed_otherwise = 0.01
+    cluster_share = 0.4
+    """In so many of these it is the cluster, and not the command."""
 
     async def prepare(self, engine: StreamingEngine) -> None:
         self.archive = MemoryArchive()
@@ -58,7 +65,7 @@ class Backups(Workload):
     def knobs(self) -> Sequence[tuple[Any, str, object]]:  # type: ignore[override]
         return (
             (backups, "PIN_MS", PIN_MS),
-            (backups, "FRAMES_BYTES", 700),
+            (backups, "FRAMES_BYTES", 1_500),
             (log_copy, "RUN_BYTES", 500),
             (cut, "RENEW_S", 0.3),
             (presence, "RENEW_S", 0.3),
@@ -68,13 +75,13 @@ class Backups(Workload):
         )
 
     def begin(self) -> None:
-        for name in TAKERS:
-            self.keep(name, self._take_again)
+        for number in range(self.takers):
+            self.keep(f"backup-{number}", self._take_again)
         self.keep_running(PRUNER, self._prune_again)
 
     async def _take_again(self, engine: StreamingEngine) -> None:
         while not self.is_calm:
-            await asyncio.sleep(self.rng.choice((0.05, 0.4, 2.5)))
+            await asyncio.sleep(self.rng.choice(self.rests_s))
             await self._take(engine)
 
     async def _take(self, engine: StreamingEngine) -> None:
@@ -93,18 +100,20 @@ class Backups(Workload):
     # ---- steps
 
     async def _ask_shard(self, *arguments: Any) -> Reply:
-        self._step(4 if isinstance(arguments[2], HoldLogs | CutLogs) else 1)
+        self._step(type(arguments[2]))
+        if isinstance(arguments[2], HoldLogs | CutLogs) and not self.is_calm:
+            await asyncio.sleep(self.rng.choice(self.lates_s))
         return await ask_shard(*arguments)
 
     def _before_change(self, name: str) -> None:
-        self._step(1)
+        self._step(self._running if self._running == PRUNER else name.partition("/")[0])
         if name.startswith(CHUNKS) and self._running == PRUNER:
             for other in backup_names(self.archive):
                 if any(chunk.path == name for chunk in read_manifest(self.archive, other).chunks()):
                     self.watch.violations.append(f"backup {other} loses its file {name}")
 
-    def _step(self, weight: int) -> None:
-        if self.rng.random() < weight * DISTURBED_SHARE:
+    def _step(self, kind: object) -> None:
+        if self.rng.random() < self.disturbed.get(kind, self.disturbed_otherwise):
             self._scheduler.after(self.rng.choice((0, MS // 4)), self._strike, self._running)
 
     @property
@@ -114,7 +123,7 @@ class Backups(Workload):
 
     def _strike(self, name: str) -> None:
         if not self.is_calm and name in self.under_way:
-            if self.rng.random() < 0.6:
+            if self.rng.random() >= self.cluster_share:
                 self.disturb(name)
             else:
                 self.fail_cluster()
@@ -132,3 +141,44 @@ class Backups(Workload):
         await self.until(
             lambda: not any(shard.env.is_pinned for n in self.nodes for shard in n.running())
         )
+
+
+class SlowCuts(Backups):
+    """Many backups, whose holds and cuts reach the shards at very different times."""
+
+    takers = 1
+    rests_s = (0.02,)
+    lates_s = (0.0, 0.0, 0.05, 0.1, 0.15, 0.5)
+    troubles = ()
+    disturbed: Mapping[object, float] = {}
+    disturbed_otherwise = 0.0
+
+
+class SlowCopies(Backups):
+    """Few backups, so that compaction gets far between two. Some lose their pins after the cut."""
+
+    takers = 1
+    rests_s = (0.3, 0.7, 2.5)
+    troubles = ()
+    longer_us = 2 * SECOND
+    disturbed: Mapping[object, float] = {}
+    disturbed_otherwise = 0.0
+    _pauses = False
+
+    async def _take(self, engine: StreamingEngine) -> None:
+        self._pauses = self.rng.random() < 0.5
+        await super()._take(engine)
+
+    def _step(self, kind: object) -> None:
+        if kind is ReadFrames and self._pauses and not self.is_calm:
+            self._pauses, program = False, self._lives[self._running].program
+            self._scheduler.after(0, program.pause)
+            self._scheduler.after((PIN_MS + 600) * MS, program.resume)
+
+
+class Killed(Backups):
+    """Commands that are killed often."""
+
+    rests_s = (0.05,)
+    troubles = ("kill",)
+    disturbed_otherwise, cluster_share = 0.03, 0.0

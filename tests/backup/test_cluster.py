@@ -13,14 +13,17 @@ from aegis_cluster.backup import create, cut, log_copy
 from aegis_cluster.backup.create import create_backup
 from aegis_cluster.backup.cut import ask_shard
 from aegis_cluster.backup.reader import backup_names
+from aegis_cluster.backup.remove import delete_backup
 from aegis_cluster.backup.summary import summary_of
 from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.broker.upkeep import backups, compaction
 from aegis_cluster.client.message import Message
-from aegis_cluster.errors import RequestTimeout
+from aegis_cluster.errors import NotReady, RequestTimeout
+from aegis_cluster.ids import Member
+from aegis_cluster.storage.types import LOG_BEGIN
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.archive import MemoryArchive
-from aegis_cluster.wire.messages.backups import CutLogs, ReadFrames
+from aegis_cluster.wire.messages.backups import CutLogs, LogCut, ReadFrames, ShardCut
 
 pytestmark = pytest.mark.usefixtures("quiet")
 RNG = random.Random(0)
@@ -223,6 +226,46 @@ def test_a_partition_without_a_leader_is_named(site):
         site.do(site.backup)
     assert not site.archive.files
     assert not site.is_pinned
+
+
+def test_a_leader_counts_only_if_a_majority_has_its_term():
+    members = [Member(node, "first") for node in (1, 2, 3)]
+
+    def leaders(*terms):
+        """Node 1 believes that it leads term 1."""
+        led = LogCut(7, "orders", 0, 1, members, LOG_BEGIN, LOG_BEGIN, 0, 0, 0, 0)
+        cuts = [
+            ShardCut(m, 0, 3, [], {7: term}, []) for m, term in zip(members, terms, strict=False)
+        ]
+        cuts[0].led.append(led)
+        return list(cut._true_leaders({str(shard.member): shard for shard in cuts}))
+
+    assert leaders(1, 1) == leaders(1, 1, 2) == [7]
+    assert leaders(1) == leaders(1, 2) == leaders(1, 2, 2) == []
+
+
+def test_a_removal_that_was_paused_leaves_the_files_that_a_new_backup_uses(site):
+    orders(site)
+    site.fill(30)
+    site.do(site.backup)
+
+    async def remove():
+        with pytest.raises(NotReady, match="paused for too long"):
+            await delete_backup(site.archive, 1)
+        ended.append(True)
+
+    def pause_among_the_chunks(step):
+        if isinstance(step, str) and step.startswith("chunks"):
+            site.on_step = lambda _: None
+            site.world.scheduler.after(0, removal.pause)
+
+    site.on_step, removal, ended = pause_among_the_chunks, site.world.start(remove()), []
+    site.wait(1)
+    site.do(site.backup)
+    removal.resume()
+    site.wait(1)
+    assert ended
+    assert site.is_whole()
 
 
 def kill_at_step(site, fatal, victim):

@@ -196,7 +196,8 @@ class MemberReconciler:
         for member in env.replicas_of(partition.log_id):
             is_able = replica.is_caught_up(member) and replica.progress[member].takes_entries
             if is_able and member in following.voters:
-                partition.step_aside(member)
+                if not env.awaits_cut:
+                    partition.step_aside(member)
                 return True
         return False
 

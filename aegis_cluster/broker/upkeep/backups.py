@@ -45,6 +45,8 @@ if TYPE_CHECKING:
 
 PIN_MS = 15_000
 """A pin ends if it is not renewed for this time."""
+CUT_SOON_MS: Final = 3_500
+"""Longer than the time between two attempts at a cut."""
 PINS_MAX: Final = 8
 FRAMES_BYTES = MIB
 """The size of one read, so that clients' reads do not wait long for the helper thread."""
@@ -82,6 +84,7 @@ class _Pin:
     serial: int
     client: object = None
     expires_ms: int = 0
+    cuts_until_ms: int = 0
     cut: int = 0
     held_until_ms: int | None = None
     states: dict[LogId, _State] = field(default_factory=dict)
@@ -120,6 +123,8 @@ class Backups:
             pin = self._pins[request.token] = _Pin(self._serial)
         pin.client = (exchange.client.listener, exchange.client.origin)
         pin.expires_ms = self._env.now_ms + (PIN_MS if request.keep else 0)
+        if request.cuts_soon:
+            pin.cuts_until_ms = self._env.now_ms + CUT_SOON_MS
         self._enforce()
         exchange.reply([pin.serial])
 
@@ -150,6 +155,7 @@ class Backups:
             if pin.held_until_ms is not None and pin.held_until_ms <= now_ms:
                 pin.held_until_ms = None
         self._env.is_pinned = bool(self._pins)
+        self._env.awaits_cut = any(pin.cuts_until_ms > now_ms for pin in self._pins.values())
         self._replicas.hold(any(pin.held_until_ms is not None for pin in self._pins.values()))
 
     # ---- the cut

@@ -66,6 +66,8 @@ class Leadership:
         table = self._env.table
         is_drained = not table.may_lead(self._env.here.node)
         left = ORDERED_HANDOVERS_MAX if is_drained or table.moves else HANDOVERS_MAX
+        if self._env.awaits_cut:
+            left = 0
         everyone, also = is_full or is_slow or is_drained, {*self._steady_since_ms, *table.moves}
         for partition in self._patrol.due(everyone=everyone, also=also):
             if not partition.serving:

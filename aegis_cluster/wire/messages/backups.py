@@ -21,11 +21,15 @@ class Pinned(Message):
 
 
 class PinLogs(Request[Pinned]):
-    """Keep a shard from deleting and compacting frames, or with `keep` false, end all of a run."""
+    """Keep a shard from deleting and compacting frames, or with `keep` false, end all of a run.
+
+    cuts_soon: a hold follows, so the shard should begin no hand-over of a leadership.
+    """
 
     api = Api.BACKUP_PIN
     token: Token
     keep: bool
+    cuts_soon: bool
 
 
 class HoldLogs(Request[Nothing]):
