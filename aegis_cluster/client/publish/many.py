@@ -17,7 +17,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import BatchReceipt, Message, Receipt, now_ms, to_row
 from aegis_cluster.client.publish.columns import Columns
 from aegis_cluster.errors import AegisError, Misuse, OutcomeUnknown, PartlyPublished
-from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES
+from aegis_cluster.limits import BATCH_BYTES_DEFAULT, BUFFERED_RECORD_EXTRA_BYTES
 from aegis_cluster.wire.payload import encode_keys, encode_payloads
 
 if TYPE_CHECKING:
@@ -32,8 +32,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CHUNK: Final = 2_500
-"""The number of inputs to encode before other tasks run. Small values take half a millisecond, and
-fill about one batch."""
+"""The number of inputs to encode at once. Small values take a millisecond."""
+TURN_BYTES: Final = BATCH_BYTES_DEFAULT
+"""Other tasks run when columns of this size were added. The sender takes an open batch in any turn
+of the loop, and a small batch costs the nodes nearly as much as a full one."""
 
 
 @dataclass(slots=True)
@@ -105,6 +107,7 @@ class Publication:
         self._info = info
         self._deadline = deadline
         self._at_ms = now_ms()
+        self._turn_bytes = 0
 
     async def add(self, messages: Iterable[Any], keys: Iterable[Any] | None) -> None:
         """Add all inputs to batches, which are sent meanwhile."""
@@ -116,7 +119,8 @@ class Publication:
                 raise Misuse(f"keys is a set, whose order says nothing of the messages; {hint}.")
             keys = arguments.many(keys, "keys", hint)
         for start, chunk, names in self._without_their_time(_chunks(messages, keys)):
-            if not await self._add_columns(start, chunk, names):
+            is_columns = await self._add_columns(start, chunk, names)
+            if not is_columns:
                 for number, message in enumerate(_messages(chunk, names), start):
                     try:
                         row = to_row(message, self._at_ms)
@@ -124,7 +128,11 @@ class Publication:
                         self.outcomes.refused[number] = error  # earlier messages are sent already
                     else:
                         await self._add_row(number, row)
-            await asyncio.sleep(0)  # let the event loop send full batches and receive replies
+            if not is_columns or self._turn_bytes >= TURN_BYTES:
+                self._turn_bytes = 0
+                await asyncio.sleep(0)  # let the event loop send batches and receive replies
+        if self._turn_bytes:
+            await asyncio.sleep(0)  # a transaction's calls wait for nothing else
 
     def _without_their_time(self, chunks: Iterator[T]) -> Iterator[T]:
         """Move the deadline by the time that the program's own iterator takes."""
@@ -151,6 +159,7 @@ class Publication:
             return False
         for partition, numbers, part in self._parts(start, columns):
             await self._add_part(partition, numbers, part)
+        self._turn_bytes += len(chunk) * columns.largest
         return True
 
     async def add_encoded(self, columns: Columns) -> None:
