@@ -11,10 +11,12 @@ import pytest
 from aegis_cluster.broker import machine_clock
 from aegis_cluster.broker.upkeep import compaction, retention
 from aegis_cluster.ids import LogIndex
+from aegis_cluster.storage.compaction.replaced import temporary_paths
 from aegis_cluster.wire.batch import decode_batch, encode_batch
 from aegis_cluster.wire.descriptions import TopicSettings
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.protocol import Api
+from tests.broker import harness
 from tests.broker.harness import SMALL, Client, Cluster, Host
 from tests.broker.test_finalizing import finalize
 from tests.broker.test_repair import holds_all, lead_with
@@ -317,3 +319,34 @@ def test_compaction_loses_nothing_and_restores_nothing_during_faults(
         cluster.now_ms += 5_000
         cluster.tick(100)
         assert values(host, log_id) == feed.wanted
+
+
+def test_a_table_is_compacted_with_less_room_than_a_copy_of_it_takes(monkeypatch) -> None:
+    cluster = Cluster(nodes=1)
+    log_id = cluster.topic(settings=COMPACTED, replicas=1).partitions[0].log_id
+    feed, (host,) = Feed(cluster, log_id), cluster.alive
+    for number in range(130):
+        feed.put(b"%d" % number, VALUE)
+    cluster.until(all_have(cluster, log_id), "the first pass")
+    monkeypatch.setattr(compaction.Compaction, "_room", lambda _: 2 * SMALL.segment_bytes)
+    monkeypatch.setattr(compaction, "WAITED_MS", 0)
+    for number in (*range(0, 130, 10), *range(130, 160)):  # every old segment changes
+        feed.put(b"%d" % number, b"new" + VALUE)
+    cluster.until(all_have(cluster, log_id), "passes with little room")
+    assert values(host, log_id) == feed.wanted
+    assert len(stored(host, log_id)) == len(feed.wanted)
+
+
+def test_the_files_of_a_pass_whose_process_was_killed_are_deleted(monkeypatch) -> None:
+    cluster, left = Cluster(nodes=1), []
+    log_id = cluster.topic(settings=COMPACTED, replicas=1).partitions[0].log_id
+    (host,) = cluster.alive
+
+    def killed(store, job):
+        left.extend(temporary_paths(job))
+        for path in left:
+            host.disk.open(path, create=True).close()
+
+    monkeypatch.setattr(harness, "compact_here", killed)
+    Feed(cluster, log_id).fill(30)
+    cluster.until(lambda: left and not any(map(host.disk.exists, left)), "they are deleted")

@@ -102,3 +102,13 @@ def test_a_loop_delivers_what_single_steps_do():
 
 def contents(message):
     return message.partition, message.offset, message.key, message.payload, message.headers
+
+
+def test_many_small_values_make_few_batches():
+    async def test():
+        topic = topic_info(partitions=3)
+        async with fake_node(topic) as node, StreamingEngine.connect(node.endpoint) as engine:
+            receipts = await engine.publish_many("t", [bytes(100)] * 7_500)
+            assert [receipt.count for receipt in receipts] == [7_500]
+
+    run(test())
