@@ -76,6 +76,8 @@ ABORTED_PER_FETCH_MAX: Final = 1_000
 """Aborted ranges of one partition in the reply to a fetch."""
 
 # Consumer groups
+TOPIC_CHANGES_MAX: Final = 250
+"""The changes of topics in one request to the controller, which decides on all in one turn."""
 INTERNAL_PARTITIONS: Final = 8
 """Partitions of each internal topic except `__cluster`. The number never changes."""
 GROUP_NAME_CHARS_MAX: Final = 255

@@ -306,8 +306,8 @@ BACKUPS: Final = Addition(
     "backups", "their manifests, whose version is this release's number, and chunks", 3, True
 )
 METADATA_CHANGES: Final = Addition(
-    "requests for metadata and status, and their replies",
-    "only the topics that have changed; only some replicas",
+    "requests about topics and for status, and their replies",
+    "only the topics that have changed; only some replicas; several changes at once",
     3,
     True,
 )

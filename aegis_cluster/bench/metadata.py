@@ -24,7 +24,7 @@ GROWTH: Final = "times the processor time in an empty cluster"
 PARTITIONS: Final = 10_000
 TOPICS: Final = 1_000
 """So many of the partitions are topics of their own, which one request creates."""
-MEASURED: Final = 100
+MEASURED: Final = 60
 REQUEST_S: Final = 5
 QUIET_S: Final = 5.0
 """Time for background work to end, and for idle partitions to stop their heartbeats."""
@@ -41,7 +41,8 @@ async def new_topics(stage: Stage, seconds: float) -> Sample:
         request_s = time.perf_counter() - start
         for number in range(PARTITIONS // TOPICS - 1):
             await stage.engine.create_topic(f"wide-{number}", partitions=TOPICS, timeout=LIMIT_S)
-            await stage.engine.stats(timeout=LIMIT_S)  # every leader has answered
+            await stage.engine.offsets(f"wide-{number}", timeout=LIMIT_S)
+        await stage.engine.stats(timeout=LIMIT_S)  # every leader has answered
         await asyncio.sleep(QUIET_S)
         with Clock(stage) as idle:
             await asyncio.sleep(seconds)
@@ -89,6 +90,7 @@ async def _connected(stage: Stage) -> AsyncIterator[tuple[Any, Any]]:
         raise ConfigError("This scenario needs `pip install confluent-kafka`.") from error
     at: dict[str, Any] = {"bootstrap.servers": str(stage.nodes[0].config.kafka_reached_at)}
     await stage.make_topic("steady", NODES)
+    at["log_level"] = 0
     member = Consumer({**at, "group.id": "steady", "group.protocol": "consumer"})
     with contextlib.closing(member):
         member.subscribe(["steady"])

@@ -34,7 +34,7 @@ from aegis_cluster.kafka.messages.topics import (
     IncrementalAlterConfigsRequest,
     IncrementalAlterConfigsResponse,
 )
-from aegis_cluster.kafka.named_topics import CHANGES_AT_ONCE, NamedTopics
+from aegis_cluster.kafka.named_topics import NamedTopics
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC
 from aegis_cluster.kafka.reassignments import THROTTLES, throttle
 from aegis_cluster.kafka.topic_settings import DEFAULTS, changes_for, configs_of
@@ -203,10 +203,7 @@ async def _alter_all(
 ) -> list[AlterConfigsResourceResponse]:
     topics = NamedTopics(gateway, (name for kind, name, _ in wanted if kind == TOPIC))
     await topics.look()
-    responses = await together(
-        lambda row: _alter(gateway, topics, row, dry=dry), wanted, CHANGES_AT_ONCE
-    )
-    await topics.confirm()
+    responses = await topics.each(lambda row: _alter(gateway, topics, row, dry=dry), wanted)
     return responses
 
 

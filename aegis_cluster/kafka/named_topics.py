@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster import limits
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.read.offsets import offsets_of_topics
 from aegis_cluster.errors import AegisError, TopicNotFound
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
@@ -24,10 +25,13 @@ from aegis_cluster.wire.descriptions import settings_to_fields
 from aegis_cluster.wire.messages.records import AlterTopic
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Awaitable, Callable, Collection, Iterable
 
     from aegis_cluster.kafka.gateway import Gateway
     from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
+
+T = TypeVar("T")
+Item = TypeVar("Item")
 
 CHANGES_AT_ONCE: Final = 1_000
 LEADERS_S: Final = 10.0
@@ -37,7 +41,7 @@ ANSWER_S: Final = 1.0
 
 
 class NamedTopics:
-    """The topics of one request. Call `look` first, and `confirm` after the changes."""
+    """The topics of one request. Call `look` first, and make changes within `each`."""
 
     def __init__(self, gateway: Gateway, names: Iterable[str], timeout_ms: int = 0) -> None:
         self._gateway = gateway
@@ -87,6 +91,15 @@ class NamedTopics:
 
     # ---- changes; each raises the controller's refusal
 
+    async def each(self, work: Callable[[Item], Awaitable[T]], items: Collection[Item]) -> list[T]:
+        """Do the work of all items together, and confirm the changes that it has made."""
+        if len(items) > 1 and self._failure is None:
+            with contextlib.suppress(AegisError):  # or each change would look for it
+                await self._cluster.controller_endpoint(self.deadline)
+        results = await together(work, items, CHANGES_AT_ONCE)
+        await self._confirm()
+        return results
+
     async def create(
         self, name: str, partitions: int, replicas: int | None, settings: TopicSettings
     ) -> None:
@@ -108,7 +121,7 @@ class NamedTopics:
         if has_grown:
             self._grown.append(name)
 
-    async def confirm(self) -> None:
+    async def _confirm(self) -> None:
         """Wait until this gateway and all nodes know the changes, and new partitions serve, because
         some clients do not repeat a refused request."""
         if not self._changed:

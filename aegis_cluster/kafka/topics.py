@@ -6,7 +6,6 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits, versions
-from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.errors import AegisError, NotEnoughReplicas, TopicExists
 from aegis_cluster.ids import GROUPS_TOPIC, SCHEMAS_TOPIC
@@ -26,7 +25,7 @@ from aegis_cluster.kafka.messages.topics import (
     DeleteTopicsResponse,
     DeleteTopicState,
 )
-from aegis_cluster.kafka.named_topics import CHANGES_AT_ONCE, NamedTopics
+from aegis_cluster.kafka.named_topics import NamedTopics
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.kafka.topic_settings import DEFAULTS, changes_for, configs_of, set_in
 from aegis_cluster.wire.descriptions import settings_with
@@ -82,8 +81,7 @@ async def create_unasked(gateway: Gateway, names: Sequence[str]) -> None:
         except (AegisError, Refusal) as error:
             _log.warning("A client names the topic %r, which cannot be created: %s", name, error)
 
-    await together(create, names, CHANGES_AT_ONCE)
-    await topics.confirm()
+    await topics.each(create, names)
 
 
 async def create_topics(
@@ -101,8 +99,7 @@ async def create_topics(
             return CreatableTopicResult(asked.name, error_code=code, error_message=why)
 
     each = {topic.name: topic for topic in request.topics}.values()
-    results = await together(create, each, CHANGES_AT_ONCE)
-    await topics.confirm()
+    results = await topics.each(create, each)
     for result in () if request.validate_only else results:
         info = gateway.cluster.metadata.topics.get(result.name)
         if info is not None and not result.error_code:
@@ -212,8 +209,7 @@ async def create_partitions(
         return CreatePartitionsTopicResult(asked.name)
 
     each = {topic.name: topic for topic in request.topics}.values()
-    results = await together(extend, each, CHANGES_AT_ONCE)
-    await topics.confirm()
+    results = await topics.each(extend, each)
     return CreatePartitionsResponse(results=results)
 
 
@@ -247,8 +243,7 @@ async def delete_topics(
             return DeletableTopicResult(asked.name, asked.topic_id, *refusal_of(error))
         return DeletableTopicResult(info.name, topic_id(info))
 
-    results = await together(delete, range(len(rows)), CHANGES_AT_ONCE)
-    await topics.confirm()
+    results = await topics.each(delete, range(len(rows)))
     return DeleteTopicsResponse(responses=results)
 
 

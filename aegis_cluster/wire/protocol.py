@@ -72,6 +72,7 @@ class Api(IntEnum):
     COMPACTED = 19
     NODE_ADD = 20
     ADDRESSES = 21
+    CHANGE_TOPICS = 24
     USER_SET = 25
     USER_REMOVE = 26
     USER_LIST = 27

@@ -57,6 +57,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.CREATE_TOPIC: ["t", 1, 1, ["topic", None, None, "delete", "none", 1_000], "token"],
     Api.ALTER_TOPIC: ["t", 2, {"retention_ms": 1}],
     Api.DELETE_TOPIC: ["t"],
+    Api.CHANGE_TOPICS: [[[Api.ALTER_TOPIC.value, ["t", 2, {}]], [Api.DELETE_TOPIC.value, ["u"]]]],
     Api.INIT_PRODUCER: [],
     Api.PRODUCE: [[[1, "t", 0]]],
     Api.FETCH: [0, [[1, 0, 1_000]]],

@@ -9,9 +9,17 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.broker.majority import not_caught_up
+from aegis_cluster.broker.network.exchange import OwnExchange, Results, refusal
 from aegis_cluster.cluster import controller
 from aegis_cluster.cluster.metadata import GrantProducerIds
-from aegis_cluster.errors import AegisError, InvalidTopic, NotReady, Throttled
+from aegis_cluster.errors import (
+    AegisError,
+    InvalidTopic,
+    NotReady,
+    PeerViolation,
+    StorageFailed,
+    Throttled,
+)
 from aegis_cluster.limits import REQUESTS_WAITING_MAX, TOPIC_PARTITIONS_MAX
 from aegis_cluster.wire.descriptions import (
     TopicSettings,
@@ -22,6 +30,7 @@ from aegis_cluster.wire.descriptions import (
 )
 from aegis_cluster.wire.messages import peers
 from aegis_cluster.wire.messages import records as messages
+from aegis_cluster.wire.protocol import Api
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,6 +45,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import LogId, LogIndex, NodeId
     from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.protocol import Reply
 
 _FINALIZES: Final = "This node finalizes its cluster first."
 
@@ -74,6 +84,7 @@ class MetadataRequests:
                 messages.CreateTopic: self._create_topic,
                 messages.AlterTopic: self._alter_topic,
                 messages.DeleteTopic: self._delete_topic,
+                messages.ChangeTopics: self._change_topics,
                 messages.HaveInternalTopic: self._internal_topic,
                 messages.Finalize: self._finalize,
             },
@@ -202,6 +213,27 @@ class MetadataRequests:
         self._controller.submit(
             lambda table: controller.delete_topic(table, request.name), with_index(exchange)
         )
+
+    def _change_topics(self, exchange: Exchange, request: messages.ChangeTopics) -> None:
+        """Pass each change to the handler that it has as a request of its own."""
+        if any(api not in messages.TOPIC_CHANGES for api, _ in request.changes):
+            raise PeerViolation("Only changes of topics can be sent together.")
+        env, results = self._env, Results(len(request.changes), lambda rows: exchange.reply([rows]))
+
+        def done(slot: int, reply: Reply | AegisError) -> None:
+            results.settle(
+                slot, refusal(reply) if isinstance(reply, AegisError) else [0, *reply.fields]
+            )
+
+        for slot, (api, fields) in enumerate(request.changes):
+            single = exchange.request._replace(api=api, fields=fields)
+            own = OwnExchange(single, exchange.client, env.transport, partial(done, slot))
+            try:
+                env.parts.handlers[Api(api)](own)
+            except StorageFailed:
+                raise  # not a reply: it ends the process
+            except AegisError as error:
+                own.refuse(error)
 
     def _internal_topic(self, exchange: Exchange, request: messages.HaveInternalTopic) -> None:
         name, founders = request.name, len(self._env.context.founders)

@@ -20,6 +20,7 @@ from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.backoff import Pauses
 from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.client.connection.bundles import Bundles
 from aegis_cluster.client.connection.failures import better, is_answer, is_undecided
 from aegis_cluster.client.connection.first_answer import first_answer
 from aegis_cluster.client.connection.link import Link, NotAccepted
@@ -130,6 +131,7 @@ class ClusterClient:
         )
         self._links: dict[str, Link] = {}
         self._tasks = Tasks()
+        self._bundles = Bundles(self.ask)
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self._renew_at = self._loop.time() + RENEW_S
@@ -417,8 +419,9 @@ class ClusterClient:
 
         async def ask(_: Failures) -> R:
             try:
-                endpoint = await self._controller_endpoint(deadline)
-                return await self.ask(endpoint, request, min(deadline, self.now() + reply_s))
+                endpoint = await self.controller_endpoint(deadline)
+                until = min(deadline, self.now() + reply_s)
+                return await self._bundles.ask(endpoint, request, until)
             except AegisError as error:
                 if is_undecided(error):
                     leader = error.details.get("leader")  # only `NotLeader` may name one
@@ -436,7 +439,8 @@ class ClusterClient:
             deadline, ask, late, passes=is_undecided, knows_repeats=False, before_again=before_again
         )
 
-    async def _controller_endpoint(self, deadline: float) -> str:
+    async def controller_endpoint(self, deadline: float) -> str:
+        """Find the controller. Raises `NotReady`, `Unavailable`."""
         if self.metadata.controller not in self.metadata.nodes:
             await self.refresh([], deadline)
         if self.metadata.controller not in self.metadata.nodes:  # only its replicas know it

@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
 TRY_S: Final = 1.0
 """Seconds to wait for one leader before another replica is asked."""
+LOGS_AT_ONCE: Final = 200
+"""The partitions in one request. A busy leader would never answer for thousands within `TRY_S`."""
 
 
 async def list_offsets(
@@ -158,28 +160,31 @@ async def _ask(
         failures[partition] = better(failures.get(partition), error)
 
     metadata = cluster.metadata
-    request = ListOffsets(list(logs.values()), UNSET if time_ms is None else time_ms)
-    until = min(deadline, cluster.now() + TRY_S)
-    try:
-        results = (await cluster.ask(leader.endpoint, request, until, connect_s=TRY_S)).results
-    except AegisError as error:
-        if not is_passing(error):
-            raise
-        for partition, log_id in logs.items():
-            metadata.forget_leader(log_id)
-            failed(partition, error)
-        return {}
-    answered = {}
-    for (partition, log_id), fields in zip(logs.items(), results, strict=False):
+    left, answered = list(logs.items()), {}
+    while left:
+        asked = left[:LOGS_AT_ONCE]
+        request = ListOffsets([log for _, log in asked], UNSET if time_ms is None else time_ms)
+        until = min(deadline, cluster.now() + TRY_S)
         try:
-            offsets = answered[partition] = read_result(FoundOffsets, fields)
-            if time_ms is not None and offsets.at_time is None:
-                offsets.at_time = offsets.high_watermark
-        except NotLeader as error:
-            metadata.note_leader(log_id, error.details.get("leader"))
-            failed(partition, error)
+            results = (await cluster.ask(leader.endpoint, request, until, connect_s=TRY_S)).results
         except AegisError as error:
-            if not error.retriable and not isinstance(error, PeerViolation):
+            if not is_passing(error):
                 raise
-            failed(partition, error)
+            for partition, log_id in left:
+                metadata.forget_leader(log_id)
+                failed(partition, error)
+            break
+        del left[:LOGS_AT_ONCE]
+        for (partition, log_id), fields in zip(asked, results, strict=False):
+            try:
+                offsets = answered[partition] = read_result(FoundOffsets, fields)
+                if time_ms is not None and offsets.at_time is None:
+                    offsets.at_time = offsets.high_watermark
+            except NotLeader as error:
+                metadata.note_leader(log_id, error.details.get("leader"))
+                failed(partition, error)
+            except AegisError as error:
+                if not error.retriable and not isinstance(error, PeerViolation):
+                    raise
+                failed(partition, error)
     return answered

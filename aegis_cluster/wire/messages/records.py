@@ -1,13 +1,18 @@
 """Requests about topics and their records, and about the nodes that hold them."""
 
 from enum import IntEnum
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 from msgspec import UNSET, Meta, UnsetType
 
 from aegis_cluster import versions
 from aegis_cluster.ids import RecordOffset
-from aegis_cluster.limits import FEED_MARK_BYTES_MAX, FETCH_BYTES_MAX, REQUEST_PARTS_MAX
+from aegis_cluster.limits import (
+    FEED_MARK_BYTES_MAX,
+    FETCH_BYTES_MAX,
+    REQUEST_PARTS_MAX,
+    TOPIC_CHANGES_MAX,
+)
 from aegis_cluster.wire.messages.base import (
     Log,
     Message,
@@ -112,6 +117,25 @@ class AlterTopic(Request[Changed]):
 class DeleteTopic(Request[Changed]):
     api = Api.DELETE_TOPIC
     name: Text
+
+
+TOPIC_CHANGES: Final[dict[int, type[Request[Changed]]]] = {
+    kind.api: kind for kind in (CreateTopic, AlterTopic, DeleteTopic)
+}
+
+
+class TopicChanged(Message):
+    code: Number
+    index: Number
+
+
+class ChangeTopics(Request[Results]):
+    """Several of `TOPIC_CHANGES`, each as number and fields. The results are `TopicChanged`."""
+
+    api = Api.CHANGE_TOPICS
+    changes: Annotated[
+        list[tuple[Number, list[Any]]], Meta(min_length=1, max_length=TOPIC_CHANGES_MAX)
+    ]
 
 
 class HaveInternalTopic(Request[Changed]):
