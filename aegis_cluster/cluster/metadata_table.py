@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from copy import copy
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from aegis_cluster import versions
 from aegis_cluster.basics.changes import Changes
@@ -53,9 +53,12 @@ from aegis_cluster.wire.descriptions import (
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.users import User, user_to_fields
 from aegis_cluster.wire.protocol import convert
+from aegis_cluster.wire.topic_rules import is_own
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
+
+K = TypeVar("K")
 
 SLICE_ENTRIES = 500
 """The most partitions, users, or logs with other founders, in one slice of a snapshot."""
@@ -92,6 +95,10 @@ class MetadataTable:
         """The number of replicas of each member that has any."""
         self.leads: Counter[Member] = Counter()
         """The number of partitions that prefer a member as their leader."""
+        self.own_topics: set[str] = set()
+        """The topics whose number of replicas the cluster chooses; see `own_logs`."""
+        self.widths: Counter[int] = Counter()
+        """The number of other topics with each replication factor."""
         self._begin_changes()
 
     def _begin_changes(self) -> None:
@@ -243,13 +250,24 @@ class MetadataTable:
     def _put_topic(self, info: TopicInfo, changed: Collection[PartitionInfo]) -> None:
         """Add or replace a topic. changed: its partitions that are new or different."""
         before = self.topics[info.name].partitions if info.name in self.topics else ()
+        if before:
+            self._count_topic(self.topics[info.name], -1)
         self.topics[info.name] = info
+        self._count_topic(info, 1)
         for partition in changed:
             self._count(partition, 1)
             if partition.partition < len(before):
                 self._count(before[partition.partition], -1)
             self._by_log[partition.log_id] = info.name, partition.partition
         self._note(info.name, changed)
+
+    def _count_topic(self, info: TopicInfo, step: int) -> None:
+        if not is_own(info):
+            _add(self.widths, info.replication_factor, step)
+        elif step > 0:
+            self.own_topics.add(info.name)
+        else:
+            self.own_topics.remove(info.name)
 
     def _count(self, partition: PartitionInfo, step: int) -> None:
         for member in partition.replicas:
@@ -269,6 +287,7 @@ class MetadataTable:
 
     def _drop_topic(self, name: str) -> None:
         invariant(name in self.topics, "deleted topic was not there", topic=name)
+        self._count_topic(self.topics[name], -1)
         partitions = self.topics.pop(name).partitions
         for partition in partitions:
             del self._by_log[partition.log_id]
@@ -288,6 +307,7 @@ class MetadataTable:
         made.recoveries, made.factors = dict(self.recoveries), dict(self.factors)
         made._founders, made._by_log = dict(self._founders), dict(self._by_log)
         made.holds, made.leads = self.holds.copy(), self.leads.copy()
+        made.own_topics, made.widths = set(self.own_topics), self.widths.copy()
         made._begin_changes()
         return made
 
@@ -374,10 +394,10 @@ class TableLoader:
         table._begin_changes()  # the commands that led here are not known
 
 
-def _add(counts: Counter[Member], member: Member, step: int) -> None:
-    counts[member] += step
-    if not counts[member]:
-        del counts[member]
+def _add(counts: Counter[K], key: K, step: int) -> None:
+    counts[key] += step
+    if not counts[key]:
+        del counts[key]
 
 
 def _members_to_pieces(kind: str, logs: dict[LogId, tuple[Member, ...]]) -> Iterator[list[Any]]:

@@ -23,11 +23,11 @@ from aegis_cluster.cluster.metadata import (
     SetNodeState,
     SetRebalancing,
 )
-from aegis_cluster.cluster.own_logs import is_own
 from aegis_cluster.errors import ConfigError, NotEnoughReplicas, UnsupportedVersion
 from aegis_cluster.limits import REPLICATION_FACTOR_MAX
 from aegis_cluster.raft.quorum import quorum_size
 from aegis_cluster.wire.messages.moves import ROWS_MAX, Refusal
+from aegis_cluster.wire.topic_rules import is_own
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterable, Mapping, Sequence

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import versions
 from aegis_cluster.cluster.metadata import AlterTopic, Placement
 from aegis_cluster.cluster.placement import resize
-from aegis_cluster.ids import CDC_TOPIC, INTERNAL_TOPICS, METADATA_VOTERS, SCHEMAS_TOPIC
-from aegis_cluster.wire.topic_rules import is_of_processor
+from aegis_cluster.ids import INTERNAL_TOPICS, METADATA_VOTERS
+from aegis_cluster.wire.topic_rules import SHARED_TOPICS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
@@ -27,20 +27,11 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
 
 USUAL_MAX: Final = 5
-_SHARED: Final = (*INTERNAL_TOPICS, SCHEMAS_TOPIC, CDC_TOPIC)
 
 
 def follows_size(table: MetadataTable) -> bool:
     """Whether the own logs may have more than three members, which release 0.2 does not expect."""
     return versions.may_write(versions.OWN_LOGS, table.release)
-
-
-def is_own(topic: TopicInfo) -> bool:
-    """Whether the cluster chooses this topic's number of replicas."""
-    settings = topic.settings
-    return topic.name in _SHARED or is_of_processor(
-        topic.name, settings.max_message_bytes, settings.retention_ms
-    )
 
 
 def size_for(table: MetadataTable, nodes: int) -> int:
@@ -54,8 +45,7 @@ def size_for(table: MetadataTable, nodes: int) -> int:
 
 def _widest(table: MetadataTable) -> int:
     """Return the most replicas that a user's topic has."""
-    topics = table.topics.values()
-    return max((topic.replication_factor for topic in topics if not is_own(topic)), default=0)
+    return max(table.widths, default=0)
 
 
 def keepers(table: MetadataTable, first: Iterable[NodeId] = ()) -> list[NodeId]:
@@ -98,7 +88,7 @@ def to_resize(table: MetadataTable) -> Iterator[tuple[TopicInfo, int]]:
     """Yield the own topics that should have another number of replicas, each with that number."""
     nodes = len(table.holders())
     size, widest = size_for(table, nodes), min(nodes, _widest(table))
-    for topic in filter(is_own, table.topics.values()) if nodes else ():
+    for topic in [table.topics[name] for name in sorted(table.own_topics)] if nodes else ():
         counts = {len(partition.replicas) for partition in topic.partitions}
         if topic.name in INTERNAL_TOPICS:
             wanted = size
@@ -106,7 +96,7 @@ def to_resize(table: MetadataTable) -> Iterator[tuple[TopicInfo, int]]:
             continue
         elif max(counts) > nodes:
             wanted = size
-        elif topic.name in _SHARED:
+        elif topic.name in SHARED_TOPICS:
             wanted = max(size, *counts)
         elif widest > max(METADATA_VOTERS, *counts):  # a processor's are written to all the time
             wanted = widest

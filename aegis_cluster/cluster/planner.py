@@ -18,9 +18,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.cluster.metadata import NodeState
-from aegis_cluster.cluster.own_logs import is_own
 from aegis_cluster.cluster.placement import rack_of
 from aegis_cluster.limits import KIB
+from aegis_cluster.wire.topic_rules import is_own
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping

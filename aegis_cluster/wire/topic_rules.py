@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.errors import InvalidTopic
-from aegis_cluster.ids import SCHEMAS_TOPIC, is_internal_topic
+from aegis_cluster.ids import CDC_TOPIC, INTERNAL_TOPICS, SCHEMAS_TOPIC, is_internal_topic
 from aegis_cluster.limits import (
     MESSAGE_BYTES_MAX,
     REPLICATION_FACTOR_MAX,
@@ -17,7 +17,7 @@ from aegis_cluster.limits import (
 from aegis_cluster.wire.descriptions import EVENT_STORE
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire.descriptions import TopicSettings
+    from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
 
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]+")
 _OF_STATE: Final = re.compile(r"repartition|changelog(-\d+)?")
@@ -28,6 +28,8 @@ _KAFKAS: Final = (
     "__transaction_state",
 )
 """Tools take these for Kafka's own topics."""
+SHARED_TOPICS: Final = (*INTERNAL_TOPICS, SCHEMAS_TOPIC, CDC_TOPIC)
+"""The topics that serve all users."""
 PLAIN: Final = "topic"
 _KINDS: Final = (PLAIN, EVENT_STORE, "cdc")
 _CLEANUPS: Final = ("delete", "compact", "compact,delete")
@@ -116,3 +118,11 @@ def is_of_processor(name: str, max_message_bytes: int | None, retention_ms: int 
     if ending in ("progress", "questions"):
         return retention_ms == 3_600_000
     return max_message_bytes == MESSAGE_BYTES_MAX and bool(_OF_STATE.fullmatch(ending))
+
+
+def is_own(topic: TopicInfo) -> bool:
+    """Whether the cluster chooses this topic's number of replicas."""
+    settings = topic.settings
+    return topic.name in SHARED_TOPICS or is_of_processor(
+        topic.name, settings.max_message_bytes, settings.retention_ms
+    )

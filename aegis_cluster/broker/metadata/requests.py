@@ -5,6 +5,7 @@ Only the controller (`controller`) decides on changes. All other shards refuse t
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import versions

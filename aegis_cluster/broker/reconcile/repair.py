@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.reconcile.members import is_elsewhere
 from aegis_cluster.broker.replica.partition import JOINING
+from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.errors import AegisError, Corruption
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, Member, NodeId
 from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX
@@ -130,6 +131,7 @@ class Repairs:
         self._repairs: dict[LogId, Repair] = {}
         self._due_ms = env.now_ms
         self._look_at_ms = env.now_ms
+        self._patrol = Patrol(env.partitions)
         self._damaged: list[LogId] = []
         self._handing_over: dict[LogId, tuple[LogIndex, float]] = {}
         """For each damaged leader: the last index of its best successor, and when it must rise."""
@@ -147,9 +149,10 @@ class Repairs:
         self._due_ms = now_ms + EVERY_MS
         if now_ms >= self._look_at_ms:
             self._look_at_ms = now_ms + LOOK_EVERY_MS
+            noted, self._replicas.damaged = self._replicas.damaged, set()
             self._damaged = [
-                log_id
-                for log_id, partition in partitions.items()
+                partition.log_id
+                for partition in self._patrol.due(also=[*self._damaged, *noted])
                 if partition.damage is not None or partition.replica.damaged
             ]
         for log_id in self._damaged:

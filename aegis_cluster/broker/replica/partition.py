@@ -306,6 +306,7 @@ class Partition:
         if self.damage is None:
             self.damage = str(error)
             log_.error("The replica of %s on this node is damaged: %s", self.name, error)
+            self._manager.due(self)
 
     def start_over(self) -> None:
         """Give up this log and have it rebuilt, because compaction was settled without it.

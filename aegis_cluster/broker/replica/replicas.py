@@ -92,6 +92,8 @@ class ReplicaManager:
         self._is_held = False
         self._deferred: dict[LogId, Partition] = {}
         """The replicas with committed frames that have waited for the end of a hold."""
+        self.damaged: set[LogId] = set()
+        """The replicas that had damage at a step. `Repairs` takes them from here."""
         self._ticks = 0
         self._round_number = 1
         self._waiting: dict[LogId, Partition] = {}
@@ -259,6 +261,8 @@ class ReplicaManager:
                     partition.step()
                     if not partition.replica.quiet:
                         self._awake[partition.log_id] = partition
+                    if partition.damage is not None or partition.replica.damaged:
+                        self.damaged.add(partition.log_id)
                     if partition.replica.relies_on_few:
                         self.hurry.watch(partition, now_ms)
 
