@@ -20,7 +20,7 @@ from aegis_cluster.testing.simulation import Verdict as Outcome
 from chaos.keys import about_keys, add_keys_option, has_keys
 from chaos.processes.run import describe
 from chaos.processes.soak import KEPT, outcome
-from chaos.rolling.checks import GAP_MAX_S, judge_all
+from chaos.rolling.checks import add_gap_option, judge_all
 from chaos.rolling.programs import COMMITS, PREVIOUS, released
 from chaos.rolling.run import Run
 from chaos.rolling.schedule import draw
@@ -68,13 +68,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--directions", default=DIRECTIONS, help="f: forward to today's program, b: back"
     )
-    parser.add_argument(
-        "--gap",
-        type=float,
-        default=GAP_MAX_S,
-        metavar="SECONDS",
-        help="time limit for a write; use more than 1 on a busy machine",
-    )
+    add_gap_option(parser)
     parser.add_argument(
         "--recheck", type=Path, metavar="DIR", help="judge the history in this directory again"
     )

@@ -15,6 +15,7 @@ from chaos.processes.run import write_verdicts
 from chaos.rolling.workloads import PREFIX
 
 if TYPE_CHECKING:
+    import argparse
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
@@ -22,6 +23,17 @@ GAP_MAX_S: Final = 1.0
 
 Place = tuple[int, int]
 """Partition and offset."""
+
+
+def add_gap_option(parser: argparse.ArgumentParser) -> None:
+    """Add `--gap`."""
+    parser.add_argument(
+        "--gap",
+        type=float,
+        default=GAP_MAX_S,
+        metavar="SECONDS",
+        help="time limit for a write; use more than 1 on a busy machine",
+    )
 
 
 @dataclass(slots=True)
@@ -44,6 +56,8 @@ class Rolled:
     """Messages whose acknowledgement has an unknown outcome."""
     counts: dict[str, list[int]] | None = None
     """The results of the processor, by key; None if they were not read."""
+    feed: tuple[list[int], int] | None = None
+    """The numbers of the rows in a feed, and of the table's last row; None if there is no feed."""
 
     @property
     def written(self) -> dict[Place, str]:
@@ -94,6 +108,8 @@ def _take(rolled: Rolled, note: dict[str, Any]) -> None:
             rolled.unsure.add(tuple(note["place"]))
         case "counts":
             rolled.counts = note["counts"]
+        case "feed":
+            rolled.feed = note["numbers"], note["last"]
         case _:
             raise ValueError(f"{note} is not a valid line of a history")
 

@@ -15,6 +15,7 @@ from aegis_cluster.node.node_files import NODES_DIRECTORY, load_nodes
 from aegis_cluster.node.run_file import running_mark
 from chaos.keys import using_keys
 from chaos.processes.watched import Watched
+from chaos.rolling.programs import TODAY
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,6 +33,16 @@ class RollingCluster(Watched):
     def __init__(self, directory: Path) -> None:
         super().__init__(load_nodes(directory))
         self.directory = directory
+        self.directories = {name: self.data(name) for name in self.nodes}
+        """The data directories of all nodes that it has ever had."""
+
+    def aegis(self, *arguments: str) -> None:
+        """Run a command of today that may add or remove nodes. Raises `CommandFailed`."""
+        try:
+            TODAY.aegis(self.directory, *arguments)
+        finally:
+            self.nodes = {node.name: node for node in load_nodes(self.directory)}
+            self.directories |= {name: self.data(name) for name in self.nodes}
 
     def restart(self, name: str, program: Program) -> None:
         """Restart a node with this program. Returns when the next node may be restarted. Raises
@@ -45,22 +56,29 @@ class RollingCluster(Watched):
 
     def kill(self, name: str) -> None:
         """Kill all processes of a node."""
-        mark = running_mark(self.data(name))
-        if mark is not None:
-            processes.kill(mark, END_MS)
+        _kill(self.data(name))
 
 
 @contextmanager
-def started(directory: Path, program: Program, keys: bool = False) -> Iterator[RollingCluster]:
-    """Run three nodes of this program until the end of the block. keys: they have keys, which all
-    clients use."""
-    options = ["--nodes", str(NODES), "--base-port", str(free_base_port(NODES))]
+def started(
+    directory: Path, program: Program, keys: bool = False, *, nodes: int = NODES, later: int = 0
+) -> Iterator[RollingCluster]:
+    """Run nodes of this program until the end of the block. keys: they have keys, which all clients
+    use. later: the number of nodes that may be added."""
+    options = ["--nodes", str(nodes), "--base-port", str(free_base_port(nodes + later))]
+    cluster = None
     try:
         with using_keys(directory, keys):
             program.aegis(directory, "cluster", "up", *options, *(["--secure"] if keys else []))
-            yield RollingCluster(directory)
+            yield (cluster := RollingCluster(directory))
     finally:
         if (directory / NODES_DIRECTORY).exists():
-            cluster = RollingCluster(directory)
-            for name in cluster.nodes:
-                cluster.kill(name)
+            known = cluster.directories if cluster else {}
+            for data in (known | RollingCluster(directory).directories).values():
+                _kill(data)
+
+
+def _kill(data: Path) -> None:
+    mark = running_mark(data)
+    if mark is not None:
+        processes.kill(mark, END_MS)
