@@ -106,13 +106,11 @@ class Run:
 
     def _restore(self, size: int) -> Rolled:
         """Make a cluster of this size from the backup, and let new clients work on it."""
-        self.tell(f"the backup is restored on {size} of new nodes")
+        self.tell(f"the backup is restored on a cluster of {size}")
         directory = self.directory / f"restored-on-{size}"
         directory.mkdir()
-        backups = str((self.directory / BACKUPS).absolute())
-        TODAY.aegis(directory, "backup", "restore", backups, "--nodes", str(size))
-        shutil.copy(self.directory / f"copy-of-{DATABASE}", directory / DATABASE)
-        with started(directory, TODAY, self.keys, nodes=size) as cluster:
+        with started(directory, TODAY, self.keys, size, backup=self.directory / BACKUPS) as cluster:
+            shutil.copy(self.directory / f"copy-of-{DATABASE}", directory / DATABASE)
             stage = Stage(cluster, self.seed, self.tell)
             with stage.loaded({"client-c": TODAY}, self.pause_s, self.gap_max_s):
                 self._check_end(cluster, stage, Shop(directory))

@@ -61,15 +61,24 @@ class RollingCluster(Watched):
 
 @contextmanager
 def started(
-    directory: Path, program: Program, keys: bool = False, *, nodes: int = NODES, later: int = 0
+    directory: Path,
+    program: Program,
+    keys: bool = False,
+    nodes: int = NODES,
+    *,
+    later: int = 0,
+    backup: Path | None = None,
 ) -> Iterator[RollingCluster]:
     """Run nodes of this program until the end of the block. keys: they have keys, which all clients
-    use. later: the number of nodes that may be added."""
+    use. later: the number of nodes that may be added. backup: it is restored first."""
     options = ["--nodes", str(nodes), "--base-port", str(free_base_port(nodes + later))]
+    options += ["--secure"] if keys else []
     cluster = None
     try:
         with using_keys(directory, keys):
-            program.aegis(directory, "cluster", "up", *options, *(["--secure"] if keys else []))
+            if backup is not None:
+                program.aegis(directory, "backup", "restore", str(backup.absolute()), *options)
+            program.aegis(directory, "cluster", "up", *options)
             yield (cluster := RollingCluster(directory))
     finally:
         if (directory / NODES_DIRECTORY).exists():
