@@ -129,11 +129,10 @@ class StreamingEngine(EarlierCalls):
             arguments.instance(config, StreamingConfig, "config", hint)
         self.settings = load_streaming_config() if config is None else config
         """The configured defaults."""
-        self.request_timeout: float = self.settings.request_timeout_ms / 1000
-        """Seconds: the default of every call's `timeout`."""
+        timeout_s = self.settings.request_timeout_ms / 1000
         if request_timeout is not None:
-            self.request_timeout = arguments.seconds(request_timeout, "request_timeout")
-            if self.request_timeout <= 0:
+            timeout_s = arguments.seconds(request_timeout, "request_timeout")
+            if timeout_s <= 0:
                 raise Misuse(f"request_timeout is {request_timeout}; give more than 0 seconds.")
         self._bootstrap = bootstrap
         self._cluster_id = cluster_id
@@ -143,12 +142,21 @@ class StreamingEngine(EarlierCalls):
         self._keys: LinkKeys | None = None
         if directory is None:
             self._keys = _link_keys(keys, self.settings)
-        self.session = Session(self.settings, self.request_timeout)
+        self.session = Session(self.settings, timeout_s)
         """The connections and defaults, for the other parts of this package."""
         self._node: EmbeddedNode | None = None
         self._publisher: Producer | None = None
         self._is_dropped: Callable[[], bool] | None = None
         """Tells whether the program has dropped the blocking form of this engine."""
+
+    @property
+    def request_timeout(self) -> float:
+        """Seconds: the default of every call's `timeout`. It can be changed."""
+        return self.session.request_timeout
+
+    @request_timeout.setter
+    def request_timeout(self, seconds: float) -> None:
+        self.session.request_timeout = seconds
 
     def _unopened(self) -> Self:
         """A new engine with the same arguments, for a forked process."""

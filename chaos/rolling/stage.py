@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, TopicConfig
-from aegis_cluster.errors import AegisError
+from aegis_cluster.errors import AegisError, SubscriptionNotFound
 from aegis_cluster.event import EventStore
 from chaos.processes.banking import account_topics
 from chaos.processes.clients import ClientProcess
@@ -120,8 +120,9 @@ class Stage:
             ):
                 crew, counter = engine.persistent_subscription(TOPIC, CREW), engine.group(COUNTER)
                 while True:
-                    if not is_any_behind(await crew.lag(), await counter.lag()):
-                        return
+                    with suppress(SubscriptionNotFound):  # the crew is still starting
+                        if not is_any_behind(await crew.lag(), await counter.lag()):
+                            return
                     await asyncio.sleep(0.1)
         except (AegisError, TimeoutError) as error:
             self.not_healed(f"the crew or the processor does not reach the end: {error!r}")

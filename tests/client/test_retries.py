@@ -111,3 +111,18 @@ def test_a_delay_beyond_the_deadline_ends_with_a_certain_refusal():
             assert node.count(Api.LIST_OFFSETS) == 1
 
     run(test())
+
+
+def test_a_changed_request_timeout_holds_for_later_calls():
+    async def test():
+        async with (
+            fake_node(topic_info()) as node,
+            StreamingEngine.connect(node.endpoint) as engine,
+        ):
+            node.answers[Api.LIST_OFFSETS] = refuse
+            engine.request_timeout, began = 7, engine.cluster.now()
+            with pytest.raises(RequestTimeout):
+                await engine.offsets("t")
+            assert engine.cluster.now() - began == pytest.approx(7, abs=0.01)
+
+    run(test())
