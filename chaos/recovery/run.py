@@ -46,7 +46,7 @@ class Case(NamedTuple):
     lost: int
     replicas: int
     shards: int = 1
-    lag_s: float = 1.5
+    lag_s: float = 0.5
     fate: str = "return"
     kills: bool = True
 
@@ -57,7 +57,7 @@ def case_of(seed: int) -> Case:
         [(3, 2, 3), (3, 2, 3), (3, 1, 2), (5, 2, 3), (5, 2, 3), (5, 3, 5), (5, 4, 5)]
     )
     fate = rng.choice(["return", "return", "stay", "replaced"])
-    return Case(*shape, rng.choice([1, 1, 2]), rng.choice([0, 1.5, 3]), fate, rng.random() < 0.8)
+    return Case(*shape, rng.choice([1, 1, 2]), rng.choice([0, 0.2, 1.5]), fate, rng.random() < 0.8)
 
 
 def run_seed(seed: int, case: Case | None = None) -> list[str]:
@@ -141,6 +141,10 @@ class _Run:
             cut = self.survivors if 2 * case.lost > case.nodes else [behind]
             pairs = [(a.number, b.number) for a in cut for b in world.nodes if b not in cut]
             world.network.cut([*pairs, *(pair[::-1] for pair in pairs)], break_after_us=1)
+            stored = len(self.clients.stored)
+            for _ in range(50):  # unless the others are no majority either
+                if len(self.clients.stored) < stored + 2 * PARTITIONS:
+                    await asyncio.sleep(0.1)
             await asyncio.sleep(case.lag_s)
             with suppress(AegisError):
                 taken = await _new_ids(engine, "before")

@@ -8,7 +8,7 @@ import io
 import click
 import pytest
 
-from aegis_cluster import StreamingEngine
+from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.recover import commands
 from aegis_cluster.client.connection.status import cluster_status
@@ -119,6 +119,21 @@ def test_nothing_changes_without_consent(recover, monkeypatch):
     played(test, 3)
 
 
+def test_one_survivor_finalizes_skips_offsets_and_makes_new_topics(recover):
+    async def test(world, engine, holders):
+        await lose(holders[1:])
+        plan, _ = await recover(world, skip=3 * 2**30)
+        assert plan["finalizes"]
+        assert (await engine.publish("t", 3)).offset == 3 + 3 * 2**30
+        assert await stored(engine) == [0, 1, 2, 3]
+        await engine.create_topic("new")
+        async with engine.subscribe("t", group="g", start="earliest") as messages:
+            assert [(await anext(messages)).payload for _ in range(4)] == [0, 1, 2, 3]
+        assert holders[0].finalized == versions.NEWEST
+
+    played(test, 3, finalized=versions.PREVIOUS)
+
+
 def test_a_partition_without_replicas_begins_again_only_on_request(recover):
     async def test(world, engine, holders):
         await lose(holders)
@@ -131,3 +146,24 @@ def test_a_partition_without_replicas_begins_again_only_on_request(recover):
         assert await stored(engine) == [3]
 
     played(test, 1)
+
+
+def test_the_most_complete_replica_is_chosen_and_topics_get_their_replicas_back(recover):
+    async def test(world, engine, holders):
+        behind = world.nodes[0]
+        behind.kill()
+        await engine.publish("t", 3)
+        await engine.create_topic("late", replication_factor=2, partitions=4)
+        await asyncio.sleep(1)
+        await lose(world.nodes[2:])
+        behind.start()
+        await asyncio.sleep(2)
+        plan, _ = await recover(world)
+        assert plan["metadata_from"] == plan["partitions"][-1]["from"] == "node-2"
+        assert await stored(engine) == [0, 1, 2, 3]
+        await asyncio.sleep(4)
+        status = await cluster_status(world.bootstrap, 5)
+        rows = [row for topic in status["topics"] for row in topic["partitions"]]
+        assert [sorted(row["in_sync"]) for row in rows] == [["node-1", "node-2"]] * 5
+
+    played(test, 5, nodes=5)
