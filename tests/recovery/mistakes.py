@@ -70,6 +70,6 @@ MISTAKES = [
     (the_command_decides_in_two_steps, KILLED, "has not gone on by itself"),
     (ids_do_not_leap, CALM, "given twice"),
     (offsets_are_given_again, CALM, "Offset"),
-    (a_replica_that_returns_trusts_its_commits, ONE_PARTITION, ""),
-    (nobody_ends_hanging_transactions, CALM._replace(lag_s=0), ""),
+    (a_replica_that_returns_trusts_its_commits, ONE_PARTITION, "beyond the log"),
+    (nobody_ends_hanging_transactions, CALM._replace(lag_s=0), "not read as a whole"),
 ]

@@ -292,14 +292,14 @@ class Fetches:
 
     def _look(self, call: FetchCall, item: FetchItem, bytes_max: int) -> _Answer:
         try:
-            if item.log_id in self._env.partitions:
-                self._env.partitions[item.log_id].note_wanted(item.offset)
             find = self._env.leader if call.strict else self._env.replica
             partition = find(item.log_id)
             if not self._makes_sure(call, item, partition):
                 partition.check_fetch(item.offset)
             return self._find(partition, item, bytes_max, committed=call.committed)
         except AegisError as error:
+            if item.log_id in self._env.partitions:
+                self._env.partitions[item.log_id].note_wanted(item.offset)
             return _Answer(refusal(error), b"")
 
     def _find(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import sys
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Unpack
 
 import click
@@ -11,6 +13,7 @@ import click
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Command, Output, ask_now, on_cluster
 from aegis_cluster.cli.terminal import note
+from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import RECOVERY_SKIP_MAX
 
 if TYPE_CHECKING:
@@ -18,6 +21,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.cli.recover.steps import Target
     from aegis_cluster.client.connection.status import Access
+    from aegis_cluster.cluster.recovery_plan import Plan
 
 
 def _options(command: Command) -> Command:
@@ -114,11 +118,27 @@ async def _recover(
             if not yes:
                 _confirm()
             plan = await steps.carry_out(plan, cluster.deadline(timeout), look_again=not yes)
+            _mark_given_up(plan, cluster.metadata.cluster_id)
             return report.as_json(plan, done=True), list(report.afterwards(plan))
         finally:
             await cluster.close()
 
     return await ask_now(run)
+
+
+def _mark_given_up(plan: Plan, cluster_id: str) -> None:
+    """Keep those of this directory from starting, even while no survivor runs to refuse them."""
+    from aegis_cluster.cluster.controller import was_removed
+    from aegis_cluster.node.identity import cluster_id_in
+    from aegis_cluster.node.node_files import load_nodes
+    from aegis_cluster.node.removal import note_removed
+
+    given_up = [plan.table.nodes[node] for node in plan.start.given_up] if plan.start else []
+    with suppress(ConfigError):  # there are no nodes here
+        for _, config in load_nodes(Path.cwd(), with_removed=True) if given_up else ():
+            for info in given_up:
+                if info.name == config.name and cluster_id_in(config.data) == cluster_id:
+                    note_removed(config.data, str(was_removed(info)))
 
 
 def _alive(targets: Sequence[Target] | None) -> str:
