@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import AegisError, StreamingEngine
 from aegis_cluster.wire.partitioner import partition_for
@@ -18,6 +18,10 @@ if TYPE_CHECKING:
 
 ORDERS: Final = "orders"
 TRANSFERS: Final = "transfers"
+SHRINKING: Final[dict[str, dict[str, Any]]] = {
+    "compacted": {"cleanup": "compact"},
+    "short": {"retention_bytes": "8KB"},
+}
 PARTITIONS: Final = 2
 KEYS: Final = sorted({partition_for(key.encode(), PARTITIONS): key for key in "abcdefgh"}.items())
 """Each partition with a key that leads there."""
@@ -33,6 +37,7 @@ class Clients:
         self.stored: dict[int, Receipt] = {}
         self.committed: list[int] = []
         self.seen: dict[str, set[int]] = {name: set() for name in READERS}
+        self.last: dict[str, int] = {}
         self.ended: list[str] = []
         self.pause_s = 0.2
         self.stops = False
@@ -41,6 +46,10 @@ class Clients:
     def start(self) -> None:
         for work in (self._write, self._transfer, self._read, self._group, self._queue):
             self._world.start(self._run(work), work.__name__.strip("_"))
+
+    def start_shrinking(self) -> None:
+        """Also fill topics whose logs lose their beginnings."""
+        self._world.start(self._run(self._overwrite), "overwrite")
 
     def next_number(self) -> int:
         return next(self._numbers)
@@ -60,6 +69,17 @@ class Clients:
                 _, key = KEYS[len(self.stored) % PARTITIONS]
                 self.stored[number] = await engine.publish(ORDERS, number, key=key)
             await asyncio.sleep(self.pause_s)
+        self.busy -= 1
+
+    async def _overwrite(self, engine: StreamingEngine) -> None:
+        self.busy += 1
+        while not self.stops:
+            number = self.next_number()
+            for topic in SHRINKING:
+                with suppress(AegisError):
+                    await engine.publish(topic, [number, "." * 1_500], key="key")
+                    self.last[topic] = number
+            await asyncio.sleep(0.2)
         self.busy -= 1
 
     async def _transfer(self, engine: StreamingEngine) -> None:

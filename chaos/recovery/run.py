@@ -26,7 +26,7 @@ from aegis_cluster.testing.simulator.disk import SimulatedCrash
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.operations import Operations
 from aegis_cluster.testing.simulator.watch import check_folds
-from chaos.recovery.clients import KEYS, ORDERS, PARTITIONS, TRANSFERS, Clients
+from chaos.recovery.clients import KEYS, ORDERS, PARTITIONS, SHRINKING, TRANSFERS, Clients
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,6 +49,8 @@ class Case(NamedTuple):
     lag_s: float = 0.5
     fate: str = "return"
     kills: bool = True
+    shrinks: bool = False
+    """Whether compaction and retention are at work."""
 
 
 def case_of(seed: int) -> Case:
@@ -57,7 +59,14 @@ def case_of(seed: int) -> Case:
         [(3, 2, 3), (3, 2, 3), (3, 1, 2), (5, 2, 3), (5, 2, 3), (5, 3, 5), (5, 4, 5)]
     )
     fate = rng.choice(["return", "return", "stay", "replaced"])
-    return Case(*shape, rng.choice([1, 1, 2]), rng.choice([0, 0.2, 1.5]), fate, rng.random() < 0.8)
+    return Case(
+        *shape,
+        rng.choice([1, 1, 2]),
+        rng.choice([0, 0.2, 1.5]),
+        fate,
+        rng.random() < 0.8,
+        rng.random() < 0.4,
+    )
 
 
 def run_seed(seed: int, case: Case | None = None) -> list[str]:
@@ -93,6 +102,11 @@ class _Run:
                 await engine.create_topic(
                     name, partitions=PARTITIONS, replication_factor=case.replicas
                 )
+            if case.shrinks:
+                for name, settings in SHRINKING.items():
+                    await engine.create_topic(name, replication_factor=case.replicas, **settings)
+                clients.start_shrinking()
+                await asyncio.sleep(5)
             clients.start()
             await self.progress("before the loss", 0)
             if not (await self.command(acts=False)).is_empty:
@@ -256,6 +270,10 @@ class _Run:
             if number > first and transfers.count(number) != PARTITIONS:
                 problems.append(f"transfer {number} is not read as a whole")
                 break
+        for name, number in clients.last.items():
+            (newest,) = await engine.history(name, 1)
+            if newest.payload[0] < number or number < first:
+                problems.append(f"{name} lacks its newest value")
         await self.until("the members of each log agree", self._all_agree)
 
     def _all_agree(self) -> bool:

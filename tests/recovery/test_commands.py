@@ -7,12 +7,14 @@ import io
 
 import click
 import pytest
+from aiokafka import AIOKafkaConsumer
 
 from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.recover import commands
 from aegis_cluster.client.connection.status import cluster_status
 from aegis_cluster.errors import InvalidTopic, Refused, TopicNotFound
+from aegis_cluster.event import Event, EventStore
 from aegis_cluster.testing import simulated
 
 pytestmark = pytest.mark.usefixtures("quiet")
@@ -132,6 +134,23 @@ def test_one_survivor_finalizes_skips_offsets_and_makes_new_topics(recover):
         assert holders[0].finalized == versions.NEWEST
 
     played(test, 3, finalized=versions.PREVIOUS)
+
+
+def test_event_stores_and_kafkas_readers_pass_over_skipped_offsets(recover):
+    async def test(world, engine, holders):
+        store = EventStore(engine)
+        await store.append("anna", Event("Came", {}))
+        await asyncio.sleep(0.5)
+        await lose(holders[1:])
+        await recover(world, skip=1_000)
+        await store.append("anna", Event("Went", {}), expected_version=0)
+        assert [event.event_type for event in await store.load("anna")] == ["Came", "Went"]
+        await engine.publish("t", 3)
+        options = {"bootstrap_servers": world.kafka, "auto_offset_reset": "earliest"}
+        async with AIOKafkaConsumer("t", **options) as consumer:
+            assert [(await consumer.getone()).offset for _ in range(4)] == [0, 1, 2, 1_003]
+
+    played(test, 3)
 
 
 def test_a_partition_without_replicas_begins_again_only_on_request(recover):

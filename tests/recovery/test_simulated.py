@@ -13,7 +13,9 @@ pytestmark = pytest.mark.usefixtures("quiet")
 
 @pytest.mark.simulation
 @pytest.mark.parametrize(
-    "case", [Case(3, 2, 3), Case(3, 2, 3, shards=2, fate="replaced"), Case(5, 2, 3)], ids=str
+    "case",
+    [Case(3, 2, 3), Case(3, 2, 3, shards=2, fate="replaced"), Case(5, 2, 3, shrinks=True)],
+    ids=str,
 )
 def test_everything_goes_on(case):
     assert run_seed(1, case) == []

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.ids import METADATA_LOG
+from aegis_cluster.client.connection.lagging import Lags
+from aegis_cluster.ids import METADATA_LOG, Member
+from aegis_cluster.wire.descriptions import PartitionInfo
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -37,6 +39,8 @@ def metadata_status(nodes: Mapping[NodeInfo, list[dict[str, Any] | None]]) -> di
     def named(ids: list[Any]) -> list[str]:
         return [names.get(node, f"node {node}") for node in ids]
 
+    log = PartitionInfo(0, METADATA_LOG, tuple(Member(node, "") for node in voters))
+    lags = Lags(nodes).of(log, report if leads else {}, set(in_sync))
     return {
         "partition": 0,
         "group": METADATA_LOG,
@@ -44,6 +48,7 @@ def metadata_status(nodes: Mapping[NodeInfo, list[dict[str, Any] | None]]) -> di
         "replicas": named(voters),
         "wanted": named(wanted or voters),
         "in_sync": named(in_sync) if leads else [],
+        "out_of_sync": [{**lag._asdict(), "node": named([lag.node])[0]} for lag in lags],
         **{
             name: report.get(name) if leads else None
             for name in ("term", "log_start", "high_watermark", "last_stable", "bytes")

@@ -274,6 +274,13 @@ class ViewReplica(SyncObj):  # type: ignore[misc]  # the library ships no types
             self._SyncObj__raftMatchIndex[node] = 0
             self._SyncObj__lastResponseTime[node] = _library_s()
 
+    def pass_unknown_terms(self) -> None:
+        """Take a term from the time of day, as a blank replica does. The lost voters may have had
+        later reigns than this one knows, and no token of theirs may be given again."""
+        if not self.blank and int(time.time()) > self.raftCurrentTerm:
+            self._SyncObj__setCurrentTerm(int(time.time()), None)
+            self._SyncObj__setState(_FOLLOWER)
+
     def change_voters(self, wanted: Collection[int]) -> None:
         """As leader, take the next step towards these voters, unless one is under way."""
         is_settled = self.table.reign == self.raftCurrentTerm  # so earlier leaders' steps count

@@ -145,6 +145,7 @@ class View:
             self._led_at = now
         elif now - self._led_at >= STRANDED_S or not replica.table.reign:
             replica.count_with(self._wanted)
+            replica.pass_unknown_terms()
         if self._wanted:
             replica.change_voters(self._wanted)
 

@@ -1,9 +1,13 @@
 """The view gets other voters one at a time, and keeps its leases meanwhile."""
 
+import time
+from types import SimpleNamespace
+
 import pytest
 
+from aegis_cluster.node.view import replica as replica_module
 from aegis_cluster.node.view import view as view_module
-from aegis_cluster.node.view.leases import GRANTED, HELD
+from aegis_cluster.node.view.leases import GRANTED, HELD, TOKEN_REIGN_BITS
 from aegis_cluster.node.view.voters import next_voters
 from tests.cluster.view.trio import Views
 
@@ -64,7 +68,9 @@ def test_the_view_goes_on_if_its_voters_went_before_their_successors_came(views,
     monkeypatch.setattr(view_module, "STRANDED_S", 0.5)
     lease = views.acquire(5, "job", "first", 300_000)
     views.crash(1, 2, 3, 4)
+    later_s = time.time() + 1_000  # in that time, the lost ones may have had reigns of their own
+    monkeypatch.setattr(replica_module, "time", SimpleNamespace(time=lambda: later_s))
     want(views, 5)
     have(views, 5)
     assert views.acquire(5, "job", "second").kind == HELD
-    assert views.acquire(5, "other job", "second").token > lease.token
+    assert views.acquire(5, "other job", "second").token > lease.token + (900 << TOKEN_REIGN_BITS)
