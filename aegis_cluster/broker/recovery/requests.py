@@ -74,6 +74,10 @@ class RecoveryRequests:
             return
         now_ms = self._replicas.clock.wall_ms()
         command = recovery.recover(self._env.table, request.choices, now_ms)
+        for log_id, *_ in command.recoveries if command else ():
+            partition = self._env.partitions.get(log_id)
+            if partition is not None and not partition.replica.lacks_leader:
+                raise Refused(f"{partition.name} has a leader again. {_AGAIN}")
         if command is not None:  # the operator has agreed to this, too
             self._controller.submit(partial(raised_to, release=versions.NEWEST), lambda *_: None)
         self._controller.submit(

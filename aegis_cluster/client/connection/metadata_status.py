@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.client.connection.lagging import Lags
-from aegis_cluster.ids import METADATA_LOG, Member
+from aegis_cluster.ids import METADATA_LOG, Member, NodeId
 from aegis_cluster.wire.descriptions import PartitionInfo
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ def metadata_status(nodes: Mapping[NodeInfo, list[dict[str, Any] | None]]) -> di
     def named(ids: list[Any]) -> list[str]:
         return [names.get(node, f"node {node}") for node in ids]
 
-    log = PartitionInfo(0, METADATA_LOG, tuple(Member(node, "") for node in voters))
+    log = PartitionInfo(0, METADATA_LOG, tuple(Member(NodeId(node), "") for node in voters))
     lags = Lags(nodes).of(log, report if leads else {}, set(in_sync))
     return {
         "partition": 0,
