@@ -39,6 +39,7 @@ def print_status(
     say(_controller(view))
     if "metadata" in view:
         say(_own_logs(view))
+    say(*_states(view["nodes"]))
     way_back = view.get("release", {}).get("way_back")
     if way_back:
         say(f"Nodes may go back to release {way_back} until `aegis cluster finalize`.")
@@ -50,6 +51,15 @@ def print_status(
         say("")
         (show_partitions if partitions else show_topics)(shown)
     note_hidden(len(view["topics"]) - len(topics))
+
+
+def _states(nodes: list[dict[str, Any]]) -> Iterator[str]:
+    for node in nodes:
+        name, state = node["name"], node.get("state", "active")
+        if state == "draining":
+            yield f"{name} is drained until `aegis node undrain {name}`."
+        elif state != "active":
+            yield f"{name} is {state}; `aegis cluster moves` shows how far."
 
 
 def _controller(view: dict[str, Any]) -> str:

@@ -327,6 +327,12 @@ def is_empty(table: MetadataTable, node: NodeId) -> bool:
     return all(member.node != node for members in held for member in members)
 
 
+def emptied(table: MetadataTable) -> list[NodeId]:
+    """Return the nodes that leave, and are empty."""
+    leaving = (node for node, state in table.states.items() if state is NodeState.LEAVING)
+    return sorted(node for node in leaving if is_empty(table, node))
+
+
 def remove_node(table: MetadataTable, node: NodeId) -> RemoveNode | None:
     """Remove a node that no replica has as a member, unless it is to stay after all."""
     may_go = table.state_of(node) is NodeState.LEAVING and node in table.nodes

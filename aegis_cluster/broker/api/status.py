@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster import versions
 from aegis_cluster.broker.events.table import EventFold
 from aegis_cluster.broker.majority import missing_majority, wanted_voters
+from aegis_cluster.broker.replica.replicas import LEFT
 from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX
 from aegis_cluster.raft.progress import Following
 from aegis_cluster.wire.messages.records import AskStatus
@@ -56,13 +57,14 @@ class Status:
             "no_majority": missing_majority(env),
             "machine": context.machine() if logs is None else None,
             "keepers": wanted_voters(env),
+            "states": [[node, state.value] for node, state in sorted(env.table.states.items())],
         }
         replicas = [
             _replica_status(partition) | {"compaction": self.compaction.report(partition)}
             for partition in map(
                 env.partitions.get, sorted(env.partitions if logs is None else set(logs))
             )
-            if partition is not None
+            if partition is not None and partition.damage != LEFT
         ]
         linked = sorted({key.node for key in env.links.ups()})
         troubles = env.parts.report() if logs is None or env.store.space.is_full else []

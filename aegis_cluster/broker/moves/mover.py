@@ -76,9 +76,7 @@ class Mover:
         if intent is None:
             return
         self._empty_since = {
-            node: self._empty_since.get(node, table.index)
-            for node, state in sorted(table.states.items())
-            if state is NodeState.LEAVING and moves.is_empty(table, node)
+            node: self._empty_since.get(node, table.index) for node in moves.emptied(table)
         }
         self._is_busy = True
         if self._needs_plan(table):
@@ -128,7 +126,7 @@ class Mover:
         table = self._env.table
         self._note_progress(survey)
         self._submit(partial(self._advance, survey))
-        for node in self._empty_since:
+        for node in survey.empty:
             if survey.is_sure and not self.waits_of(node, survey):
                 self._submit(partial(moves.remove_node, node=node))
         for node, state in sorted(table.states.items()):

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.cluster.metadata import NodeState
+from aegis_cluster.cluster.moves import emptied
 from aegis_cluster.cluster.planner import Facts
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import LogId, LogIndex, NodeId, ShardId
@@ -32,11 +33,13 @@ DOWN_MS: Final = 1_000
 class Survey:
     """The answers of all shards.
 
+    empty: the leaving nodes that were empty at its beginning, whose ties it has.
     room: for each node of which all shards answer, the bytes that it can take. indexes: the oldest
     metadata of each node that answers. ties: what still needs a node that leaves or is drained.
     is_sure: each shard has answered, or is known to be down.
     """
 
+    empty: list[NodeId] = field(default_factory=list)
     led: dict[LogId, Led] = field(default_factory=dict)
     room: dict[NodeId, int] = field(default_factory=dict)
     indexes: dict[NodeId, LogIndex] = field(default_factory=dict)
@@ -65,16 +68,16 @@ class Surveyor:
     def ask(self, logs: list[LogId] | None, done: Callable[[Survey], None]) -> None:
         """Ask about these logs, or with None about all."""
         env, table = self._env, self._env.table
-        leaving, drained = (
-            sorted(node for node, state in table.states.items() if state is wanted)
-            for wanted in (NodeState.LEAVING, NodeState.DRAINING)
-        )
+        drained = [
+            node for node in sorted(table.states) if table.states[node] is NodeState.DRAINING
+        ]
+        empty = emptied(table)  # to look for a member takes a look at all replicas
         keys = [
             PeerKey(node, ShardId(shard))
             for node, info in sorted(table.nodes.items())
             for shard in range(info.shards)
         ]
-        survey, waiting, silent = Survey(), set(keys), set[NodeId]()
+        survey, waiting, silent = Survey(empty), set(keys), set[NodeId]()
 
         def answered(key: PeerKey, reply: Reply | AegisError) -> None:
             try:
@@ -93,6 +96,6 @@ class Surveyor:
 
         if not keys:
             done(Survey(is_sure=False))
-        request = AskHeld(logs, leaving, drained)
+        request = AskHeld(logs, empty, drained)
         for key in keys:
             env.call(key, request, partial(answered, key), wait_ms=ANSWER_MS)

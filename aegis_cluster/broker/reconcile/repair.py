@@ -35,6 +35,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker.reconcile.members import is_elsewhere
 from aegis_cluster.broker.replica.partition import JOINING
 from aegis_cluster.broker.replica.patrol import Patrol
+from aegis_cluster.broker.replica.replicas import INTERRUPTED, LEFT
 from aegis_cluster.errors import AegisError, Corruption
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, Member, NodeId
 from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX
@@ -170,7 +171,7 @@ class Repairs:
         for log_id, partition in sorted(self._env.partitions.items()):
             if partition.damage is None and not partition.replica.damaged:
                 continue
-            if is_elsewhere(self._env, log_id) or partition.damage == JOINING:
+            if is_elsewhere(self._env, log_id) or _is_planned(self._env, partition):
                 continue  # no longer needed here, or not yet
             if partition.is_alone:
                 why = str(partition.unable())
@@ -207,6 +208,8 @@ class Repairs:
         return now_ms < until_ms
 
     def _move_on(self, log_id: LogId, partition: Partition) -> None:
+        if partition.damage == LEFT and is_elsewhere(self._env, log_id):
+            return  # a late message has named a leader, but nobody wants this replica back
         if partition.damage is None and partition.replica.is_bygone:
             partition.damage = "it has frames that were given up when the partition was recovered"
             log.warning("%s is copied anew: %s.", partition.name, partition.damage)
@@ -285,7 +288,7 @@ class Repairs:
         partition = self._env.partitions[log_id]
         repair.copied, repair.target = copied, copied.last_index
         said = "Rebuilding %s up to index %s from its leader."
-        log.log(_level(partition), said, partition.name, repair.target)
+        log.log(_level(self._env, partition), said, partition.name, repair.target)
         repair.stage = Stage.COPY
         self._replicas.wait_for_round(partition)
 
@@ -353,9 +356,8 @@ class Repairs:
             if self._is_current(log_id, repair):
                 del self._repairs[log_id]
                 last = partition.log.last_index
-                log.log(
-                    _level(partition), "%s is whole again, up to index %s.", partition.name, last
-                )
+                said = "%s is whole again, up to index %s."
+                log.log(_level(self._env, partition), said, partition.name, last)
                 self._replicas.reopen(log_id)
 
         repair.busy = True
@@ -380,8 +382,16 @@ def _last_gap(frames: list[bytes]) -> int:
     return max((header.index for header in headers if header.kind is FrameKind.GAP), default=0)
 
 
-def _level(partition: Partition) -> int:
-    return logging.INFO if partition.damage == JOINING else logging.WARNING
+def _is_planned(env: Environment, partition: Partition) -> bool:
+    """Whether the replica copies its log because it is new here, and has lost nothing."""
+    origin = env.table.moves.get(partition.log_id)
+    return partition.damage in (JOINING, LEFT) or (
+        partition.damage == INTERRUPTED and origin is not None and env.context.me not in origin
+    )
+
+
+def _level(env: Environment, partition: Partition) -> int:
+    return logging.INFO if _is_planned(env, partition) else logging.WARNING
 
 
 def _progress(partition: Partition, repair: Repair | None) -> str:

@@ -15,7 +15,7 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.changes import Follower
-from aegis_cluster.broker.reconcile.members import has_left, prefers_us
+from aegis_cluster.broker.reconcile.members import has_left, is_elsewhere, prefers_us
 from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.cluster.controller import register_node
 from aegis_cluster.errors import AegisError
@@ -130,7 +130,7 @@ class ReplicaReconciler:
         """Delete the logs of replicas that know of their removal, such as a leader that removed
         itself.
 
-        Other removed replicas are told by the leader.
+        Other removed replicas are told by the leader, which they may have to look for.
         """
         for partition in self._patrol.due():
             replica = partition.replica
@@ -139,6 +139,8 @@ class ReplicaReconciler:
             is_final = replica.membership_index <= replica.commit_index
             if is_final and has_left(self._env, partition, replica.membership):
                 self._copies.drop_log(partition, replica.membership)
+            elif is_elsewhere(self._env, partition.log_id):
+                partition.ask_if_removed(self._env.replicas_of(partition.log_id))
 
     def _is_missing(self, log_id: LogId) -> bool:
         """Whether a replica of the log belongs here but is not open.

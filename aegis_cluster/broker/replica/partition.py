@@ -362,6 +362,15 @@ class Partition:
         self.step()
         self._frames.received.clear()
 
+    def ask_if_removed(self, placed: Sequence[Member]) -> None:
+        """Ask for a pre-vote that nobody grants, which a leader answers with our removal. It may be
+        among members that came while this replica was away."""
+        term = self.replica.term
+        request = PreVoteRequest(term, term, LogIndex(0), Term(0))
+        for member in placed:
+            if member not in self.replica.membership.voters:
+                self._send(self.log_id, member, request, None)
+
     def is_news(self, offer: InstallSnapshot) -> bool:
         """Whether a snapshot is worth fetching."""
         return offer.term >= self.replica.term and offer.index > self.replica.commit_index

@@ -83,12 +83,13 @@ async def cluster_status(
         )
         nodes = dict(zip(infos, answers, strict=True))
         own = metadata_status(nodes)
+        states = _states(answers)
         status = {
             "cluster_id": cluster.metadata.cluster_id,
             "controller": own["leader"] or _name(cluster, cluster.metadata.controller),
             "metadata": own,
             "release": _release(cluster.metadata.release, nodes),
-            "nodes": [_node_status(info, shards) for info, shards in nodes.items()],
+            "nodes": [_node_status(info, shards, states) for info, shards in nodes.items()],
             "topics": _topics(cluster, nodes),
         }
         _add_view(status, {info.node: view for info, view in zip(infos, views, strict=True)})
@@ -202,13 +203,24 @@ def _program(shard: ShardStatus) -> str:
     return str(shard["identity"].get("program", versions.FIRST_PROGRAM))
 
 
-def _node_status(info: NodeInfo, shards: list[ShardStatus | None]) -> dict[str, Any]:
+def _states(answers: Sequence[list[ShardStatus | None]]) -> dict[int, str]:
+    """The nodes that join, are drained or leave, by the newest metadata."""
+    told = (shard["identity"] for shards in answers for shard in shards if shard)
+    newest: dict[str, Any] = max(told, key=lambda said: said.get("metadata_index", 0), default={})
+    return dict(newest.get("states", ()))
+
+
+def _node_status(
+    info: NodeInfo, shards: list[ShardStatus | None], states: Mapping[int, str]
+) -> dict[str, Any]:
     answered = [shard for shard in shards if shard is not None]
     return {
         "name": info.name,
         "endpoint": control_endpoint(info.host, info.base_port),
         "alive": bool(answered) and len(answered) == len(shards),
         "version": ", ".join(sorted(set(map(_program, answered)))) or None,
+        "rack": info.rack or None,
+        "state": states.get(info.node, "active"),
         "disk": disk_of(shards),
         "shards": [_shard_line(number, shard) for number, shard in enumerate(shards)],
     }
