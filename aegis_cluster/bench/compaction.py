@@ -37,12 +37,12 @@ async def _cost_s(stage: Stage, keys: int) -> float:
     async with asyncio.timeout(LIMIT_S), stage.topic(1) as topic:
         for value in (b"replaced", b"the last"):
             for start in range(0, keys, CHUNK):
-                names = [b"%08d" % number for number in range(start, start + CHUNK)]
+                names = [f"{number:08}" for number in range(start, start + CHUNK)]
                 await engine.publish_many(topic, [value] * CHUNK, keys=names)
         before_s = _children_cpu_s(stage)
         await engine.alter_topic(topic, cleanup="compact")
         while await _compacted_to(stage, topic) < 2 * keys:
-            await engine.publish(topic, b"", key=b"more")  # the next record ends the segment
+            await engine.publish(topic, b"", key="more")  # the next record ends the segment
             await asyncio.sleep(_POLL_S)
         cost_s = (_children_cpu_s(stage) - before_s) / NODES
         async with engine.subscribe(topic, EARLIEST) as subscriber:
