@@ -52,8 +52,6 @@ COMMIT_EVERY_S: Final = 0.2
 IDLE_S: Final = 1.0
 """If the program waits for new messages this long, it will not acknowledge the old ones."""
 RETRY: Final = Backoff(0.1, 0.1)
-LOOK_S: Final = 0.1
-"""Seconds between two looks for a newer assignment."""
 PENDING_S: Final = 1.0
 """Seconds to wait for a position that an open transaction may still change, before the assignment
 is checked again."""
@@ -114,6 +112,8 @@ class Membership:
         self._session = GroupSession(background, config, self._hear, lambda: self.unacknowledged)
         self._news: Assigned | None = None
         self._heard = asyncio.Event()
+        self._assigned = asyncio.Event()
+        """Set when `_news` changes."""
         self._joined = asyncio.Event()
         self._progress = asyncio.Event()
         self._dirty = asyncio.Event()
@@ -379,6 +379,7 @@ class Membership:
     def _hear(self, news: News) -> None:
         if isinstance(news, Assigned):
             self._news = news
+            self._assigned.set()
         elif isinstance(news, MemberFenced):
             self._fenced = True
         else:
@@ -424,6 +425,7 @@ class Membership:
         self._handled.clear()
         self._committed.clear()
         self._news = None
+        self._assigned.set()
         await self._call(self._on_revoked, self._going(lost))
         self._news, self._fenced = None, False  # also drop an assignment of the old session
         self._session.join()
@@ -731,8 +733,8 @@ class Membership:
     async def _newer_than(self, news: Assigned, deadline: float) -> None:
         """Wait for a newer assignment from the coordinator."""
         while self._news is news and (left_s := deadline - self._cluster.now()) > 0:
-            self._progress.clear()
-            await is_set_within(self._progress, min(left_s, LOOK_S))
+            self._assigned.clear()
+            await is_set_within(self._assigned, left_s)
 
 
 def _broken(error: BaseException) -> Misuse:
