@@ -7,8 +7,8 @@ for a message. Both ends may be libzmq.
 The rules it protects:
 - No call waits.
 - Nothing is lost in silence: what the kernel does not take waits here, and is counted.
-- Both ends always hear something from each other, several times a second. A link to a node that is
-  silent is lost, but a large part may take as long as it needs.
+- An end that waits for the other hears something from it several times a second. A link to a node
+  that is silent is lost, but a large part may take as long as it needs.
 """
 
 from __future__ import annotations
@@ -57,6 +57,9 @@ BEATS_PER_SILENCE: Final = 4
 REVIVAL_BEATS: Final = 7
 """After a network failure, delayed bytes may arrive shortly before the connection closes. Such a
 connection still counts as silent."""
+REST_BEATS: Final = 10
+"""A connection on which nobody waits gets a ping after so many beats without a byte."""
+PONG_BYTES_MAX: Final = 32
 
 
 def is_plain(endpoint: str, keys: object | None) -> bool:
@@ -106,11 +109,16 @@ class PlainConnection:
         self.is_up = False
         """Whether messages can be sent."""
         self.closed = False
+        self.may_rest = False
+        """Whether nothing waits for the other end, or is kept waiting by this one. The owner sets
+        it before `events`."""
+        self.is_resting = False
+        """Whether the next beat is far away, so that `wake` has to be called before a request."""
         self.due = now + CONNECT_S
         """The time at which `events` has to be called next."""
         self._handle = handle
         self._zmtp = Zmtp(DEALER if dials else ROUTER, part_bytes_max)
-        self._is_connecting = dials
+        self._dials = self._is_connecting = dials
         self._greet_until = now + HANDSHAKE_MS / 1_000
         self._queue: deque[Part] = deque()
         self._sending = threading.Lock()
@@ -301,10 +309,11 @@ class PlainConnection:
             if self._is_connecting or now >= self._greet_until:
                 self._end(ENDED)
             return
-        silent_ms = self.silent_ms or round(self._zmtp.silence_s * 1_000)
-        beat_ms = min(HEARTBEAT_MS, silent_ms / BEATS_PER_SILENCE or HEARTBEAT_MS)
-        self.due = now + beat_ms / 1_000
-        if self.received != self._received_before:
+        silent_ms, beat_ms = self._silent_ms(), self._beat_ms()
+        heard = self.received - self._received_before
+        self.is_resting = self._dials and self.may_rest and heard > 0
+        self.due = now + beat_ms / 1_000 * (REST_BEATS if self.is_resting else 1)
+        if heard:
             self._received_before, self._quiet_beats = self.received, 0
         else:
             self._quiet_beats += 1
@@ -314,10 +323,30 @@ class PlainConnection:
                 self._end(LOST)
                 return
         self._revival_beats = max(0, self._revival_beats - 1)
-        # Who only receives may send nothing on its own.
-        if (not self._has_sent or self._quiet_beats) and not self._queue:
+        if self._wants_ping(heard) and not self._queue:
             self._write([PING], len(PING))
         self._has_sent = False
+
+    def _wants_ping(self, heard: int) -> bool:
+        """heard: the bytes that have come since the last beat."""
+        if self.is_resting:
+            return False
+        if self._dials or not self.may_rest:
+            return not self._has_sent or not heard  # who only receives may send nothing on its own
+        if heard:  # a client that waits sends pings, but they may be behind a large message
+            return not self._has_sent and (heard > PONG_BYTES_MAX or self.held > 0)
+        return self._quiet_beats % (2 * REST_BEATS) == 0
+
+    def wake(self, now: float) -> None:
+        """End a rest, so that silence is noticed in its usual time from now on."""
+        self.is_resting = False
+        self.due = now + self._beat_ms() / 1_000
+
+    def _silent_ms(self) -> int:
+        return self.silent_ms or round(self._zmtp.silence_s * 1_000)
+
+    def _beat_ms(self) -> float:
+        return min(HEARTBEAT_MS, self._silent_ms() / BEATS_PER_SILENCE or HEARTBEAT_MS)
 
     def _end(self, event: int) -> None:
         if not self._has_ended:

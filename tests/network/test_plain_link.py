@@ -231,6 +231,54 @@ def test_two_idle_ends_hear_each_other(pair: tuple[Owner, Owner]) -> None:
     assert not one.link.was_silent
 
 
+def test_a_connection_on_which_nobody_waits_has_few_pings(pair, monkeypatch) -> None:
+    def arrives(link: PlainConnection) -> None:
+        before = link.received
+
+        def has_grown() -> bool:
+            link.read()
+            return link.received > before
+
+        wait_until(has_grown, "a ping or its answer")
+
+    def wants_ping(link: PlainConnection, heard: int) -> bool:
+        wishes.append(right(link, heard))
+        return wishes[-1]
+
+    wishes, right = [], PlainConnection._wants_ping
+    monkeypatch.setattr(PlainConnection, "_wants_ping", wants_ping)
+    pings, start = 0, time.monotonic()
+    for step in range(200):  # twenty seconds
+        for owner, other in (pair, pair[::-1]):
+            owner.link.may_rest = True
+            assert owner.link.events(start + step / 10) == []
+            if sum(wishes) > pings:
+                pings += 1
+                arrives(other.link)
+                arrives(owner.link)
+    assert 3 < pings < 12
+
+
+@pytest.mark.parametrize("is_woken", [False, True])
+def test_a_resting_link_notices_silence_late_unless_it_is_woken(
+    pair: tuple[Owner, Owner], is_woken: bool
+) -> None:
+    (link,) = [owner.link for owner in pair if isinstance(owner.link, PlainLink)]
+    other = next(owner for owner in pair if owner.link is not link)
+    assert other.link.send([b"a reply"])
+    until("it", lambda: any(owner.messages for owner in pair), *pair)
+    link._received_before, link.may_rest = 0, True
+    start = now = link.due
+    assert link.events(now) == []
+    assert link.is_resting
+    if is_woken:
+        link.wake(now)
+    while not link.events(now := link.due):
+        pass
+    assert (now - start < 1.1 * link.silent_ms / 1_000) == is_woken
+    assert now - start < 4 * link.silent_ms / 1_000
+
+
 def test_a_connection_was_silent_if_little_came_before_its_end(pair: tuple[Owner, Owner]) -> None:
     """The network may have broken it, and its client may still be alive."""
     one, two = pair

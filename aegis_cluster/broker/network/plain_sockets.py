@@ -295,6 +295,7 @@ class PlainSockets(Sockets):
 
     def _follow(self, line: _Line, now: float) -> None:
         """Handle what has happened to a client's connection."""
+        line.link.may_rest = line.key[0] is not Listener.PEERS and not line.is_queued
         for event in line.link.events(now):
             if event != CONNECTED:
                 self._drop(line)

@@ -61,6 +61,9 @@ BROKEN_S: Final = 0.02
 """The shortest time to wait for a connection that has broken."""
 HEARTBEAT_BYTES_PER_S: Final = 512
 """The most bytes of pings and pongs, which are not part of a reply."""
+OF_MEMBERS: Final = (Api.GROUP_BEAT, Api.SUBSCRIPTION_POLL)
+"""A link with these requests never rests: after silence, its end would be taken for a failure of
+the network, and the member's work would wait for its timeout."""
 _HELLO: Final = 0
 """The correlation number of the greeting. Those of requests start at 1."""
 
@@ -106,6 +109,8 @@ class Link:
         self._alarm = Alarm(self._loop, self._expire)
         self._is_greeted = False
         """Whether this connection is ready or refused."""
+        self._shows_life = False
+        """Whether a coordinator takes the end of this link for the end of the process."""
         self._broken_at: float | None = None
         """The time at which the last connection has broken; None: it has not."""
         self._news = asyncio.Event()
@@ -168,6 +173,7 @@ class Link:
     async def ask(self, request: Request[R], parts: Sequence[Part] = (), *, deadline: float) -> R:
         """Send a request and wait for its reply. Raises the errors of `request`, and
         `OutcomeUnknown` for an invalid reply."""
+        self._shows_life |= request.api in OF_MEMBERS
         reply = await self.request(request.api, request, parts, deadline=deadline)
         return reply_to(request, reply)
 
@@ -311,12 +317,15 @@ class Link:
     # ---- the connection
 
     def _open(self, address: str, handshakes: Handshakes) -> ClientSocket | PlainSocket:
-        open_socket: Callable[..., ClientSocket | PlainSocket] = (
-            PlainSocket
-            if is_plain(address, self._keys)
-            else partial(ClientSocket, self._context, handshakes=handshakes)
-        )
-        return open_socket(address, on_message=self._received, on_event=self._changed)
+        callbacks: dict[str, Any] = {"on_message": self._received, "on_event": self._changed}
+        if not is_plain(address, self._keys):
+            return ClientSocket(self._context, address, handshakes=handshakes, **callbacks)
+        socket = PlainSocket(address, **callbacks)
+        socket.is_idle = self._is_idle
+        return socket
+
+    def _is_idle(self) -> bool:
+        return self._is_greeted and not self._pending and not self._shows_life
 
     def _changed(self, event: int) -> None:
         if event == CONNECTED:

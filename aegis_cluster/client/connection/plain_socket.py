@@ -37,6 +37,8 @@ class PlainSocket(PlainLink):
         super().__init__(endpoint, self._loop.time())
         self._on_message = on_message
         self._on_event = on_event
+        self.is_idle: Callable[[], bool] = lambda: False
+        """Whether the owner waits for nothing, so that the connection needs few pings."""
         self._timer: asyncio.TimerHandle | None = None
         self._waiting: list[list[Part]] = []
         """Messages that were read, and are delivered in the next turns."""
@@ -51,6 +53,9 @@ class PlainSocket(PlainLink):
         is_sent = super().send(message)
         if self.wants_to_write is not self._is_writing:
             self._await_room()
+        if self.is_resting:
+            self.wake(self._loop.time())
+            self._follow_when_due()
         return is_sent
 
     def close(self) -> None:
@@ -96,11 +101,15 @@ class PlainSocket(PlainLink):
 
     def _follow(self) -> None:
         """Report new and lost connections, and call again when `events` is due."""
+        self.may_rest = self.is_idle()
         for event in self.events(self._loop.time()):
             self._on_event(event)
         if self.closed:
             return
         self._await_room()
+        self._follow_when_due()
+
+    def _follow_when_due(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_at(self.due, self._follow)
