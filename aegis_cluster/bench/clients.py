@@ -25,6 +25,7 @@ GROWTH: Final = "times the nodes' processor time with 10 clients"
 FEW: Final = 10
 MANY: Final = 1_000
 WRITES_PER_S: Final = 1_000
+CONNECTING_MAX: Final = 25
 SECONDS_MIN: Final = 5
 VALUE: Final = bytes(100)
 
@@ -46,13 +47,19 @@ async def many_clients(stage: Stage, seconds: float) -> Sample:
 
 async def _writing(stage: Stage, count: int, writes: int) -> Clock:
     keys = [key_for(partition, stage.partitions) for partition in range(stage.partitions)]
+    bootstrap = bootstrap_of(stage.nodes)
     async with stage.topic() as topic, contextlib.AsyncExitStack() as stack:
-        engines = []
-        for _ in range(count):
-            engine = StreamingEngine.connect(bootstrap_of(stage.nodes))
-            engines.append(await stack.enter_async_context(engine))
-            for key in keys:  # it is connected to every leader then
+
+        async def connected() -> StreamingEngine:
+            """A client that has written to every leader."""
+            engine = await stack.enter_async_context(StreamingEngine.connect(bootstrap))
+            for key in keys:
                 await engine.publish(topic, VALUE, key=key, timeout=TOPIC_SECONDS)
+            return engine
+
+        engines: list[StreamingEngine] = []
+        while left := min(count - len(engines), CONNECTING_MAX):
+            engines += await asyncio.gather(*(connected() for _ in range(left)))
         with Clock(stage) as clock:
             await _in_turn(engines, topic, keys, writes)
         ends = await stage.engine.offsets(topic)

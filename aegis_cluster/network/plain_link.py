@@ -57,7 +57,7 @@ BEATS_PER_SILENCE: Final = 4
 REVIVAL_BEATS: Final = 7
 """After a network failure, delayed bytes may arrive shortly before the connection closes. Such a
 connection still counts as silent."""
-REST_BEATS: Final = 10
+REST_BEATS: Final = 40
 """A connection on which nobody waits gets a ping after so many beats without a byte."""
 PONG_BYTES_MAX: Final = 32
 

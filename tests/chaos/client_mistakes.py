@@ -15,7 +15,7 @@ from aegis_cluster.client.publish.sender import Sender
 from aegis_cluster.client.publish.transaction import Transaction
 from aegis_cluster.client.read import fetcher
 from aegis_cluster.client.read.membership import Membership
-from aegis_cluster.client.read.sessions import FetchSession
+from aegis_cluster.client.read.sessions import FetchSession, FetchSessions
 from aegis_cluster.errors import OutcomeUnknown, TransactionAborted, Unavailable
 from aegis_cluster.event.model import Event
 
@@ -73,7 +73,15 @@ def a_retry_goes_behind_what_waits(patch: pytest.MonkeyPatch) -> None:
 
 def answers_count_after_a_seek(patch: pytest.MonkeyPatch) -> None:
     """These answers belong to requests for another offset."""
-    patch.setattr(FetchSession, "_is_current", lambda self, log_id, _: log_id in self._sent)
+    right = FetchSession.want
+
+    def want(self: FetchSession[Any], item: Any, cursor: Any) -> None:
+        right(self, item, cursor)
+        if item.log_id in self._sent:
+            del self.named[item.log_id]
+
+    patch.setattr(FetchSession, "want", want)
+    patch.setattr(FetchSessions, "forget", lambda *_: None)
 
 
 def aborted_records_are_handed_out(patch: pytest.MonkeyPatch) -> None:

@@ -65,7 +65,8 @@ class Run:
                 send(link, api, fields, deadline=link._loop.time() + 4, done=lambda _: None)
 
         def unreliable(link, api, fields, parts=(), *, deadline, done):
-            chance = self.rng.random() if self.is_stormy and api is Api.FETCH else 1.0
+            chance = self.rng.uniform(0.0 if self.is_stormy else 0.1, 1.0)
+            chance = chance if api is Api.FETCH else 1.0
             later, then = link._loop.call_later, done
             if chance < 0.002:
                 return link.new_number()
@@ -73,7 +74,7 @@ class Run:
                 then = lambda _: None  # noqa: E731
             elif chance < 0.1:
                 later(self.rng.random(), again, link, api, fields)
-            elif chance < 0.3:
+            elif chance < 0.7:
                 then = lambda reply: later(self.rng.random() / 10, done, reply)  # noqa: E731
             return send(link, api, fields, parts, deadline=deadline, done=then)
 
@@ -176,7 +177,7 @@ class Reader:
             self.paused.clear()
         elif chance < 0.1:
             self.paused ^= {partition}
-        elif chance < 0.3:
+        elif chance < 0.6:
             self.positions[partition] = max(0, self.positions[partition] - self.rng.randrange(8))
             return partition
         return None

@@ -217,3 +217,34 @@ def test_a_long_poll_whose_reply_would_be_ignored_reserves_no_buffer(how: str) -
         assert len(set(budgets)) == 1
 
     run(test())
+
+
+def test_the_late_reply_to_a_request_before_a_seek_is_ignored() -> None:
+    """Another partition keeps the session, and the next request is sent before that reply comes."""
+
+    async def test() -> None:
+        info, partition = topic_info(partitions=2), TopicPartition("t", 0)
+        async with fake_node(info) as node:
+            gates = [asyncio.Event(), asyncio.Event()]
+
+            async def fetch(request: Request) -> Any:
+                await gates[min(node.count(Api.FETCH), 2) - 1].wait()
+                return await FakeNode.fetch(node, request)
+
+            node.answers[Api.FETCH] = fetch
+            for _ in range(3):
+                node.append(1, encode_batch([(TIME_MS, None, b"x", [])]))
+            async with StreamingEngine.connect(node.endpoint) as engine:
+                fetcher = Fetcher(engine.cluster, required=["t"])
+                fetcher.add(info, {0: 2, 1: 0})
+                await until(lambda: node.count(Api.FETCH) == 1)
+                fetcher.seek(partition, 0)
+                await until(lambda: node.count(Api.FETCH) == 2)
+                gates[0].set()
+                assert await fetcher.next_batches(engine.deadline(1)) is None
+                gates[1].set()
+                _, batches = await fetcher.next_batches(engine.deadline(1))
+                assert [batch.first_offset for batch in batches] == [0, 1, 2]
+                await fetcher.close()
+
+    run(test())

@@ -248,7 +248,7 @@ def test_a_connection_on_which_nobody_waits_has_few_pings(pair, monkeypatch) -> 
     wishes, right = [], PlainConnection._wants_ping
     monkeypatch.setattr(PlainConnection, "_wants_ping", wants_ping)
     pings, start = 0, time.monotonic()
-    for step in range(200):  # twenty seconds
+    for step in range(600):  # a minute
         for owner, other in (pair, pair[::-1]):
             owner.link.may_rest = True
             assert owner.link.events(start + step / 10) == []
@@ -276,7 +276,7 @@ def test_a_resting_link_notices_silence_late_unless_it_is_woken(
     while not link.events(now := link.due):
         pass
     assert (now - start < 1.1 * link.silent_ms / 1_000) == is_woken
-    assert now - start < 4 * link.silent_ms / 1_000
+    assert now - start < 12 * link.silent_ms / 1_000
 
 
 def test_a_connection_was_silent_if_little_came_before_its_end(pair: tuple[Owner, Owner]) -> None:

@@ -13,10 +13,10 @@ from aegis_cluster.client.publish.partition_queue import PartitionQueue
 from aegis_cluster.client.publish.posts import Posts, Queue
 from aegis_cluster.client.read.buffer import ReadBuffer
 from aegis_cluster.client.read.progress import Handled
-from aegis_cluster.client.read.sessions import FetchSession
 from aegis_cluster.client.subscriptions.holdings import Holdings
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import Decision, Settling
+from tests.chaos.client_mistakes import answers_count_after_a_seek
 
 if TYPE_CHECKING:
     import asyncio
@@ -140,7 +140,7 @@ def posted_messages_stay_in_their_queue(patch: pytest.MonkeyPatch) -> None:
 
 
 def answers_from_before_a_seek_are_taken(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(FetchSession, "_is_current", lambda self, log_id, _: log_id in self._sent)
+    answers_count_after_a_seek(patch)
 
 
 def a_seek_keeps_what_waits(patch: pytest.MonkeyPatch) -> None:
