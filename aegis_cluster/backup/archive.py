@@ -40,7 +40,7 @@ class Archive(Protocol):
     def read(self, name: str) -> bytes | None:
         """Return a whole file; None if it is missing."""
 
-    def write(self, name: str, data: bytes) -> None:
+    def write(self, name: str, data: bytes | bytearray) -> None:
         """Add a file, or replace it."""
 
     def delete(self, name: str) -> None:
@@ -72,7 +72,7 @@ class Directory:
             return (self._path / name).read_bytes()
         return None
 
-    def write(self, name: str, data: bytes) -> None:
+    def write(self, name: str, data: bytes | bytearray) -> None:
         path = self._path / name
         aside = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}{UNFINISHED}")
         with self._explained("written"):

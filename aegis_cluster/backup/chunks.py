@@ -40,7 +40,7 @@ class Chunks:
                 return False
         return True
 
-    def store(self, chunk: Chunk, data: bytes) -> None:
+    def store(self, chunk: Chunk, data: bytes | bytearray) -> None:
         """Write a chunk, unless it is there: from another backup, or from one that was killed."""
         if chunk.digest not in self._written and not self.is_sound(chunk, float("-inf")):
             self._archive.write(chunk.path, data)

@@ -136,7 +136,7 @@ class Runs:
     def is_done(self) -> bool:
         return self.end.index == self._last.index
 
-    def add(self, data: bytes, trusted_to: int) -> list[tuple[Run, bytes]]:
+    def add(self, data: bytes, trusted_to: int) -> list[tuple[Run, bytearray]]:
         """Return the runs that these frames complete. Raises `Diverged`, `CutLost`."""
         complete, position, view = [], 0, memoryview(data)
         while position < len(data):
@@ -151,7 +151,7 @@ class Runs:
             self._append(header, view[position : position + header.size])
             position += header.size
             if self.is_done or self._ends_run(header):
-                run, self._open = bytes(self._open), bytearray()
+                run, self._open = self._open, bytearray()
                 complete.append((Run(digest_of(run), len(run), self.end), run))
         if self.is_done and self.end.chain != self._last.chain:
             raise Diverged

@@ -115,7 +115,7 @@ class Manifest(msgspec.Struct, array_like=True, frozen=True):
             yield from log.runs
 
 
-def digest_of(data: bytes) -> bytes:
+def digest_of(data: bytes | bytearray) -> bytes:
     return hashlib.sha256(data).digest()[:_DIGEST_BYTES]
 
 

@@ -57,7 +57,7 @@ class ObjectStore:
             return bytes(self._store.get(name).bytes())
         return None
 
-    def write(self, name: str, data: bytes) -> None:
+    def write(self, name: str, data: bytes | bytearray) -> None:
         with self._explained("written"):  # parts of an upload would stay after a kill
             self._store.put(name, data, use_multipart=False)
 

@@ -10,6 +10,8 @@ The rule it protects: no chunk is removed while a backup that may use it is bein
 from __future__ import annotations
 
 import asyncio
+import logging
+import time
 import uuid
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
@@ -29,6 +31,8 @@ RENEW_S = 3.0
 DEAD_S = 30.0
 LOOK_S: Final = 0.5
 
+log = logging.getLogger(__name__)
+
 
 class Presence:
     """The file of this command. The plain methods block."""
@@ -36,15 +40,15 @@ class Presence:
     def __init__(self, archive: Archive, kind: str) -> None:
         self._archive = archive
         self._name = f"{FOLDER}/{kind}-{uuid.uuid4().hex[:8]}"
-        self._now = asyncio.get_running_loop().time
-        self._renewed_s = self._now()
+        self._renewed_s = time.time()
+        """By the wall clock, which goes on while the machine is suspended."""
         self._has_lapsed = False
         self._stop = asyncio.Event()
 
     @property
     def has_lapsed(self) -> bool:
         """Whether others may have taken this command for dead, now or earlier."""
-        return self._has_lapsed or self._now() - self._renewed_s > DEAD_S / 2
+        return self._has_lapsed or abs(time.time() - self._renewed_s) > DEAD_S / 2
 
     @asynccontextmanager
     async def kept(self) -> AsyncIterator[Presence]:
@@ -68,7 +72,7 @@ class Presence:
                     await asyncio.to_thread(self.renew)
 
     def renew(self) -> None:
-        begun_s = self._now()
+        begun_s = time.time()
         self._archive.write(self._name, b"")
         self._has_lapsed, self._renewed_s = self.has_lapsed, begun_s
 
@@ -86,5 +90,7 @@ class Presence:
 
     async def outlast(self, kind: str) -> None:
         """Wait until no command of a kind is at work."""
+        if await asyncio.to_thread(self.others, kind):
+            log.warning("Waiting for a removal from %s, which runs or was killed.", self._archive)
         while await asyncio.to_thread(self.others, kind):  # noqa: ASYNC110 - other processes end
             await asyncio.sleep(LOOK_S)

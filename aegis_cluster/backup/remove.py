@@ -7,6 +7,7 @@ next removal takes them. Only files that a backup has written are removed.
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.backup.archive import UNFINISHED
 from aegis_cluster.backup.chunks import Chunks
 from aegis_cluster.backup.manifest import CHUNKS, MANIFESTS, NAME, number_of
-from aegis_cluster.backup.presence import CREATING, LOOK_S, REMOVING, Presence
+from aegis_cluster.backup.presence import CREATING, DEAD_S, LOOK_S, REMOVING, Presence
 from aegis_cluster.backup.reader import backup_names, choose, read_manifest
 from aegis_cluster.errors import BackupDamaged, CorruptLog, NotReady
 
@@ -28,6 +29,8 @@ _ASIDE: Final = rf"\.[0-9a-f]{{8}}{re.escape(UNFINISHED)}"
 _OURS: Final = re.compile(
     rf"{CHUNKS}/[0-9a-f]{{2}}/[0-9a-f]{{32}}({_ASIDE})?|{MANIFESTS}/{NAME.pattern}{_ASIDE}"
 )
+
+log = logging.getLogger(__name__)
 
 
 class Removed(NamedTuple):
@@ -94,6 +97,8 @@ def _delete(archive: Archive, presence: Presence, path: str) -> None:
 async def _be_alone(archive: Archive, presence: Presence) -> None:
     """Wait until the files of killed commands are old. Raises `NotReady` if one is alive."""
     first = await asyncio.to_thread(presence.others, CREATING)
+    if first:
+        log.warning("Waiting up to %.0f s to see if an unfinished backup is still running.", DEAD_S)
     while others := await asyncio.to_thread(presence.others, CREATING):
         if any(time_s > first.setdefault(name, time_s) for name, time_s in others.items()):
             raise NotReady(

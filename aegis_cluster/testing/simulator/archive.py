@@ -30,9 +30,9 @@ class MemoryArchive:
     def read(self, name: str) -> bytes | None:
         return self.files[name][0] if name in self.files else None
 
-    def write(self, name: str, data: bytes) -> None:
+    def write(self, name: str, data: bytes | bytearray) -> None:
         self.before_change(name)
-        self.files[name] = (data, time.time())
+        self.files[name] = (bytes(data), time.time())
 
     def delete(self, name: str) -> None:
         self.before_change(name)
