@@ -538,6 +538,8 @@ class StreamingEngine(EarlierCalls):
         from aegis_cluster.backup.location import open_archive
         from aegis_cluster.backup.summary import summary_of
 
+        if on_progress is not None and not callable(on_progress):
+            raise Misuse(f"on_progress is {on_progress!r}; give a function of two numbers.")
         manifest = await create_backup(
             self.cluster,
             open_archive(location),

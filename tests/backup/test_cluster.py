@@ -18,12 +18,13 @@ from aegis_cluster.backup.summary import summary_of
 from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.broker.upkeep import backups, compaction
 from aegis_cluster.client.message import Message
-from aegis_cluster.errors import NotReady, RequestTimeout
+from aegis_cluster.errors import NotReady, RequestTimeout, UnsupportedVersion
 from aegis_cluster.ids import Member
 from aegis_cluster.storage.types import LOG_BEGIN
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.archive import MemoryArchive
 from aegis_cluster.wire.messages.backups import CutLogs, LogCut, ReadFrames, ShardCut
+from aegis_cluster.wire.protocol import Api
 
 pytestmark = pytest.mark.usefixtures("quiet")
 RNG = random.Random(0)
@@ -226,6 +227,19 @@ def test_a_partition_without_a_leader_is_named(site):
         site.do(site.backup)
     assert not site.archive.files
     assert not site.is_pinned
+
+
+def test_a_node_of_an_earlier_release_is_named(site):
+    site.wait(1)
+    for shard in site.world.nodes[1].running():
+        shard.env.parts.handlers[Api.BACKUP_PIN] = refuse_as_unknown
+    with pytest.raises(UnsupportedVersion, match="runs a release without backups"):
+        site.do(site.backup)
+    assert not site.is_pinned
+
+
+def refuse_as_unknown(_):
+    raise UnsupportedVersion("This api is unknown.")
 
 
 def test_a_leader_counts_only_if_a_majority_has_its_term():
