@@ -42,7 +42,7 @@ class Backups(Workload):
     watch: BackupWatch
     fail_cluster: Callable[[], None]
     """The simulation sets these."""
-    troubles = ("kill", "close", "pause", "pause")
+    troubles: tuple[str, ...] = ("kill", "close", "pause", "pause")
     trouble_every_us = 3 * SECOND
     passing = (Refused,)
     takers = 2
