@@ -216,7 +216,7 @@ def _add(plan: Plan, name: TopicPartition, partition: PartitionInfo, wishes: Wis
     term = Term(max(survivors.term(log_id), last.term if last else 0) + TERM_LEAP)
     end, time_ms = (0, 0) if best is None else (best.replica.end_offset, best.replica.time_ms)
     may_lose = not survivors.has_all(log_id, partition.replicas)
-    reached = survivors.positions[log_id]
+    reached = max(survivors.positions[log_id], last.next_offset if last else 0)
     first = reached if end < reached <= end + RECOVERY_SKIP_MAX else end
     if may_lose and not is_internal_topic(name.topic):
         first = max(first, end + wishes.skip)

@@ -73,7 +73,7 @@ def test_one_of_two_replicas_goes_on_without_a_loss(recover, capsys):
     async def test(world, engine, holders):
         await lose(holders[:1], replace=True)
         plan, _ = await recover(world, "t/0", skip=1_000)
-        assert "Nothing is lost" in capsys.readouterr().err
+        assert "Nothing is lost" in capsys.readouterr().out
         assert (plan["done"], plan["may_lose"], plan["given_up"]) == (True, False, [])
         assert (await engine.publish("t", 3)).offset == 3
         await asyncio.sleep(2)

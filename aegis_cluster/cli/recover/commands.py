@@ -12,7 +12,7 @@ import click
 
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Command, Output, ask_now, on_cluster
-from aegis_cluster.cli.terminal import note
+from aegis_cluster.cli.terminal import say
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import RECOVERY_SKIP_MAX
 
@@ -114,7 +114,8 @@ async def _recover(
             if dry_run:
                 lines = [*report.as_lines(plan), "Nothing was changed."]
                 return report.as_json(plan, done=False), lines
-            note(*report.as_lines(plan))
+            context = click.get_current_context(silent=True)
+            say(*report.as_lines(plan), err=bool(context and context.params["as_json"]))
             if not yes:
                 _confirm()
             plan = await steps.carry_out(plan, cluster.deadline(timeout), look_again=not yes)
