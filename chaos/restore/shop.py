@@ -63,7 +63,7 @@ class Shop:
         self.handled: set[int] = set()
         """The jobs that a worker has tried to acknowledge."""
         self._rng = rng
-        self._numbers = itertools.count()
+        self._number = 0
 
     @property
     def programs(self) -> list[Callable[[StreamingEngine], Awaitable[None]]]:
@@ -76,6 +76,11 @@ class Shop:
         await engine.create_topic("prices", cleanup="compact", tombstone_retention="1s")
         await engine.create_topic("events", partitions=3, kind="eventstore")
         await engine.create_topic("clicks", retention_bytes=8_000)
+        await engine.create_topic("letters", retention="1h")
+        for _ in range(3 * PRICES):
+            await engine.publish("letters", "l" * 400)
+            await self._set_price(engine, self._next())
+        await asyncio.sleep(self._rng.uniform(0, 7))  # for compaction to get more or less far
 
     async def keep_running(
         self, bootstrap: str, program: Callable[[StreamingEngine], Awaitable[None]]
@@ -86,21 +91,28 @@ class Shop:
                     await program(engine)
             await asyncio.sleep(0.1)
 
+    def _next(self) -> int:
+        self._number += 1
+        return self._number
+
     async def _pause(self, most_s: float = 0.1) -> None:
         await asyncio.sleep(self._rng.uniform(0, most_s))
 
     async def _publish(self, engine: StreamingEngine) -> None:
-        for number in self._numbers:
+        while True:
+            number = self._next()
             await engine.publish("orders", number, key=str(number))
             self.known.orders.add(number)
             await engine.publish("jobs", number)
             self.known.jobs.add(number)
-            key, is_deleted = str(number % PRICES), number % 3 == 0
-            price = None if is_deleted else [number, "x" * 300]
-            await engine.publish("prices", price, key=key, headers={"write": str(number)})
-            self.known.prices[key] = number
+            await self._set_price(engine, number)
             await engine.publish_many("clicks", ["c" * 200] * 3)
-            await self._pause()
+            await self._pause(0.2)
+
+    async def _set_price(self, engine: StreamingEngine, number: int) -> None:
+        key, price = str(number % PRICES), None if number % 3 == 0 else "x" * 800
+        await engine.publish("prices", price, key=key, headers={"write": str(number)})
+        self.known.prices[key] = number
 
     async def _copy(self, engine: StreamingEngine, *, to_end: bool = False) -> None:
         orders = engine.subscribe(
@@ -146,21 +158,19 @@ class Shop:
     async def _append(self, engine: StreamingEngine) -> None:
         while True:
             await self._append_pair(EventStore(engine, topic="events"))
-            await self._pause(0.2)
+            await self._pause(0.5)
 
     async def _append_pair(self, store: EventStore) -> None:
-        number = next(self._numbers)
+        number = self._next()
         streams = self._rng.sample(STREAMS, 2)
         await store.append_many({stream: Event("Paid", {"pair": number}) for stream in streams})
         self.known.pairs.add(number)
 
     # ---- in the restored cluster
 
-    async def go_on(self, engine: StreamingEngine, before: Known, handled: set[int]) -> None:
-        """Check the cluster, and let its work come to an end. Raises `Broken`.
-
-        before: from before the backup. handled: from after it.
-        """
+    async def go_on(self, engine: StreamingEngine, before: Known) -> None:
+        """Check the cluster, and let its work come to an end. before: from before the backup.
+        Raises `Broken`."""
         for topic in await engine.list_topics():
             for number, at in (await engine.offsets(topic)).items():
                 require(at.last_stable_offset == at.high_watermark, f"{topic}/{number} is held up")
@@ -168,10 +178,10 @@ class Shop:
         require(left == right, f"half a transaction: {left - right} and {right - left}")
         require(before.copied <= left.keys(), "a committed transaction is lost")
         require(before.orders <= {*await payloads(engine, "orders")}, "an order is lost")
+        require(len(await records(engine, "letters")) == 3 * PRICES, "the backup's age has counted")
         await self._check_prices(engine, before)
 
-        self.handled = set()
-        number = next(self._numbers)
+        number = self._next()
         await engine.publish_many("orders", [Message(key="new", payload=number)])
         await asyncio.gather(self._copy(engine, to_end=True), self._work(engine, to_end=True))
         orders = Counter(await payloads(engine, "orders"))
@@ -181,7 +191,7 @@ class Shop:
                 copies == orders, f"{topic}: {copies - orders} too many, {orders - copies} lost"
             )
         jobs = {*await payloads(engine, "jobs")}
-        require(before.jobs <= jobs <= handled | self.handled, "a job is lost")
+        require(before.jobs <= jobs <= self.handled, "a job is lost")
         await self._check_events(EventStore(engine, topic="events"), before)
 
     async def _check_prices(self, engine: StreamingEngine, before: Known) -> None:

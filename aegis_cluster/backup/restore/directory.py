@@ -23,6 +23,7 @@ from aegis_cluster.node.identity import FormatPlan, Founder, make_directory, wri
 from aegis_cluster.node.in_process import FIRST_ADDRESS, NODE_NAME
 from aegis_cluster.node.node_files import Wanted, alone_in, new_nodes, write_nodes
 from aegis_cluster.storage.files.disk import RealDisk
+from aegis_cluster.storage.types import StoreLimits
 from aegis_cluster.wire.descriptions import NodeInfo
 
 if TYPE_CHECKING:
@@ -92,6 +93,7 @@ def fill(
     *,
     replicas: int | None = None,
     progress: Progress = lambda _done, _total: None,
+    store: StoreLimits | None = None,
 ) -> Restored:
     """Write the data directories of these nodes, their identities last."""
     if replicas is not None and replicas > len(configs):
@@ -105,7 +107,7 @@ def fill(
     for config, founder in zip(configs, founders, strict=True):
         make_directory(disk, str(config.data))
         info = NodeInfo(*founder.member, config.name, *config.address, config.shards, "restored")
-        nodes.append(NewNode(info, disk, str(config.data)))
+        nodes.append(NewNode(info, disk, str(config.data), store or StoreLimits()))
     cluster = NewCluster(saved, nodes, replicas)
     free = disk.free_bytes(nodes[0].directory)
     if cluster.size > free:

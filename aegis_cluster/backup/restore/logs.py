@@ -9,10 +9,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.backup.restore.endings import Endings
-from aegis_cluster.backup.restore.metadata import own_replicas, table_for
+from aegis_cluster.backup.restore.metadata import table_for
 from aegis_cluster.backup.restore.replay import Replay
 from aegis_cluster.backup.restore.replicas import NewReplica
 from aegis_cluster.broker.metadata.fold import MetadataFold
+from aegis_cluster.cluster.own_logs import keepers
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.ids import METADATA_LOG, TRANSACTIONS_TOPIC, is_internal_topic
 from aegis_cluster.raft.voters import Membership
@@ -128,7 +129,7 @@ class NewCluster:
             replica.finish(snapshot)
 
     def _write_metadata(self) -> None:
-        members = tuple(self._nodes)[: own_replicas(len(self._nodes))]
+        members = tuple(self._table.nodes[node].member for node in keepers(self._table))
         log = self._saved.replay(METADATA_LOG).run()
         log.begin_term(Membership.of(members))
         self._table.index = log.end.index

@@ -12,14 +12,15 @@ from typing import TYPE_CHECKING
 from aegis_cluster import versions
 from aegis_cluster.cluster.controller import DEFAULT_REPLICATION
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
+from aegis_cluster.cluster.own_logs import size_for
 from aegis_cluster.cluster.placement import new_partitions
-from aegis_cluster.ids import METADATA_VOTERS, is_internal_topic
+from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.wire.descriptions import topic_to_fields
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo
+    from aegis_cluster.wire.descriptions import NodeInfo
 
 
 def table_for(old: MetadataTable, nodes: Sequence[NodeInfo], replicas: int | None) -> MetadataTable:
@@ -30,11 +31,13 @@ def table_for(old: MetadataTable, nodes: Sequence[NodeInfo], replicas: int | Non
     table.users = dict(old.users)
     table.next_log_id, table.next_producer_id = old.next_log_id, old.next_producer_id
     table.release = versions.NEWEST  # a new cluster has no older release to go back to
-    for _, topic in sorted(old.topics.items()):
+    # The size of the cluster's own topics depends on that of the others.
+    for topic in sorted(old.topics.values(), key=lambda t: (is_internal_topic(t.name), t.name)):
         if is_internal_topic(topic.name):
-            count = own_replicas(len(nodes))
+            count = size_for(table, len(nodes))
         else:
-            count = replicas or replicas_for(topic, len(old.nodes), len(nodes))
+            had = old.factors.get(topic.name, topic.replication_factor)
+            count = replicas or replicas_for(had, len(old.holders()), len(nodes))
         placed = new_partitions(table, 0, len(topic.partitions), count)
         partitions = tuple(
             partition._replace(replicas=new.replicas)
@@ -44,13 +47,7 @@ def table_for(old: MetadataTable, nodes: Sequence[NodeInfo], replicas: int | Non
     return table
 
 
-def replicas_for(topic: TopicInfo, old_nodes: int, nodes: int) -> int:
-    """Return as many replicas as the topic had, and the default if its cluster was too small for
+def replicas_for(had: int, old_nodes: int, nodes: int) -> int:
+    """Return as many replicas as a topic had, and the default if its cluster was too small for
     that. Never more than there are nodes."""
-    had = topic.replication_factor
     return min(nodes, max(had, DEFAULT_REPLICATION) if had >= old_nodes else had)
-
-
-def own_replicas(nodes: int) -> int:
-    """Return the number of replicas of the cluster's own logs."""
-    return min(nodes, METADATA_VOTERS)

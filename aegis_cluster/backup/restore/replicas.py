@@ -22,7 +22,6 @@ from aegis_cluster.storage.log.partition_log import PartitionLog
 from aegis_cluster.storage.log.segment import HandleCache, LogHome
 from aegis_cluster.storage.log.tail_cache import TailCache
 from aegis_cluster.storage.recovery.shard import log_state, sync_log
-from aegis_cluster.storage.types import StoreLimits
 from aegis_cluster.wire.frame import decode_header
 
 if TYPE_CHECKING:
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.storage.files.disk import Disk
     from aegis_cluster.storage.journal.checkpoint import LogState
-    from aegis_cluster.storage.types import LogPoint, Snapshot
+    from aegis_cluster.storage.types import LogPoint, Snapshot, StoreLimits
     from aegis_cluster.wire.descriptions import NodeInfo, TopicSettings
 
 ROLL_MS_MIN: Final = 1_000
@@ -43,7 +42,7 @@ class NewNode:
     info: NodeInfo
     disk: Disk
     directory: str
-    limits: StoreLimits = field(default_factory=StoreLimits)
+    limits: StoreLimits
     logs: list[tuple[ManifestEntry, LogState]] = field(default_factory=list)
 
     def begin(self) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import tracemalloc
-from dataclasses import replace
 
 import pytest
 
@@ -13,8 +12,8 @@ from aegis_cluster.backup.location import open_archive
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.restore import staging
 from aegis_cluster.backup.restore.directory import restore_directory
-from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.metadata import replicas_for
+from aegis_cluster.cluster.metadata_table import MetadataTable
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.identity import cluster_id_in
 from aegis_cluster.node.node_files import Wanted, load_nodes, new_nodes
@@ -113,14 +112,22 @@ def test_nodes_get_their_files_keys_and_replicas(orders):
     assert [(config.shards, config.has_keys) for config in configs] == [(2, True)] * 5
     assert len({cluster_id_in(config.data) for config in configs}) == 1
     assert len(list(orders.new.glob("data/*/partitions/orders-0-*"))) == 3
+    assert len(list(orders.new.glob("data/*/partitions/__cluster-0-*"))) == 5
 
 
-def test_topics_keep_their_replicas_as_far_as_the_clusters_allow(orders):
-    topic = SavedCluster(Backup(open_archive(orders.backups))).table.topics["orders"]
-    (partition,) = topic.partitions
-    for had, old_nodes, nodes, has in [(1, 3, 3, 1), (1, 1, 5, 3), (3, 3, 1, 1), (5, 5, 7, 5)]:
-        placed = partition._replace(replicas=partition.replicas * had)
-        assert replicas_for(replace(topic, partitions=(placed,)), old_nodes, nodes) == has
+@pytest.mark.parametrize(
+    ("had", "old_nodes", "nodes", "has"), [(1, 3, 3, 1), (1, 1, 5, 3), (3, 3, 1, 1), (5, 5, 7, 5)]
+)
+def test_topics_keep_their_replicas_as_far_as_the_clusters_allow(had, old_nodes, nodes, has):
+    assert replicas_for(had, old_nodes, nodes) == has
+
+
+def test_a_restore_has_a_rule_for_every_part_of_the_metadata():
+    """A new part has to be taken over by `table_for`, or to belong to the old nodes."""
+    taken = {"topics", "users", "next_log_id", "next_producer_id"}
+    new = {"index", "release", "nodes", "holds", "leads", "changed_logs", "changed_topics"}
+    dropped = {"states", "removed", "moves", "is_rebalancing", "move_rate", "recoveries", "factors"}
+    assert {name for name in vars(MetadataTable()) if name[0] != "_"} == taken | new | dropped
 
 
 @pytest.mark.simulation
