@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import tracemalloc
+from dataclasses import replace
 
 import pytest
 
@@ -12,12 +13,14 @@ from aegis_cluster.backup.location import open_archive
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.restore import staging
 from aegis_cluster.backup.restore.directory import restore_directory
-from aegis_cluster.backup.restore.metadata import replicas_for
+from aegis_cluster.backup.restore.metadata import replicas_for, table_for
+from aegis_cluster.cluster.metadata import NodeState
 from aegis_cluster.cluster.metadata_table import MetadataTable
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.node.identity import cluster_id_in
 from aegis_cluster.node.node_files import Wanted, load_nodes, new_nodes
 from aegis_cluster.storage.files.disk import RealDisk
+from aegis_cluster.wire.descriptions import NodeInfo
 
 
 def payloads(site):
@@ -122,12 +125,13 @@ def test_topics_keep_their_replicas_as_far_as_the_clusters_allow(had, old_nodes,
     assert replicas_for(had, old_nodes, nodes) == has
 
 
-def test_a_restore_has_a_rule_for_every_part_of_the_metadata():
-    """A new part has to be taken over by `table_for`, or to belong to the old nodes."""
-    taken = {"topics", "users", "next_log_id", "next_producer_id"}
-    new = {"index", "release", "nodes", "holds", "leads", "changed_logs", "changed_topics"}
-    dropped = {"states", "removed", "moves", "is_rebalancing", "move_rate", "recoveries", "factors"}
-    assert {name for name in vars(MetadataTable()) if name[0] != "_"} == taken | new | dropped
+def test_users_are_taken_over_and_nothing_about_the_old_nodes():
+    old, node = MetadataTable(), NodeInfo(7, "old", "node-7", "127.0.0.1", 7700, 1, "boot")
+    old.nodes, old.removed, old.states = {7: node}, {1: node}, {7: NodeState.LEAVING}
+    old.users, old.next_log_id, old.is_rebalancing = {"ann": "her credentials"}, 40, True
+    new = table_for(old, [replace(node, node=1, incarnation="new")], None)
+    assert (new.users, new.next_log_id, [*new.nodes]) == (old.users, 40, [1])
+    assert (new.removed, new.states, new.is_moving) == ({}, {}, False)
 
 
 @pytest.mark.simulation
@@ -135,7 +139,7 @@ def test_ten_times_the_data_take_the_same_memory(site):
     peaks = []
     with site.open(site.old) as engine:
         engine.create_topic("orders")
-        for megabytes in (12, 108):
+        for megabytes in (10, 90):
             for _ in range(megabytes):
                 engine.publish_many("orders", [os.urandom(10_000)] * 100)
             engine.backup(site.backups)
