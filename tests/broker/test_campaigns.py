@@ -26,7 +26,10 @@ class FakeReplica:
 
 def replicas(count: int) -> list[Partition]:
     return [
-        cast("Partition", SimpleNamespace(log_id=LogId(number), replica=FakeReplica()))
+        cast(
+            "Partition",
+            SimpleNamespace(log_id=LogId(number), replica=FakeReplica(), is_internal=False),
+        )
         for number in range(count)
     ]
 
@@ -50,6 +53,13 @@ def test_with_many_leaderless_replicas_each_gets_its_turn() -> None:
     ticks = [list(campaigns.those_to_tick(waiting)) for _ in range(5)]
     assert {len(tick) for tick in ticks} == {CAMPAIGNS_PER_TICK}
     assert log_ids(one for tick in ticks for one in tick) == log_ids(waiting)
+
+
+def test_the_clusters_own_logs_get_every_tick_among_thousands() -> None:
+    campaigns, waiting = Campaigns(NodeId(1)), replicas(50 * CAMPAIGNS_PER_TICK)
+    waiting[0].is_internal = True
+    for _ in range(60):
+        assert log_ids(campaigns.those_to_tick(waiting)).count(0) == 1
 
 
 def test_each_node_begins_with_different_replicas() -> None:

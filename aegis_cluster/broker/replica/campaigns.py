@@ -4,7 +4,7 @@ The idea: every election costs its voters some work. If all replicas of a shard 
 moment, the votes arrive after the campaigns have timed out, everyone tries again, and no leader is
 ever elected. So in each tick, time passes only for a limited number of replicas without a leader,
 in rotation. Replicas that should lead by placement come first. If only a few lack a leader, none is
-delayed.
+delayed. The cluster's own logs never are, because all clients depend on them.
 
 The rule it protects: every replica gets ticks, so none has to wait for one that can't win.
 """
@@ -48,6 +48,9 @@ class Campaigns:
         """
         self._room = CAMPAIGNS_PER_TICK
         yield from self._begin({partition.log_id: partition for partition in waiting})
+        if len(waiting) > self._room:
+            yield from [partition for partition in waiting if partition.is_internal]
+            waiting = [partition for partition in waiting if not partition.is_internal]
         count = min(self._room, len(waiting))
         start, self._next = self._next, self._next + count
         for number in range(start, start + count):
