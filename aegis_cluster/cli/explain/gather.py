@@ -87,8 +87,11 @@ def partitions_of(status: Mapping[str, Any]) -> Partitions:
         s.get("no_majority") for node in status["nodes"] for s in node["shards"] if s.get("alive")
     ]
     no_majority = said[0] if said and all(said) else None
-    if metadata_topic(status) and status["metadata"]["leader"] is None:
-        no_majority = next(filter(None, said), "The cluster has no controller at this moment.")
+    own = status.get("metadata")
+    if own and own["replicas"] and own["leader"] is None:
+        able = sum(alive.get(name, False) for name in own["replicas"])
+        if 2 * able <= len(own["replicas"]) or own["group"] in lost:  # else it is being elected
+            no_majority = next(filter(None, said), "The cluster has no controller.")
     partitions: Partitions = {}
     for topic in (*status["topics"], *metadata_topic(status)):
         for report in topic["partitions"]:

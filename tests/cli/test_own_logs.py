@@ -1,0 +1,57 @@
+"""`status` and `explain` show the cluster's own log, and say when there is no controller."""
+
+from aegis_cluster.cli.explain.gather import partitions_of
+from aegis_cluster.cli.explain.partitions import explain_partition
+from aegis_cluster.cli.status_report import print_status
+from aegis_cluster.client.connection.metadata_status import metadata_status
+from tests.cluster.test_controller import node
+
+VOTERS = [1, 2, 3, 4, 5]
+
+
+def status_of(*alive):
+    """The first of these believes that it leads the metadata, and does lead `orders`."""
+
+    def shard(number):
+        role = "leader" if number == alive[0] else "follower"
+        replica = {"group": 0, "term": 2, "role": role, "commit_index": 9, "voters": VOTERS}
+        figures = {"in_sync": VOTERS, "log_start": 0, "high_watermark": 9, "bytes": 900}
+        rest = {"damaged": [], "linked": alive}
+        return {"identity": {"keepers": VOTERS}, "replicas": [replica | figures], **rest}
+
+    own = metadata_status({node(n): [shard(n) if n in alive else None] for n in VOTERS})
+    leader = f"node-{alive[0]}"
+    orders = own | {"group": 1, "leader": leader, "replicas": [leader], "in_sync": [leader]}
+    return {
+        "controller": leader,
+        "metadata": own,
+        "nodes": [
+            {"name": f"node-{n}", "endpoint": f"tcp://host:{n}", "alive": n in alive, "shards": []}
+            for n in VOTERS
+        ],
+        "topics": [{"name": "orders", "partitions": [orders]}],
+    }
+
+
+def printed(capsys, status):
+    print_status(status, (), with_internal=False, partitions=False)
+    return " ".join(capsys.readouterr().out.split())
+
+
+def explained(status, topic):
+    return explain_partition(partitions_of(status)[topic, 0])
+
+
+def test_status_says_how_many_more_nodes_may_fail(capsys):
+    assert "bears the loss of 2 nodes" in printed(capsys, status_of(1, 2, 3, 4, 5))
+    assert "bears the loss of no node" in printed(capsys, status_of(3, 4, 5))
+    assert not any(finding.blocks for finding in explained(status_of(3, 4, 5), "orders"))
+
+
+def test_a_leader_without_its_majority_is_no_controller(capsys):
+    status = status_of(4, 5)
+    said = printed(capsys, status)
+    assert "there is no controller" in said
+    assert "a controller needs 3 of them, and has 2" in said
+    assert "new clients may be unable to use it" in explained(status, "orders")[0].what
+    assert "node-1, node-2 and node-3 do not answer" in explained(status, "__cluster")[0].what
