@@ -88,6 +88,13 @@ class Holdings:
                     names[node].append(str(partition.name))
         for node, logs in sorted(names.items()):
             yield Tie(node, f"{env.context.name} has it as a member of {listed(logs)}")
+        own = env.partitions.get(METADATA_LOG)
+        if own is not None and own.leads:  # no move of the table stands for this log
+            membership = own.replica.membership
+            for learner in membership.learners:
+                if why := self._why_stuck(own, learner):
+                    for node in sorted(nodes.intersection(v.node for v in membership.voters)):
+                        yield Tie(node, f"{own.name} needs a new voter first, and {why}")
 
     def _leaderships(self) -> list[Tie]:
         env, me = self._env, self._env.context.me

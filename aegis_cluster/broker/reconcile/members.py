@@ -241,7 +241,7 @@ class MemberReconciler:
     def _is_registered(self) -> bool:
         me = self._env.context.me
         known = self._env.table.nodes.get(me.node)
-        return known is not None and known.member == me
+        return me.node in self._env.table.removed or (known is not None and known.member == me)
 
     def _why_unregistered(self) -> str | None:
         if self._is_registered or self._unregistered_ms < UNREGISTERED_MS:
