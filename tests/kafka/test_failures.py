@@ -47,12 +47,12 @@ async def create_orders(world, **config):
 def test_a_client_finds_the_controller_through_a_node_that_does_not_know_it():
     async def main():
         await asyncio.sleep(2)
-        assert [shard.env.controller for shard in world.nodes[4].running()] == [None]
-        async with StreamingEngine.connect(world.bootstrap.split(",")[4]) as engine:
+        assert [shard.env.controller for shard in world.nodes[5].running()] == [None]
+        async with StreamingEngine.connect(world.bootstrap.split(",")[5]) as engine:
             await engine.create_topic("orders", timeout=3)
             return await engine.list_topics()
 
-    with simulated(1, nodes=5) as world:
+    with simulated(1, nodes=6) as world:
         assert world.run(main()) == ["orders"]
 
 
