@@ -27,7 +27,7 @@ def apply(table, command):
 
 def register(table, *nodes):
     for node in nodes:
-        apply(table, RegisterNode(NodeInfo(node, f"i{node}", f"node-{node}", "h", node, 1, "")))
+        apply(table, RegisterNode(NodeInfo(node, f"i{node}", f"node-{node}", "h", node, 1, "b")))
 
 
 @pytest.fixture
@@ -87,7 +87,8 @@ def test_what_a_recovery_means_for_transactions():
 
     def aborts(log_id, lost_ms, first_producer):
         shortened = Recovery(log_id, ME, TERM_LEAP, 0, lost_ms, first_producer)
-        return recovered.must_abort(txn, 9, {log_id: shortened})
+        return recovered.must_abort(txn, 9, {log_id: shortened}, 200)
 
     assert [aborts(1, 101, 8), aborts(1, 99, 8), aborts(2, 101, 8)] == [True, False, False]
+    assert not aborts(1, 86_400_000, 8)  # by a wrong clock
     assert [aborts(9, 99, 8), aborts(9, 99, 7), aborts(9, 0, 0)] == [True, False, False]

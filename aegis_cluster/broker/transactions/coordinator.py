@@ -248,7 +248,10 @@ class TransactionCoordinator(CoordinatorAhead[TransactionFold]):
 
     def _lost(self, name: str, txn: Transaction | None) -> list[TransactionCommand]:
         """Return the commands that abort a transaction which a recovery may have cut."""
-        if txn is None or not recovered.must_abort(txn, self.partition.log_id, self._recoveries()):
+        recoveries, partition = self._recoveries(), self.partition
+        if txn is None or not recoveries:
+            return []
+        if not recovered.must_abort(txn, partition.log_id, recoveries, partition.time.now()):
             return []
         return decisions.abort(txn, name, txn.identity, self._fresh_id, recovered.BY_RECOVERY)
 

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.transactions import AskFates
 
 BY_RECOVERY: Final = "one of its partitions was recovered, and may have lost records"
+AHEAD_MS: Final = 60_000
+"""A recovery that is dated later comes from a wrong clock, and would abort everything till then."""
 
 
 def is_outdated(txn: Transaction, own: Recovery | None) -> bool:
@@ -27,11 +29,13 @@ def is_outdated(txn: Transaction, own: Recovery | None) -> bool:
     return own is not None and txn.identity.producer < own.first_producer
 
 
-def must_abort(txn: Transaction, own_log: LogId, recoveries: Mapping[LogId, Recovery]) -> bool:
-    if not recoveries or txn.phase is not Phase.OPEN:
+def must_abort(
+    txn: Transaction, own_log: LogId, recoveries: Mapping[LogId, Recovery], now_ms: int
+) -> bool:
+    if txn.phase is not Phase.OPEN:
         return False
     recovered = filter(None, (recoveries.get(part.log) for part in txn.participants))
-    has_lost = any(txn.since_ms <= recovery.lost_ms for recovery in recovered)
+    has_lost = any(txn.since_ms <= recovery.lost_ms <= now_ms + AHEAD_MS for recovery in recovered)
     return has_lost or is_outdated(txn, recoveries.get(own_log))
 
 
