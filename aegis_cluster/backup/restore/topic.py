@@ -80,8 +80,7 @@ class TopicRestore:
     async def run(self, cluster: ClusterClient, timeout: float, replicas: int | None = None) -> int:
         """Return the number of records. timeout: of each request. Raises `BackupDamaged` before
         anything is created; `TopicExists`."""
-        # In a thread, so that the client answers its nodes meanwhile.
-        kept = await asyncio.to_thread(self._survey)
+        kept = await self._survey()
         info = await self._create(cluster, cluster.deadline(timeout), replicas)
         records = 0
         for number, log in enumerate(kept):
@@ -102,17 +101,19 @@ class TopicRestore:
                 await ask(partial(DeleteRecords, before=log.start))
         return records
 
-    def _survey(self) -> list[Kept]:
-        """Read the topic once, which checks it and shows how its transactions end."""
+    async def _survey(self) -> list[Kept]:
+        """Read the topic once, which checks it and shows how its transactions end. A thread reads,
+        so that the client answers its nodes; in short steps, so that the command can be stopped."""
         saved = self._saved
         endings = Endings(saved.table.next_producer_id)
         decisions = saved.table.topics.get(TRANSACTIONS_TOPIC)
         for placed in decisions.partitions if decisions else ():
-            endings.end(saved.replay(placed.log_id).run())
+            endings.end(await asyncio.to_thread(saved.replay(placed.log_id).run))
         kept = []
         for placed in self._source.partitions:
             log = saved.replay(placed.log_id)
-            for frames in log.frames():
+            runs = log.frames()
+            while (frames := await asyncio.to_thread(next, runs, None)) is not None:
                 self._count(sum(map(len, frames)))
             end, aborted = log.end.offset, defaultdict(list)
             endings.end(log)
