@@ -10,6 +10,7 @@ import pytest
 
 from aegis_cluster import Message, StreamingEngine, versions
 from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.cli.topic_report import is_behind
 from aegis_cluster.client.connection import moves
 from aegis_cluster.client.connection.status import client_for, cluster_status, finalize
 from aegis_cluster.errors import NotEnoughReplicas, UnsupportedVersion
@@ -160,6 +161,7 @@ def test_a_move_keeps_to_its_limit_which_ends_with_it(cleanup):
             await operator.move([2])
             halfway = await operator.until(lambda now: 0 < now.moves[0].left < 60_000)
             assert halfway.rate == 10_000
+            assert not any(map(is_behind, await operator.partitions()))
             done = await operator.until(moves.is_balanced)
             assert 10 < world.now - began < 20
             assert done.rate > 10_000

@@ -32,10 +32,10 @@ def is_internal(topic: Topic) -> bool:
 
 
 def is_behind(partition: Partition) -> bool:
-    """Whether it has a leader, and replicas that are not in sync with it."""
-    return partition["leader"] is not None and bool(
-        {*partition["replicas"]} - {*partition["in_sync"]}
-    )
+    """Whether it has a leader, and too few replicas in sync with it. During a move, the one that
+    leaves stands in for its successor."""
+    is_short = len(partition["in_sync"]) < len(partition["replicas"])
+    return partition["leader"] is not None and is_short
 
 
 def why_behind(partitions: Iterable[Partition]) -> str:

@@ -23,7 +23,7 @@ from aegis_cluster.cluster.metadata import (
     SetNodeState,
     SetRebalancing,
 )
-from aegis_cluster.errors import ConfigError, NotEnoughReplicas, UnsupportedVersion
+from aegis_cluster.errors import ConfigError, NotEnoughReplicas, Refused, UnsupportedVersion
 from aegis_cluster.limits import REPLICATION_FACTOR_MAX
 from aegis_cluster.raft.quorum import quorum_size
 from aegis_cluster.wire.messages.moves import ROWS_MAX, Refusal
@@ -75,7 +75,7 @@ def change_node(
 ) -> SetNodeState | None:
     """Return the command for an act, or None if the node is in that state already.
 
-    Raises `ConfigError`, `NotEnoughReplicas`, `UnsupportedVersion`.
+    Raises `Refused`.
     """
     require_finalized(table)
     info = node_named(table, name)
@@ -83,12 +83,12 @@ def change_node(
     if node in table.removed:
         if act == "decommission":
             return None
-        raise ConfigError(
+        raise Refused(
             f"{name} was decommissioned, which is final. Its machine can join as a new node, with"
             " `aegis node add`."
         )
     if state is NodeState.LEAVING and act in ("drain", "undrain"):
-        raise ConfigError(
+        raise Refused(
             f"{name} is being decommissioned. `aegis node decommission {name} --cancel` ends that."
         )
     if act == "decommission":
@@ -133,7 +133,7 @@ def _check_others_lead(table: MetadataTable, drained: NodeInfo, *, force: bool) 
         raise NotEnoughReplicas(f"{drained.name} cannot be drained: no other node may lead.")
     names = [info.name for info in others if not table.may_lead(info.node)]
     if names and not force:
-        raise ConfigError(
+        raise Refused(
             f"{listed(names)} {'is' if len(names) == 1 else 'are'} drained already, and partitions"
             " stop while most of their replicas are down. Undrain first, or give --force."
         )
@@ -147,7 +147,7 @@ def check_can_leave(table: MetadataTable, node: NodeId, plan: Plan, up: Containe
         placed = table.partition_of(log_id)
         assert placed is not None, "the plan is of this table"
         topic, (number, _, replicas) = placed
-        down = [member.node for member in replicas if member.node not in up]
+        down = [m.node for m in replicas if m.node not in up or _present(table, m) != m]
         if all(member.node != node for member in replicas):
             continue
         if len(replicas) - len(down) < quorum_size(len(replicas)):

@@ -28,7 +28,7 @@ def a_new_controller_does_not_go_on(patch):
 
 
 def a_silent_leader_counts_as_done(patch):
-    """A partition whose leader does not answer is taken to have arrived, and to need no node."""
+    """A partition whose leader does not answer is taken to have arrived, and nobody looks again."""
     advance = moves.advance
 
     def hopeful(table, settled, steps, up):
@@ -37,16 +37,16 @@ def a_silent_leader_counts_as_done(patch):
 
     members_among = Holdings._members_among
 
-    def of_leaders(self, nodes):
+    def of_own_log(self, nodes):
         partitions = self._env.partitions
-        self._env.partitions = {log_id: p for log_id, p in partitions.items() if p.serving}
+        self._env.partitions = {log_id: p for log_id, p in partitions.items() if not log_id}
         try:
             return list(members_among(self, nodes))
         finally:
             self._env.partitions = partitions
 
     patch.setattr(moves, "advance", hopeful)
-    patch.setattr(Holdings, "_members_among", of_leaders)
+    patch.setattr(Holdings, "_members_among", of_own_log)
 
 
 def a_node_goes_before_its_replicas(patch):

@@ -23,7 +23,13 @@ from aegis_cluster.cluster.metadata import (
 )
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.cluster.planner import Facts, plan
-from aegis_cluster.errors import ConfigError, NotEnoughReplicas, UnsupportedVersion, WrongCluster
+from aegis_cluster.errors import (
+    ConfigError,
+    NotEnoughReplicas,
+    Refused,
+    UnsupportedVersion,
+    WrongCluster,
+)
 from aegis_cluster.limits import MIB
 from aegis_cluster.wire.descriptions import NodeInfo, TopicSettings
 from aegis_cluster.wire.messages.moves import Assignment, Refusal
@@ -216,7 +222,7 @@ def test_acts_can_be_repeated_and_contradicting_ones_are_refused():
     cluster = Cluster()
     cluster.act("node-1", "drain")
     assert moves.change_node(cluster.table, "1", "drain") is None
-    with pytest.raises(ConfigError, match="node-1 is drained already"):
+    with pytest.raises(Refused, match="node-1 is drained already"):
         cluster.act("node-2", "drain")
     cluster.act("node-2", "drain", force=True)
     with pytest.raises(NotEnoughReplicas, match="no other node may lead"):
@@ -225,14 +231,14 @@ def test_acts_can_be_repeated_and_contradicting_ones_are_refused():
     cluster.act("node-2", "decommission")
     with pytest.raises(NotEnoughReplicas, match="the last node"):
         cluster.act("node-3", "decommission")
-    with pytest.raises(ConfigError, match="being decommissioned"):
+    with pytest.raises(Refused, match="being decommissioned"):
         cluster.act("node-1", "undrain")
     with pytest.raises(ConfigError, match="no node 'node-9'"):
         cluster.act("node-9", "drain")
     info = cluster.table.nodes[1]
     cluster.apply(RemoveNode(1))
     assert moves.change_node(cluster.table, "node-1", "decommission") is None
-    with pytest.raises(ConfigError, match="final"):
+    with pytest.raises(Refused, match="final"):
         cluster.act("node-1", "recommission")
     with pytest.raises(WrongCluster, match="node-1 was removed"):
         controller.register_node(cluster.table, replace(info, incarnation="new"))

@@ -159,7 +159,7 @@ def test_kafkas_tools_and_ours_move_partitions_on_real_nodes(tmp_path, capsys):
         assert "t-0" in java.run("LeaderElectionCommand", *election)
 
         name = f"node-{target}"
-        assert "no node 'node-9'" in aegis("node", "drain", "node-9", code=1)
+        assert "no node 'node-9'" in aegis("node", "drain", "node-9", code=2)
         assert "No other node may lead t/0" in aegis("node", "drain", name, "--wait")
         assert aegis("node", "undrain", name, "--json")["state"] == "active"
         assert "1 partition moves" in aegis("node", "decommission", name, "--dry-run")

@@ -231,7 +231,10 @@ class MoveRequests:
             return row
         row.size, row.left, row.stuck = led.size, led.left, led.stuck
         if not led.stuck and self._mover.is_stalled(log_id):
-            row.stuck = f"no progress for {STALLED_MS // 1_000} s; see `aegis cluster status`"
+            row.stuck = (
+                f"no progress for {STALLED_MS // 1_000} s: the limit is very low for its batches,"
+                " or `aegis cluster status` says why"
+            )
         return row
 
     def _waits(self, node: NodeId, survey: Survey) -> list[str]:
