@@ -16,7 +16,8 @@ from aegis_cluster.backup.reader import backup_names, read_manifest
 from aegis_cluster.backup.remove import prune_backups
 from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.broker.upkeep import backups
-from aegis_cluster.errors import ConfigError, Refused
+from aegis_cluster.errors import ConfigError, Refused, TopicNotFound
+from aegis_cluster.testing.load import tables
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.simulator.archive import MemoryArchive
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
@@ -155,10 +156,11 @@ class SlowCuts(Backups):
 
 
 class SlowCopies(Backups):
-    """Few backups, so that compaction gets far between two. Some lose their pins after the cut."""
+    """Few backups, so that compaction gets far between two. Some stall after their cut."""
 
     takers = 1
     rests_s = (0.3, 0.7, 2.5)
+    lates_s = (0.0,)
     troubles = ()
     longer_us = 2 * SECOND
     disturbed: Mapping[object, float] = {}
@@ -166,14 +168,17 @@ class SlowCopies(Backups):
     _pauses = False
 
     async def _take(self, engine: StreamingEngine) -> None:
-        self._pauses = self.rng.random() < 0.5
+        self._pauses, self._engine = self.rng.random() < 0.5, engine
         await super()._take(engine)
 
-    def _step(self, kind: object) -> None:
-        if kind is ReadFrames and self._pauses and not self.is_calm:
-            self._pauses, program = False, self._lives[self._running].program
-            self._scheduler.after(0, program.pause)
-            self._scheduler.after((PIN_MS + 600) * MS, program.resume)
+    async def _ask_shard(self, *arguments: Any) -> Reply:
+        if isinstance(arguments[2], HoldLogs) and self._pauses:
+            with suppress(TopicNotFound):  # no gap will cover the end of the cut, and betray it
+                await self._engine.publish(tables.TOPIC, "stays", key=f"cut-{self.now_us}")
+        if isinstance(arguments[2], ReadFrames) and self._pauses:
+            await asyncio.sleep(1.5)
+            self._pauses = False
+        return await super()._ask_shard(*arguments)
 
 
 class Killed(Backups):

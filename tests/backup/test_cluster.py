@@ -205,6 +205,49 @@ def test_retention_waits_for_a_slow_backup_and_then_goes_on(site):
     assert all(len(p.log.segments) == 1 for _, p in site.leader().partitions())
 
 
+def test_a_new_leader_that_has_compacted_since_the_cut_makes_the_backup_take_another(site):
+    orders(site, cleanup="compact")
+    site.fill(6, key=str)
+    leader, cuts = site.leader(), set()
+
+    async def replace_values(engine):
+        for node in site.world.nodes:
+            for shard in node.running() if node is not leader else ():
+                shard.env.parts.handlers[Api.BACKUP_PIN] = refuse_as_busy
+                shard.client_gone(*pin_of(shard).client)
+        for number in range(30):
+            await engine.publish("orders", RNG.randbytes(1_000), key=str(number % 3))
+        await asyncio.sleep(7)
+        for node in site.world.nodes:
+            for shard in node.running():
+                shard.env.parts.handlers[Api.BACKUP_PIN] = handlers[shard]
+        leader.step_aside()
+
+    def stall_once(step):
+        if isinstance(step, ReadFrames):
+            is_first = not cuts
+            cuts.add(step.cut)
+            if is_first:
+                site.start(replace_values)
+                return 8
+        return 0
+
+    shards = [shard for node in site.world.nodes for shard in node.running()]
+    handlers = {shard: shard.env.parts.handlers[Api.BACKUP_PIN] for shard in shards}
+    site.on_step = stall_once
+    site.do(site.backup)
+    assert len(cuts) == 2
+
+
+def pin_of(shard):
+    (pin,) = shard.backups._pins.values()
+    return pin
+
+
+def refuse_as_busy(_):
+    raise NotReady("Not now.")
+
+
 def test_a_topic_that_is_deleted_meanwhile_is_not_in_the_backup(site):
     orders(site)
     site.fill(30)

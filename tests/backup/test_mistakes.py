@@ -36,8 +36,14 @@ def a_hold_that_has_ended_gives_a_cut(monkeypatch):
     monkeypatch.setattr(Backups, "_cut", take_anyway)
 
 
-def frames_compacted_after_the_cut_are_copied(monkeypatch):
-    monkeypatch.setattr(Backups, "_trusted_to", lambda *_: 2**62)
+def compaction_goes_on_after_the_cut(monkeypatch):
+    enforce = Backups._enforce
+
+    def enforce_only_holds(self):
+        enforce(self)
+        self._env.is_pinned = False
+
+    monkeypatch.setattr(Backups, "_enforce", enforce_only_holds)
 
 
 def a_backup_keeps_values_whose_tombstones_are_gone(monkeypatch):
@@ -80,7 +86,7 @@ def a_killed_command_counts_as_running(monkeypatch):
 MISTAKES = [
     (held_shards_go_on_applying, "not of one point", slow_cuts),
     (a_hold_that_has_ended_gives_a_cut, "not of one point", slow_cuts),
-    (frames_compacted_after_the_cut_are_copied, "its table has", slow_copies),
+    (compaction_goes_on_after_the_cut, "its table has", slow_copies),
     (a_backup_keeps_values_whose_tombstones_are_gone, "its table has b'once", slow_copies),
     (a_backup_keeps_records_whose_abort_is_forgotten, "its table has", slow_copies),
     (an_earlier_state_serves_across_gaps, "cannot be restored", scavenged),
