@@ -218,5 +218,5 @@ def decode_part(reply: Reply, kind: type[T]) -> T:
     """Raises `PeerViolation`."""
     try:
         return msgspec.msgpack.decode(take_part(reply.parts, 0, "content"), type=kind)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise PeerViolation(f"A node's reply to a backup is malformed: {error}.") from error

@@ -139,7 +139,7 @@ def decode_manifest(data: bytes, name: str) -> Manifest:
         raise _too_new(name)
     try:
         manifest = msgspec.msgpack.decode(zlib.decompress(body), type=Manifest)
-    except (TypeError, zlib.error, msgspec.DecodeError) as error:
+    except (TypeError, zlib.error, msgspec.DecodeError, UnicodeDecodeError) as error:
         raise CorruptLog(f"{path} is malformed: {error}") from error
     if manifest.name != name:
         raise CorruptLog(f"{path} is the manifest of another backup")

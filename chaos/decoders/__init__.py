@@ -15,7 +15,7 @@ import contextlib
 import time
 from typing import TYPE_CHECKING, Final
 
-from chaos.decoders import databases, kafka, native, schemas, texts
+from chaos.decoders import backups, databases, kafka, native, schemas, texts
 from chaos.decoders.inputs import Decoder, spoil
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ DECODERS: Final[dict[str, Decoder]] = {
     **kafka.DECODERS,
     **schemas.DECODERS,
     **databases.DECODERS,
+    **backups.DECODERS,
 }
 
 

@@ -16,6 +16,7 @@ from chaos.decoders import DECODERS, try_one
 from tests.test_architecture import PACKAGE, PATHS
 
 NOT_FUZZED = {
+    "backup/log_copy.py": "makes a number of a hash",
     "basics/system.py": "a structure of the kernel, of a fixed size",
     "broker/events/indexer.py": "only calls decoders that are fuzzed",
     "broker/feeds/table.py": "what a leader has written itself, behind a checksum",
