@@ -149,7 +149,8 @@ class MemberReconciler:
             looked_at = [partitions[log_id] for log_id in sorted(urgent) if log_id in partitions]
         else:
             self._look_at_ms = env.now_ms + LOOK_EVERY_MS
-            looked_at = self._patrol.due(everyone=changed is None, also={*urgent, *self._said})
+            urgent.update(self._said, env.table.moves)  # a move may have a new leader here
+            looked_at = self._patrol.due(everyone=changed is None, also=urgent)
             self._say(looked_at)
         self._moving = {
             partition.log_id

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
 
 REPLICAS_PER_CHECK: Final = 128
-CHECKS_MAX: Final = 10
+CHECKS_MAX: Final = 25
 """A round over all replicas takes at most this number of checks."""
 
 
