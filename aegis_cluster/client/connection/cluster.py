@@ -536,6 +536,9 @@ class ClusterClient:
         """Have the controller delete a topic. Returns the index of the change, if that is known.
         Raises `TopicNotFound`, except after an attempt without a reply, which has then deleted the
         topic."""
+        if name not in self.metadata.topics and not self.metadata.is_complete:
+            with contextlib.suppress(Unavailable):
+                await self.refresh([name], deadline)
         known = self.metadata.topics.get(name)
 
         async def still_the_same(failures: Failures) -> None:
