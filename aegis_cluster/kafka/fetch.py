@@ -29,7 +29,7 @@ from aegis_cluster.kafka.messages.records import (
     PartitionData,
 )
 from aegis_cluster.kafka.reading import READ_COMMITTED
-from aegis_cluster.kafka.repeated_fetch import BY_ID_SINCE, FIRST_VERSION, RepeatedFetch
+from aegis_cluster.kafka.repeated_fetch import BY_ID_SINCE, COMPARED_SINCE, RepeatedFetch
 from aegis_cluster.kafka.room import Room
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ def _session_for(
     lengths = (len(topic.topic) for topic in request.topics)
     session.name_bytes += sum(size for size in lengths if size > limits.TOPIC_NAME_CHARS_MAX)
     is_alone = (request.session_id, request.session_epoch) == (NO_SESSION, NO_EPOCH)
-    if body is not None and is_alone and caller.version >= FIRST_VERSION:
+    if body is not None and is_alone and caller.version >= COMPARED_SINCE:
         with contextlib.suppress(PeerViolation):
             session.repeated = RepeatedFetch(caller.version, body, request)
     return session, request

@@ -22,8 +22,9 @@ from aegis_cluster.kafka.messages.records import FetchPartition, FetchRequest
 if TYPE_CHECKING:
     from aegis_cluster.kafka.reading import Topic
 
-FIRST_VERSION: Final = 9
+COMPARED_SINCE: Final = 9
 BY_ID_SINCE: Final = 13
+"""The versions of Kafka's request whose rows are known here, and that name topics by ids."""
 _FIELDS_BYTES: Final = 25
 """Of the fields before the topics."""
 _ID_BYTES: Final = 16
