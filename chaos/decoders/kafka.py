@@ -17,10 +17,14 @@ from aegis_cluster.kafka.groups.patterns import Pattern
 from aegis_cluster.kafka.handlers import HANDLERS
 from aegis_cluster.kafka.login_dialogues import Challenge, read_opening, read_plain
 from aegis_cluster.kafka.messages.records import (
+    FetchPartition,
+    FetchRequest,
+    FetchTopic,
     PartitionProduceData,
     ProduceRequest,
     TopicProduceData,
 )
+from aegis_cluster.kafka.repeated_fetch import RepeatedFetch
 from aegis_cluster.kafka.topic_settings import DEFAULTS, write_rules
 from aegis_cluster.security.passwords import decoy
 from aegis_cluster.wire.batch import decode_batch
@@ -61,6 +65,29 @@ def _receive(data: bytes) -> None:
         connection.take_output()
 
 
+def _fetch_body(*runs: tuple[str, list[int]]) -> bytes:
+    topics = [FetchTopic(name, [FetchPartition(number) for number in run]) for name, run in runs]
+    return codec.NO_TAGS + bytes(codec.encode(FetchRequest(topics=topics), 12))
+
+
+FETCHES: Final = [
+    _fetch_body(("a", [0, 1, 2]), ("b", [0])),
+    _fetch_body(("a", [1, 2]), ("b", [0]), ("a", [0])),
+]
+
+
+def _compare(data: bytes) -> None:
+    """What passes for a repeated fetch can be decoded, and any fetch can be remembered."""
+    is_repeat = RepeatedFetch(12, FETCHES[0], FetchRequest()).changes(12, data) is not None
+    try:
+        request = codec.decode(FetchRequest, 12, data, tags=True)
+    except PeerViolation as error:
+        if is_repeat:
+            raise AssertionError("A broken fetch has passed for a repeat.") from error
+        raise
+    RepeatedFetch(12, data, request).changes(12, data)
+
+
 def _accept(data: bytes) -> None:
     """Whatever the gateway accepts, our clients can read."""
     with suppress(Refused, Refusal):
@@ -89,6 +116,7 @@ DECODERS: Final = {
         [_request(WRITE, version) for version in (3, 9)],
         _forged_request,
     ),
+    "Kafka's repeated fetch": Decoder(_compare, (PeerViolation,), FETCHES),
     "Kafka's batch": Decoder(_accept, (), BATCHES, forged_batch),
     "Kafka's config": Decoder(of_text(_configure), (), CONFIGS, mixed(CONFIGS)),
     "Kafka's subscription": Decoder(
