@@ -79,15 +79,19 @@ def restore(location: str, wanted: str | None, topic: str | None, **options: Any
             _refuse(options, _OF_NODES, "is for a cluster, not for --embedded")
         if _is_given("bootstrap"):
             raise click.UsageError("--bootstrap needs --topic: a whole restore makes a new cluster")
-    backup = Backup(open_archive(location), wanted)
-    taken = datetime.fromtimestamp(backup.manifest.time_ms // 1000, UTC)
-    what = f"backup {number_of(backup.name)} of {taken:%Y-%m-%d %H:%M:%S} UTC"
     with progress("restoring") as show:
-        if topic is None:
-            value, lines = _new_cluster(backup, what, options, show)
-        else:
-            value, lines = asyncio.run(_one_topic(backup, what, topic, options, show))
-    return {"backup": number_of(backup.name), "time": taken, **value}, lines
+        if topic is not None:
+            return asyncio.run(_one_topic(location, wanted, topic, options, show))
+        backup = Backup(open_archive(location), wanted)
+        value, lines = _new_cluster(backup, _described(backup)[0], options, show)
+    return _described(backup)[1] | value, lines
+
+
+def _described(backup: Backup) -> tuple[str, dict[str, Any]]:
+    """Name a backup for people, and for `--json`."""
+    number = number_of(backup.name)
+    taken = datetime.fromtimestamp(backup.manifest.time_ms // 1000, UTC)
+    return f"backup {number} of {taken:%Y-%m-%d %H:%M:%S} UTC", {"backup": number, "time": taken}
 
 
 def _is_given(option: str) -> bool:
@@ -138,14 +142,16 @@ def _new_cluster(
 
 
 async def _one_topic(
-    backup: Backup, what: str, source: str, options: dict[str, Any], show: Progress
+    location: str, wanted: str | None, source: str, options: dict[str, Any], show: Progress
 ) -> tuple[dict[str, Any], list[str]]:
     from aegis_cluster.backup.restore.logs import SavedCluster
     from aegis_cluster.backup.restore.topic import TopicRestore
 
     name, timeout = options["name"] or source, options["timeout_ms"] / 1000
-    job = TopicRestore(SavedCluster(backup), source, name, show)
     async with connect(options["bootstrap"], timeout) as engine:
+        backup = await asyncio.to_thread(Backup, open_archive(location), wanted)
+        job = TopicRestore(await asyncio.to_thread(SavedCluster, backup), source, name, show)
         records = await job.run(engine.cluster, timeout, options["replicas"])
+    what, value = _described(backup)
     line = f"Restored {source} from {what} as {name}: {counted(records, 'record')}."
-    return {"topic": name, "records": records}, [line]
+    return value | {"topic": name, "records": records}, [line]
