@@ -78,9 +78,15 @@ class Cluster:
         async with self.client() as client:
             return list(client.metadata.nodes.values())
 
-    async def admit(self, config: NodeConfig, *, replaces: bool, dry_run: bool) -> Added:
+    def admit(self, config: NodeConfig, *, replaces: bool, dry_run: bool) -> Added:
         """Get the node's id and, unless this is a dry run, prepare its directory."""
-        identity, info = adding.examine(config), adding.described(config)
+        identity = adding.examine(config)  # it may wait for a name server
+        return asyncio.run(self._admit(config, identity, replaces=replaces, dry_run=dry_run))
+
+    async def _admit(
+        self, config: NodeConfig, identity: Identity | None, *, replaces: bool, dry_run: bool
+    ) -> Added:
+        info = adding.described(config)
         async with self.client() as client:
             metadata = client.metadata
             if identity is None:

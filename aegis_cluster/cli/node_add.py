@@ -93,7 +93,7 @@ def add(
         if not (bootstrap or others):
             raise ConfigError(f"{config_file} names no other node. Set `join`, or say --bootstrap.")
         cluster = Cluster(bootstrap or others, "", config, seconds)
-        added = asyncio.run(cluster.admit(config, replaces=replace, dry_run=dry_run))
+        added = cluster.admit(config, replaces=replace, dry_run=dry_run)
         then = f"Start it with `aegis node run --config {config_file}`."
         then = "It runs." if runs_here(config.data) else then
     value: dict[str, Any] = {
@@ -155,7 +155,7 @@ def _add_here(
     answers: list[Added] = []
 
     def join(config: NodeConfig) -> None:
-        answers.append(asyncio.run(cluster.admit(config, replaces=False, dry_run=dry_run)))
+        answers.append(cluster.admit(config, replaces=False, dry_run=dry_run))
 
     if dry_run:
         join(without_keys(config))

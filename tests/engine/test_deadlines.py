@@ -206,6 +206,10 @@ ARGUMENTS: dict[str, list[str]] = {
     "explain subscription": ["t/s"],
     "explain topic": ["t"],
     "explain txn": ["x"],
+    "node add": ["--config", "node.toml"],
+    "node decommission": ["node-1"],
+    "node drain": ["node-1"],
+    "node undrain": ["node-1"],
     "partition recover": ["t/0"],
     "publish": ["t", "--file", "input.txt"],
     "subscription delete": ["t", "s"],
@@ -261,6 +265,8 @@ def fails_with_a_sentence(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "input.txt").write_text("a line\n")
     (tmp_path / "feed.toml").write_text('[cdc]\nsource = "sqlite:shop.db"\n')
+    node = '[node]\nname = "new"\nbase_port = 7900\ndata = "new"\njoin = "127.0.0.1:7100"\n'
+    (tmp_path / "node.toml").write_text(node)
     (tmp_path / "processor.py").write_text(PROCESSOR)
     (tmp_path / "views.py").write_text(VIEW)
     with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
