@@ -526,13 +526,14 @@ class StreamingEngine(EarlierCalls):
         *,
         full: bool = False,
         on_progress: Callable[[int, int], None] | None = None,
+        timeout: Timeout = None,
     ) -> BackupInfo:
         """Add a backup of everything to a directory, or to an object store such as
         "s3://bucket/path", while the engine serves. It has all that was acknowledged before.
 
         full: rely on no earlier backup there. on_progress: gets the bytes that were copied, and an
-        estimate of all. Raises `ConfigError`, `StorageFailed`; `RequestTimeout` if a partition has
-        no leader for the `request_timeout`.
+        estimate of all. timeout: the longest wait for a partition's leader, not for the whole
+        backup. Raises `ConfigError`, `StorageFailed`, `RequestTimeout`.
         """
         from aegis_cluster.backup.create import create_backup
         from aegis_cluster.backup.location import open_archive
@@ -543,7 +544,7 @@ class StreamingEngine(EarlierCalls):
         manifest = await create_backup(
             self.cluster,
             open_archive(location),
-            patience_s=self.session.request_timeout,
+            patience_s=self.request_timeout if timeout is None else arguments.seconds(timeout),
             full=full,
             on_progress=on_progress,
         )

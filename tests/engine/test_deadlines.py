@@ -194,6 +194,7 @@ def _asking_commands() -> dict[str, click.Command]:
 
 
 ARGUMENTS: dict[str, list[str]] = {
+    "backup create": ["backups"],
     "backup restore": ["backups", "--topic", "t"],
     "group delete": ["g"],
     "group describe": ["g"],

@@ -15,7 +15,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from aegis_cluster.basics.tasks import together
-from aegis_cluster.errors import AegisError, OutcomeUnknown, Unavailable, UnsupportedVersion
+from aegis_cluster.errors import (
+    AegisError,
+    OutcomeUnknown,
+    PeerViolation,
+    Unavailable,
+    UnsupportedVersion,
+)
 from aegis_cluster.limits import KIB, TOPIC_CHANGES_MAX
 from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import TOPIC_CHANGES, ChangeTopics, TopicChanged
@@ -93,6 +99,8 @@ class Bundles:
         for change, fields in zip(bundle, results, strict=False):
             try:
                 _settle(change, change.request.reply()(read_result(TopicChanged, fields).index))
+            except PeerViolation as error:
+                _settle(change, OutcomeUnknown(f"The answer of {endpoint} is malformed: {error}"))
             except AegisError as error:
                 _settle(change, error)
 
