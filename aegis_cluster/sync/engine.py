@@ -414,6 +414,15 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     def __init__(self, inner: engine.StreamingEngine) -> None:
         super().__init__(NO_PORTAL, inner)
 
+    @property
+    def request_timeout(self) -> float:
+        """Seconds: the default of every call's `timeout`. It can be changed."""
+        return self._inner.request_timeout
+
+    @request_timeout.setter
+    def request_timeout(self, seconds: float) -> None:
+        self._inner.request_timeout = seconds
+
     def start(self) -> Self:
         """Open the engine without a `with` block, as in a notebook; `close()` ends it."""
         return self.__enter__()
