@@ -89,9 +89,10 @@ def test_in_the_protocol_of_kip_848(broker, member):
 def test_members_that_ask_for_their_topics_together_share_the_question(broker, member, monkeypatch):
     asked, reply = [], MetadataRequests._reply
 
-    def noted(self, exchange, topics):
+    def noted(self, exchange, request):
+        topics = request.topics
         asked.extend([topics] if topics is None or len(topics) >= 100 else [])
-        reply(self, exchange, topics)
+        reply(self, exchange, request)
 
     broker.engine.create_topic("refunds", partitions=1)
     monkeypatch.setattr(MetadataRequests, "_reply", noted)
