@@ -110,7 +110,7 @@ def test_a_cluster_with_two_of_three_disks_wiped_stops_and_keeps_the_remaining_d
     assert all(not p.serving for node in sim.nodes for _, p in node.partitions())
     said = [problem["why"] for shard in left.running() for problem in shard.damaged]
     assert said
-    assert all("give them their old data directories back" in why for why in said)
+    assert all("Give those nodes their old data directories back" in why for why in said)
     now = left.disk.files()
     assert all(now[path].startswith(data.rstrip(b"\0")) for path, data in kept.items())
 
