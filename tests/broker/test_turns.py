@@ -20,7 +20,8 @@ class FakePartition:
     def __init__(self, log_id: int, step: Callable[[], object]) -> None:
         self.log_id = LogId(log_id)
         self.step = step
-        self.replica = SimpleNamespace(quiet=True, relies_on_few=False)
+        self.damage = None
+        self.replica = SimpleNamespace(quiet=True, relies_on_few=False, damaged=False)
 
 
 def test_a_replica_removed_during_a_turn_is_not_stepped() -> None:

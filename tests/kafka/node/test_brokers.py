@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
@@ -155,7 +154,7 @@ def test_a_copy_of_a_cluster_does_not_name_the_brokers_of_its_original():
         world.run(asyncio.sleep(2))
         (shard,) = world.nodes[0].running()
         assert all(info.listeners for info in shard.metadata.nodes())
-        moved = tuple(peer._replace(host="elsewhere") for peer in shard.env.context.peers)
-        shard.env.context = replace(shard.env.context, peers=moved)
+        for node, address in shard.env.addresses.items():
+            shard.env.addresses[node] = address._replace(host="elsewhere")
         shard.metadata.is_fresh = False
         assert [info.listeners for info in shard.metadata.nodes()] == [(), (), ()]
