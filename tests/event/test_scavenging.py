@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import pytest
@@ -32,7 +33,9 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def on_disk(directory: Path) -> int:
     """Count the bytes of all segments, including those that a scavenge is still writing."""
-    return sum(file.stat().st_size for file in directory.rglob("*.log"))
+    while True:
+        with suppress(FileNotFoundError):  # segments were joined meanwhile, so count again
+            return sum(file.stat().st_size for file in directory.rglob("*.log"))
 
 
 async def shrinks(directory: Path, size: int) -> None:
