@@ -54,7 +54,7 @@ def test_it_is_empty_beside_a_topic_that_is_not(wire):
     assert produced(wire.ask(produce("beside", batch(b"1")))).error_code == 0
     both = fetch(NAME, 0, 5, 0, first=6)
     both.topics = [*both.topics, *fetch("beside", 0).topics]
-    beside, empty, beyond, unknown = fetched(wire.ask(both))
+    empty, beyond, unknown, beside = fetched(wire.ask(both))
     assert values_in(beside.records) == [b"1"]
     assert (empty.error_code, empty.high_watermark, bytes(empty.records)) == (0, 0, b"")
     assert (beyond.error_code, unknown.error_code) == (ErrorCode.OFFSET_OUT_OF_RANGE, 3)
