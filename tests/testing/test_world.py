@@ -413,17 +413,22 @@ def test_a_reader_that_has_paused_gets_all_data_before_their_end(waits_s: int) -
     """`StreamReader` pauses above 128 KiB, and resumes just before it begins to wait."""
 
     def send(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
         writer.write(bytes(1_000_000))
         if waits_s:
             writer.close()
 
+    writers: list[asyncio.StreamWriter] = []
+
     async def main() -> None:
         await asyncio.start_server(send, port=7)
-        reader, _ = await asyncio.open_connection("localhost", 7)
+        reader, own = await asyncio.open_connection("localhost", 7)
         await asyncio.sleep(waits_s)
         assert await reader.readexactly(1_000_000) == bytes(1_000_000)
         if waits_s:
             assert await reader.read() == b""
+        for writer in (own, *writers):
+            writer.close()
 
     with simulated(nodes=0) as world:
         world.run(main())
