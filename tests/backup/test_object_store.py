@@ -28,11 +28,11 @@ def _environment(server, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
 
 
-def test_backups_are_taken_checked_and_removed(capsys):
+def test_backups_are_taken_checked_restored_and_removed(capsys):
     location, rng = f"s3://{BUCKET}/shop/daily", random.Random(0)
     with sync.StreamingEngine.open("data") as engine:
         engine.create_topic("orders", partitions=2)
-        engine.publish_many("orders", [rng.randbytes(1_000) for _ in range(3_000)])
+        engine.publish_many("orders", values := [rng.randbytes(1_000) for _ in range(3_000)])
         first = engine.backup(location)
         engine.backup(f"{location}-other")
         engine.publish_many("orders", [rng.randbytes(1_000) for _ in range(30)])
@@ -46,6 +46,11 @@ def test_backups_are_taken_checked_and_removed(capsys):
     archive.write(name, archive.read(name)[:-1])
     assert run(["backup", "verify", location]) == 1
     assert run(["backup", "verify", location, "--backup", "1"]) == 0
+    restore = ["backup", "restore", location, "--embedded", "--into"]
+    assert run([*restore, "refused"]) == 1
+    assert run([*restore, "restored", "--backup", "1"]) == 0
+    with sync.StreamingEngine.open("restored") as engine:
+        assert {message.payload for message in engine.history("orders", 4_000)} == set(values)
     assert run(["backup", "delete", location, "2"]) == 0
     assert archive.read(name) is None
     assert not list(archive.entries("running"))
