@@ -11,7 +11,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from aegis_cluster.client.connection.leaders import ask_leader
+from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.errors import StalePosition
 from aegis_cluster.wire.feed_writers import Restored, restored_of
 from aegis_cluster.wire.messages.base import Message, Request
@@ -95,19 +95,6 @@ class FeedLog:
     async def _ask(
         self, partition: int, request: Request[R], deadline: float, parts: Sequence[bytes] = ()
     ) -> R:
-        cluster, name = self._cluster, self.info.name
-
-        async def find() -> TopicInfo:
-            topic = await cluster.topic(name, deadline)
-            if topic.partitions[0].log_id != self.info.partitions[0].log_id:
-                raise cluster.topic_gone(name)
-            return topic
-
-        return await ask_leader(
-            cluster,
-            find,
-            partition,
-            lambda leader, _, until: cluster.ask(leader.endpoint, request, until, parts=parts),
-            deadline,
-            try_s=TRY_S,
+        return await ask_partition(
+            self._cluster, self.info, partition, request, deadline, try_s=TRY_S, parts=parts
         )

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from aegis_cluster.backup.restore.endings import Endings
-from aegis_cluster.client.connection.leaders import ask_leader
+from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.errors import InvalidTopic, TopicExists, TopicNotFound
 from aegis_cluster.ids import SCHEMAS_TOPIC, TRANSACTIONS_TOPIC, is_internal_topic
 from aegis_cluster.limits import MIB
@@ -204,20 +204,7 @@ async def _ask(
     request_for: Callable[[LogId], Request[R]],
     parts: Sequence[bytes] = (),
 ) -> R:
-    """Ask the leader of a partition, and never that of a later topic with the same name."""
     deadline, request = cluster.deadline(timeout), request_for(info.partitions[partition].log_id)
-
-    async def find() -> TopicInfo:
-        topic = await cluster.topic(info.name, deadline)
-        if topic.partitions[0].log_id != info.partitions[0].log_id:
-            raise cluster.topic_gone(info.name)
-        return topic
-
-    return await ask_leader(
-        cluster,
-        find,
-        partition,
-        lambda leader, _, until: cluster.ask(leader.endpoint, request, until, parts=parts),
-        deadline,
-        try_s=TRY_S,
+    return await ask_partition(
+        cluster, info, partition, request, deadline, try_s=TRY_S, parts=parts
     )

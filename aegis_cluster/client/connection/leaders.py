@@ -26,13 +26,15 @@ from aegis_cluster.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
 
     from aegis_cluster.client.connection.metadata import ShardAddress
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.messages.base import Message, Request
 
 T = TypeVar("T")
+R = TypeVar("R", bound="Message")
 
 
 async def ask_leader(
@@ -114,3 +116,31 @@ def why_no_leader(cluster: ClusterClient, partition: str, best: AegisError | Non
         explain = f"`aegis explain partition {partition}` says why."
         return f"Its replicas that answer know no leader.{cluster.absent()} {explain}"
     return f"{best or 'The deadline passed before it could be asked.'}{cluster.absent()}"
+
+
+async def ask_partition(
+    cluster: ClusterClient,
+    info: TopicInfo,
+    partition: int,
+    request: Request[R],
+    deadline: float,
+    *,
+    try_s: float,
+    parts: Sequence[bytes] = (),
+) -> R:
+    """Ask the leader of a partition, and never that of a later topic with the same name."""
+
+    async def find() -> TopicInfo:
+        topic = await cluster.topic(info.name, deadline)
+        if topic.partitions[0].log_id != info.partitions[0].log_id:
+            raise cluster.topic_gone(info.name)
+        return topic
+
+    return await ask_leader(
+        cluster,
+        find,
+        partition,
+        lambda leader, _, until: cluster.ask(leader.endpoint, request, until, parts=parts),
+        deadline,
+        try_s=try_s,
+    )
