@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from aegis_cluster.backup.summary import BackupInfo
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.client.location import Location
     from aegis_cluster.client.message import BatchReceipt, PartitionOffsets, Receipt
     from aegis_cluster.client.publish.producer import Producer, ProducerConfig, ProducerKeywords
     from aegis_cluster.client.publish.transactional_ids import (
@@ -219,29 +220,43 @@ class StreamingEngine(EarlierCalls):
     @classmethod
     def connect(
         cls,
-        bootstrap: str | Sequence[str],
+        bootstrap: Location | None = None,
         *,
+        default: Location | None = None,
         request_timeout: Seconds | None = None,
         config: StreamingConfig | None = None,
         keys: ClientKeys | None = None,
         cluster_id: str | None = None,
     ) -> StreamingEngine:
-        """An engine for the cluster at these addresses (`"tcp://host:port,tcp://…"`, or a list).
+        """An engine for the cluster at these addresses (`"tcp://host:port,tcp://…"`, or a list),
+        or for a directory as with `open`: a `Path`, or text that begins with `./`, `../`, `~/` or
+        `/`.
 
+        bootstrap: None: the value of `AEGIS_BOOTSTRAP`, or `default` if that is not set.
         request_timeout: the default of every call's `timeout`. config: defaults of topics and
         clients; None: from `./aegis.toml` and the environment.
         keys: this client's key pair and the nodes' public keys, which encrypt every connection.
         None: those of `[streaming.security]`. Without any keys, it only connects to this machine.
+        A directory needs none, and ignores them.
         cluster_id: connect only to the cluster with this id, which `aegis cluster status --json`
         shows. Raises `ConfigError`; entering raises `Unavailable` if no node answers in time,
         `WrongCluster`, and `Unauthorized` if the nodes do not accept the key.
         """
-        from aegis_cluster.client.connection.cluster import addresses_of
+        from aegis_cluster.client.location import locate
 
         if cluster_id is not None:
             arguments.name(cluster_id, "cluster_id")
+        location = locate(bootstrap, default)
+        if isinstance(location, Path):
+            if cluster_id is not None:
+                raise ConfigError(
+                    f"{location} is a directory, and cluster_id asks for a cluster; give the"
+                    " addresses of its nodes.",
+                    key="cluster_id",
+                )
+            return cls.open(location, request_timeout=request_timeout, config=config)
         return cls(
-            bootstrap=addresses_of(bootstrap),
+            bootstrap=location,
             request_timeout=request_timeout,
             config=config,
             keys=keys,

@@ -206,6 +206,7 @@ def _is_directory(bootstrap: str | None) -> bool:
 def connect(bootstrap: str | None, timeout: float) -> StreamingEngine:
     """The engine of the cluster. `async with` opens it, and waits for `timeout` at most."""
     from aegis_cluster import StreamingEngine
+    from aegis_cluster.client.connection.cluster import addresses_of
 
     config = settings()
     if bootstrap is not None and _is_directory(bootstrap):
@@ -214,7 +215,7 @@ def connect(bootstrap: str | None, timeout: float) -> StreamingEngine:
         config = replace(config, security=replace(config.security, insecure=True))
     meant = cluster_meant(bootstrap)
     return StreamingEngine.connect(
-        meant.addresses,
+        addresses_of(meant.addresses),  # commands create no directory
         request_timeout=timeout,
         config=config,
         cluster_id=meant.cluster_id or None,

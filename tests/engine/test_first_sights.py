@@ -18,7 +18,7 @@ def test_an_engine_shows_where_it_is_and_takes_a_list_of_addresses():
     assert (
         repr(engine) == "<StreamingEngine at tcp://127.0.0.1:7101,tcp://127.0.0.1:7201, not open>"
     )
-    for wrong in ([], [7101], ["nonsense"], None):
+    for wrong in ([], [7101], ["nonsense"]):
         with pytest.raises(ConfigError, match="does not name nodes by host and port"):
             StreamingEngine.connect(wrong)
 
