@@ -455,6 +455,8 @@ class NodeTls:
     """The certificate, with those that lead to its authority, in a PEM file."""
     key: Path | None = setting(PATH, default=None)
     """The secret key of the certificate, in a PEM file."""
+    clients: Path | None = setting(PATH, default=None)
+    """Authorities in a PEM file. With it, only clients with a certificate of theirs can connect."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -650,7 +652,8 @@ def _check_security(config: NodeConfig, file: Path) -> None:
 def _check_gateways(config: NodeConfig, file: Path) -> None:
     """Check that the gateways have the keys they need, and that other machines reach them only if
     clients log in over TLS, or if the file allows it."""
-    if (config.tls.certificate is None) != (config.tls.key is None):
+    tls = config.tls
+    if (tls.certificate or tls.key or tls.clients) and not (tls.certificate and tls.key):
         raise ConfigError(
             f"{file}: `[node.tls]` takes a certificate and its key together; one is missing",
             file=str(file),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import socket
-import ssl
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,8 +12,8 @@ from typing import TYPE_CHECKING
 from aegis_cluster.basics.orphans import die_with_parent
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
-from aegis_cluster.errors import ConfigError
 from aegis_cluster.network.gateway_arguments import read_arguments
+from aegis_cluster.security.certificates import RenewedContext, TlsFiles
 
 if TYPE_CHECKING:
     from aegis_cluster.config import HostPort
@@ -41,29 +40,14 @@ class GatewayStart:
         """The address at which clients reach this gateway."""
         return self.arguments.advertised
 
-    @property
-    def tls(self) -> tuple[str, str] | None:
-        """The PEM files of the certificate and of its key; None: connections are not encrypted."""
+    def tls_context(self, *, asks_clients: bool = True) -> RenewedContext | None:
+        """What a server needs for TLS; None: connections are not encrypted. asks_clients: for
+        their certificates, if the node has authorities for them. Raises `ConfigError`."""
         given = self.arguments
-        return (given.certificate, given.certificate_key) if given.certificate else None
-
-    def tls_context(self) -> ssl.SSLContext | None:
-        """What a server needs for TLS; None: connections are not encrypted. Raises
-        `ConfigError`."""
-        if self.tls is None:
+        if not given.certificate:
             return None
-        certificate, key = self.tls
-        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        try:
-            context.load_cert_chain(certificate, key, password="")  # never ask a terminal for one
-        except OSError as error:
-            raise ConfigError(
-                f"The certificate {certificate} and the key {key} of `[node.tls]` cannot be used:"
-                f" {error.strerror or error}. Both must be PEM files that belong together, and the"
-                " key must have no password.",
-                key="node.tls",
-            ) from error
-        return context
+        clients = given.client_authorities if asks_clients else ""
+        return RenewedContext(TlsFiles(given.certificate, given.certificate_key, clients))
 
 
 def cluster_of(given: GatewayArguments) -> ClusterClient:

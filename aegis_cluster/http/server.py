@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
@@ -100,9 +101,13 @@ async def serve(start: GatewayStart) -> None:
     session, workers = session_of(start.arguments), Workers()
     host = start.listener.getsockname()[0]
     config = configured(session, start.arguments, host, Examiner(workers.answer))
-    config.ssl = start.tls_context()
+    config.ssl = tls = start.tls_context()
+    tasks = Tasks()
+    if tls is not None:
+        tasks.start(tls.keep_renewed())
     try:
         await uvicorn.Server(config).serve(sockets=[start.listener])
     finally:
+        await tasks.close()
         await workers.close()
         await session.close()

@@ -20,21 +20,22 @@ from aegis_cluster.network.gateway_arguments import EXIT_CONFIG
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
 
 if TYPE_CHECKING:
-    import ssl
-
     from aegis_cluster.client.gateway_start import GatewayStart
+    from aegis_cluster.security.certificates import RenewedContext
 
 BACKLOG: Final = 1_024
 
 _log = logging.getLogger("aegis_cluster.kafka")
 
 
-async def serve(start: GatewayStart, tls: ssl.SSLContext | None) -> None:
+async def serve(start: GatewayStart, tls: RenewedContext | None) -> None:
     """Serve clients until SIGTERM."""
     loop, stop = asyncio.get_running_loop(), asyncio.Event()
     system.on_signal(loop, signal.SIGTERM, stop.set)
     server = assemble(start.arguments)
     server.gateway.brokers.watch()
+    if tls is not None:
+        server.gateway.tasks.start(tls.keep_renewed())
     others = start.arguments.others
     sockets = {other.name: socket.socket(fileno=other.descriptor) for other in others}
     listening = [

@@ -67,6 +67,8 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     certificate: str = ""
     """The certificate for TLS, a PEM file; "": connections are not encrypted."""
     certificate_key: str = ""
+    client_authorities: str = ""
+    """Those of the certificates that clients must have, a PEM file; "": they need none."""
 
     def written(self) -> str:
         """The argument for the command line."""

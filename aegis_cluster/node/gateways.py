@@ -112,6 +112,7 @@ def arguments_of(config: NodeConfig, cluster_id: str = "") -> GatewayArguments:
         partitions=config.kafka_partitions,
         certificate=str(config.tls.certificate or ""),
         certificate_key=str(config.tls.key or ""),
+        client_authorities=str(config.tls.clients or ""),
     )
     security = config.security
     if security.key is None:

@@ -1,0 +1,111 @@
+"""The certificate of a gateway, which is renewed while the gateway runs.
+
+The idea: the files are read once a second, by their paths, so it does not matter whether they are
+written again, renamed or reached by other links. Each new connection gets the newest good ones.
+
+The rule it protects: files that are incomplete or do not belong together never replace good ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from aegis_cluster.errors import ConfigError
+
+LOOK_S: Final = 1.0
+
+log = logging.getLogger(__name__)
+
+
+class TlsFiles(NamedTuple):
+    """PEM files. clients: the authorities of the certificates that clients must have; "": none."""
+
+    certificate: str
+    key: str
+    clients: str = ""
+
+
+class RenewedContext(ssl.SSLContext):
+    """What a server of asyncio takes as `ssl`. Connections that are open keep their certificate."""
+
+    def __new__(cls, _files: TlsFiles) -> RenewedContext:
+        return super().__new__(cls, ssl.PROTOCOL_TLS_SERVER)
+
+    def __init__(self, files: TlsFiles) -> None:
+        """Raises `ConfigError`."""
+        self._files = files
+        self._seen = self._judged = _contents(files)
+        self._current = _loaded(files)
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        return self._current.wrap_bio(*arguments, **options)
+
+    async def keep_renewed(self) -> None:
+        """Never returns. The files are read in a thread, because their disk may stall."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            await asyncio.to_thread(self.look)
+
+    def look(self) -> None:
+        """Use the files if they have changed, and have then stayed the same since the last look."""
+        before, self._seen = self._seen, _contents(self._files)
+        if self._seen != before or self._seen == self._judged:
+            return
+        try:
+            _require_whole(self._files, self._seen)
+            renewed = _loaded(self._files)
+        except ConfigError as error:
+            log.warning("%s The earlier files stay in use.", error)
+        else:
+            if _contents(self._files) != self._seen:  # they have changed while they were loaded
+                return
+            self._current = renewed
+            log.info("New connections use the changed files of `[node.tls]`.")
+        self._judged = self._seen
+
+
+def _contents(files: TlsFiles) -> list[bytes]:
+    return [_content(path) for path in files]
+
+
+def _content(path: str) -> bytes:
+    try:
+        return Path(path).read_bytes() if path else b""
+    except OSError:  # loading says why
+        return b""
+
+
+def _require_whole(files: TlsFiles, contents: list[bytes]) -> None:
+    """OpenSSL passes over a block that ends within its first line."""
+    for path, content in zip(files, contents, strict=True):
+        last = content.rstrip().rpartition(b"\n")[2]
+        if last.startswith(b"-") and not (last.startswith(b"-----END") and last.endswith(b"-----")):
+            raise ConfigError(f"The file {path} of `[node.tls]` is incomplete.", key="node.tls")
+
+
+def _loaded(files: TlsFiles) -> ssl.SSLContext:
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    try:
+        context.load_cert_chain(files.certificate, files.key, password="")  # never ask a terminal
+    except OSError as error:
+        raise ConfigError(
+            f"The certificate {files.certificate} and the key {files.key} of `[node.tls]` cannot be"
+            f" used: {error.strerror or error}. Both must be PEM files that belong together, and"
+            " the key must have no password.",
+            key="node.tls",
+        ) from error
+    if files.clients:
+        context.verify_mode = ssl.CERT_REQUIRED
+        try:
+            context.load_verify_locations(files.clients)
+        except OSError as error:
+            raise ConfigError(
+                f"The authorities {files.clients} of `[node.tls]` cannot be used:"
+                f" {error.strerror or error}. They must be certificates in a PEM file.",
+                key="node.tls.clients",
+            ) from error
+    return context
