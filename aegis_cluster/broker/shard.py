@@ -215,8 +215,8 @@ class Shard:
         self.topics = MetadataRequests(
             env, metadata, controller, finalizing, self.fetches, self.backend.waiting
         )
-        Joining(env, controller, finalizing)
-        UserRequests(env, metadata, controller, finalizing)
+        Joining(env, controller)
+        UserRequests(env, metadata, controller)
         self.groups = GroupRequests(env)
         self.subscriptions = SubscriptionRequests(env)
         self.transactions = TransactionRequests(env, self.producer_ids)

@@ -68,7 +68,8 @@ def register_node(
     table: MetadataTable, info: NodeInfo, noted: int = versions.FIRST
 ) -> RegisterNode | ReplaceMember | None:
     """Return the command that registers a node, or None if the table already has the same data.
-    noted: as in `create_topic`. Raises `WrongCluster` for a node that was removed."""
+    noted: the release of the node's data, for a node that has not read the table yet.
+    Raises `WrongCluster` for a node that was removed."""
     if info.node in table.removed:
         raise was_removed(table.removed[info.node])
     if not versions.may_write(versions.RACKS, max(table.release, noted)):
@@ -103,20 +104,18 @@ def create_topic(
     token: str = "",
     founders: int = 0,
     down: Container[NodeId] = (),
-    noted: int = versions.FIRST,
 ) -> CreateTopic:
     """Choose logs and replicas for a new topic. `None` means the default.
 
     founders: number of nodes that the cluster began with. They count for the default even before
     they register; a topic created during the first start would otherwise keep too few replicas.
-    down: nodes that cannot be reached now. noted: the release at which this node's data is
-    finalized; in a new cluster's first second, the table does not have it yet.
+    down: nodes that cannot be reached now.
 
     Raises `InvalidTopic`, `TopicExists`, `NotEnoughReplicas`, `NotReady`.
     """
     check_topic_name(name)
     check_settings(name, settings)
-    release = max(table.release, noted)
+    release = table.release
     _check_configs(settings, release)
     check_underscores(name, release)
     count = 1 if partitions is None else partitions
@@ -151,14 +150,13 @@ def alter_topic(
     changes: Mapping[str, Any],
     replicas: int | None = None,
     down: Container[NodeId] = (),
-    noted: int = versions.FIRST,
 ) -> AlterTopic | None:
     """Change a topic's settings, add partitions, or change the number of replicas.
 
     Returns None if nothing would change, so that a repeated request succeeds. Leaders then move
     their partitions to the new members, one at a time.
 
-    changes: fields of `TopicSettings`. down, noted: as in `create_topic`. Raises `TopicNotFound`,
+    changes: fields of `TopicSettings`. down: as in `create_topic`. Raises `TopicNotFound`,
     `InvalidTopic`, `NotEnoughReplicas`; `PeerViolation` for an unknown setting.
     """
     info = _users(table, name)
@@ -168,7 +166,7 @@ def alter_topic(
             f"Topic {name!r} is of kind {info.settings.kind!r}, which cannot be changed."
         )
     check_settings(name, settings)
-    release = max(table.release, noted)
+    release = table.release
     _check_configs(settings, release)
     have = len(info.partitions)
     want = have if partitions is None else partitions

@@ -126,10 +126,15 @@ def test_a_new_cluster_is_finalized_from_the_start() -> None:
     for host in cluster.hosts.values():
         host.finalized = versions.NEWEST
         host.start()
-    cluster.until(
-        lambda: all(host.alive.table.release == versions.NEWEST for host in cluster.alive),
-        "the log says it too",
-    )
+
+    def tables() -> list:
+        return [host.alive.table for host in cluster.alive]
+
+    def is_founded() -> bool:
+        assert all(table.release == versions.NEWEST for table in tables() if table.nodes)
+        return all(len(table.nodes) == 3 for table in tables())
+
+    cluster.until(is_founded, "no table has a node before it has the release")
 
 
 def test_a_snapshot_of_the_metadata_keeps_the_release() -> None:

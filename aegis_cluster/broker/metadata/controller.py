@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.metadata.fold import MetadataFold
+from aegis_cluster.cluster.controller import raised_to
 from aegis_cluster.cluster.metadata import CODEC
 from aegis_cluster.errors import AegisError, NotLeader, Refused
 from aegis_cluster.ids import METADATA_LOG, LogIndex
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.cluster.metadata import Command
     from aegis_cluster.cluster.metadata_table import MetadataTable
 
@@ -53,17 +55,25 @@ class Controller:
             answer(partition.not_leader(), LogIndex(0))
             return
         fold = partition.state.of(MetadataFold)
-        index, own = fold.ahead.index, False
+        own = False
         result: Command | Refused | None
         try:
+            # A new cluster's log begins with its release, so that no decision is made without it.
+            if raised := raised_to(fold.ahead, self._env.context.finalized):
+                _append(partition, raised)
             result = decide(fold.ahead)
             if result is not None:
-                now_ms = partition.time.now()
-                batch = encode_batch([(now_ms, None, CODEC.encode(result), [])])
-                index, own = partition.append(batch, batch_header(batch)).index, True
-                fold.appended(index, result)
+                _append(partition, result)
+                own = True
         except Refused as refusal:
             result = refusal
+        index = fold.ahead.index
         partition.on_commit(
             index, lambda: answer(result, index), lambda error: answer(error, index), own=own
         )
+
+
+def _append(partition: Partition, command: Command) -> None:
+    batch = encode_batch([(partition.time.now(), None, CODEC.encode(command), [])])
+    index = partition.append(batch, batch_header(batch)).index
+    partition.state.of(MetadataFold).appended(index, command)

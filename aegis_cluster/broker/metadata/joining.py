@@ -19,7 +19,6 @@ from aegis_cluster.wire.messages.peers import RegisterNode
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.controller import Controller
-    from aegis_cluster.broker.metadata.finalizing import Finalizing
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.cluster.metadata import Command
     from aegis_cluster.cluster.metadata_table import MetadataTable
@@ -32,10 +31,9 @@ EVERY_MS: Final = 250
 class Joining:
     """Handles the requests of nodes that are new, or have started again."""
 
-    def __init__(self, env: Environment, controller: Controller, finalizing: Finalizing) -> None:
+    def __init__(self, env: Environment, controller: Controller) -> None:
         self._env = env
         self._controller = controller
-        self._finalizing = finalizing
         self._sized_at = LogIndex(0)
         """The index of the last table whose own topics needed no change."""
         env.parts.register(
@@ -59,14 +57,14 @@ class Joining:
         return {node for node, info in self._env.table.nodes.items() if self._runs(info)}
 
     def _register(self, exchange: Exchange, request: RegisterNode) -> None:
-        info, noted = node_from_fields(request.node), self._finalizing.release
+        info = node_from_fields(request.node)
 
         def decide(table: MetadataTable) -> Command | None:
             known = table.nodes.get(info.node, info)
             if (known.host, known.base_port) != (info.host, info.base_port) and self._runs(known):
                 # Two processes would replace each other for ever.
                 raise NotReady(f"Node {info.node} runs at {known.host}:{known.base_port}.")
-            return controller.register_node(table, info, noted)
+            return controller.register_node(table, info)
 
         self._controller.submit(decide, with_index(exchange))
 

@@ -182,7 +182,6 @@ class MetadataRequests:
                 token=token,
                 founders=founders,
                 down=down,
-                noted=self._finalizing.release,
             )
 
         self._controller.submit(decide, with_index(exchange))
@@ -205,7 +204,6 @@ class MetadataRequests:
                 changes=changes,
                 replicas=replicas,
                 down=down,
-                noted=self._finalizing.release,
             ),
             with_index(exchange),
         )

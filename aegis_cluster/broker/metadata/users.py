@@ -12,33 +12,25 @@ from aegis_cluster.wire.messages.users import AskUsers, RemoveUser, SetUser, Use
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.controller import Controller
-    from aegis_cluster.broker.metadata.finalizing import Finalizing
     from aegis_cluster.broker.metadata.known import Metadata
     from aegis_cluster.broker.network.exchange import Exchange
-    from aegis_cluster.cluster.metadata import Command
-    from aegis_cluster.cluster.metadata_table import MetadataTable
 
 
 class UserRequests:
     """Handles the requests about users of one shard."""
 
-    def __init__(
-        self, env: Environment, metadata: Metadata, controller: Controller, finalizing: Finalizing
-    ) -> None:
+    def __init__(self, env: Environment, metadata: Metadata, controller: Controller) -> None:
         self._metadata = metadata
         self._controller = controller
-        self._finalizing = finalizing
         env.parts.register(
             handlers={SetUser: self._set, RemoveUser: self._remove, AskUsers: self._ask}
         )
 
     def _set(self, exchange: Exchange, request: SetUser) -> None:
-        def decide(table: MetadataTable) -> Command | None:
-            if table.release < self._finalizing.release:  # in a new cluster's first second
-                raise NotReady("The controller is still recording the cluster's release.")
-            return users.set_user(table, request.user, replace=request.replace)
-
-        self._controller.submit(decide, with_index(exchange))
+        self._controller.submit(
+            lambda table: users.set_user(table, request.user, replace=request.replace),
+            with_index(exchange),
+        )
 
     def _remove(self, exchange: Exchange, request: RemoveUser) -> None:
         self._controller.submit(
