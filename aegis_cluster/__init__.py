@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine as StreamingEngine
     from aegis_cluster.errors import AegisError as AegisError
     from aegis_cluster.errors import ConfigError as ConfigError
+    from aegis_cluster.errors import Forbidden as Forbidden
     from aegis_cluster.errors import GroupNotFound as GroupNotFound
     from aegis_cluster.errors import LockLost as LockLost
     from aegis_cluster.errors import MessageTooLarge as MessageTooLarge
@@ -108,7 +109,7 @@ _names, _find = later(
         " PersistentSubscription Strategy SubscriptionDescription SubscriptionListing",
         "client.topics": "TopicConfig TopicDescription",
         "engine": "Channel EngineStats StreamingEngine",
-        "errors": "AegisError ConfigError GroupNotFound LockLost MessageTooLarge Misuse"
+        "errors": "AegisError ConfigError Forbidden GroupNotFound LockLost MessageTooLarge Misuse"
         " OutcomeUnknown PartlyPublished ProducerFenced Refused RequestTimeout"
         " TopicExists TopicNotFound TransactionAborted Unauthorized Unavailable"
         " UnsupportedPayload",

@@ -192,6 +192,10 @@ class Unauthorized(Refused):
     """The other side does not accept our key."""
 
 
+class Forbidden(Refused):
+    """The cluster's rules do not let this user do it. `details` has the right that is missing."""
+
+
 class ConfigError(Refused, ValueError):
     """A setting has an unknown name or a value that is not allowed."""
 

@@ -277,6 +277,13 @@ USERS_MAX: Final = 1_000
 USER_NAME_CHARS_MAX: Final = 128
 PASSWORD_BYTES_MAX: Final = 1 * KIB
 
+# Rules
+RULES_MAX: Final = 40_000
+RULES_AT_ONCE_MAX: Final = 400
+"""In one request, command, or slice of a snapshot."""
+RULE_NAME_BYTES_MAX: Final = 512
+RULE_PRINCIPAL_BYTES_MAX: Final = 256
+
 # A client
 CLIENT_BUFFER_BYTES_DEFAULT: Final = 64 * MIB
 REQUEST_TIMEOUT_MS_DEFAULT: Final = 30_000

@@ -255,6 +255,10 @@ DEPARTING: Final = Addition(
     3,
     True,
 )
+RIGHTS: Final = Addition(
+    "`__cluster` and its snapshots, requests", "rules, their mode, and the keys of gateways", 3
+)
+NAMED_CALLERS: Final = Addition("greetings", "the user for whom a gateway acts", 3, True)
 RECOVERIES: Final = Addition(
     "`__cluster` and its snapshots, the terms of logs, requests",
     "logs that go on without their majority; the replicas that topics had before",

@@ -21,8 +21,8 @@ PACKAGE = ROOT / "aegis_cluster"
 
 # The layers of the package, from the lowest to the highest. A module may import modules of lower
 # layers and of its own. It belongs to the longest name here that begins its own name.
-BOTH_SIDES = ("errors", "ids", "basics", "limits", "versions", "config", "wire", "security",
-    "network",
+BOTH_SIDES = ("errors", "ids", "basics", "limits", "versions", "config", "rights", "wire",
+    "security", "network",
 )  # fmt: skip
 MACHINE = (
     "raft", "cluster",
@@ -32,7 +32,7 @@ MACHINE = (
     "broker.environment", "broker.majority", "broker.command_log", "broker.records",
     "broker.reconcile", "broker.metadata", "broker.groups", "broker.subscriptions", "broker.feeds",
     "broker.events", "broker.transactions", "broker.recovery", "broker.upkeep", "broker.moves",
-    "broker.api", "broker",
+    "broker.rights", "broker.api", "broker",
     "node.view", "node",
 )  # fmt: skip
 FRONT = (
@@ -64,6 +64,8 @@ CORES = (
     "cluster/planner.py",
     "cluster/recovery*.py",
     "cluster/users.py",
+    "cluster/rights.py",
+    "rights/*.py",
     "cluster/address_book.py",
     "cluster/joining.py",
     "cluster/own_logs.py",

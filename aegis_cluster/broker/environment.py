@@ -15,6 +15,7 @@ from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.config import NodeAddress, peers_endpoint
 from aegis_cluster.errors import AegisError, NotLeader, Unavailable
 from aegis_cluster.ids import METADATA_LOG, LogId, Member, NodeId, ShardId
+from aegis_cluster.rights.guard import Guard
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -57,8 +58,13 @@ class Environment:
     addresses: dict[NodeId, NodeAddress | None] = field(default_factory=dict)
     awaits_cut: bool = False
     """Whether a backup needs all logs to have a leader at once, so that hand-overs should wait."""
+    guard: Guard = field(init=False)
+    """Decides what clients may do. Its listeners get refusals and administrative acts."""
     _candidate: int = 0
     """Selects the node to ask while the controller is unknown."""
+
+    def __post_init__(self) -> None:
+        self.guard = Guard(lambda: self.find_table().rights)
 
     @property
     def here(self) -> PeerKey:

@@ -56,6 +56,7 @@ from aegis_cluster.broker.recovery.takeovers import Takeovers
 from aegis_cluster.broker.replica.campaigns import Campaigns
 from aegis_cluster.broker.replica.replicas import ReplicaManager
 from aegis_cluster.broker.replica.state import PartitionState
+from aegis_cluster.broker.rights.requests import RightsRequests
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold
 from aegis_cluster.broker.transactions.admission import Admission
@@ -217,6 +218,7 @@ class Shard:
         )
         Joining(env, controller)
         UserRequests(env, metadata, controller)
+        RightsRequests(env, metadata, controller)
         self.groups = GroupRequests(env)
         self.subscriptions = SubscriptionRequests(env)
         self.transactions = TransactionRequests(env, self.producer_ids)

@@ -14,6 +14,7 @@ from msgspec.structs import fields
 
 from aegis_cluster import versions
 from aegis_cluster.ids import LogId, Member, NodeId, ProducerId, RecordOffset, Term
+from aegis_cluster.rights.model import Mode, Rule
 from aegis_cluster.wire import commands, descriptions
 from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo, TopicSettings
 from aegis_cluster.wire.messages.users import User, user_to_fields
@@ -169,6 +170,17 @@ class Recover(Command, frozen=True, tag="recover"):
     recoveries: tuple[Recovery, ...]
     moved: tuple[Placement, ...]
     version = versions.RECOVERIES.since
+
+
+class ChangeRules(Command, frozen=True, tag="change_rules"):
+    added: tuple[Rule, ...]
+    removed: tuple[Rule, ...]
+    version = versions.RIGHTS.since
+
+
+class SetMode(Command, frozen=True, tag="set_mode"):
+    mode: Mode
+    version = versions.RIGHTS.since
 
 
 _KINDS: Final = {kind.__struct_config__.tag: kind for kind in Command.__subclasses__()}

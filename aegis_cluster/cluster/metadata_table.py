@@ -19,6 +19,7 @@ from aegis_cluster.basics.changes import Changes
 from aegis_cluster.cluster.metadata import (
     AlterTopic,
     AssignReplicas,
+    ChangeRules,
     Command,
     CreateTopic,
     DeleteTopic,
@@ -32,6 +33,7 @@ from aegis_cluster.cluster.metadata import (
     RemoveNode,
     RemoveUser,
     ReplaceMember,
+    SetMode,
     SetMoveRate,
     SetNodeState,
     SetRebalancing,
@@ -39,6 +41,9 @@ from aegis_cluster.cluster.metadata import (
 )
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex, Member, NodeId, ProducerId
+from aegis_cluster.limits import RULES_AT_ONCE_MAX
+from aegis_cluster.rights.model import Mode, Rule
+from aegis_cluster.rights.table import Rights
 from aegis_cluster.wire.descriptions import (
     NodeInfo,
     PartitionInfo,
@@ -72,6 +77,7 @@ class MetadataTable:
         self.nodes: dict[NodeId, NodeInfo] = {}
         self.topics: dict[str, TopicInfo] = {}
         self.users: dict[str, User] = {}
+        self.rights = Rights()
         self.next_log_id = LogId(METADATA_LOG + 1)
         self.next_producer_id = ProducerId(1)
         self.release = versions.FIRST
@@ -135,11 +141,8 @@ class MetadataTable:
                 self.next_producer_id = ProducerId(first + count)
             case Finalize(release):
                 self.release = max(self.release, release)
-            case SetUser(user):
-                self.users[user.name] = user
-            case RemoveUser(name):
-                invariant(name in self.users, "removed user was not there", user=name)
-                del self.users[name]
+            case SetUser() | RemoveUser() | ChangeRules() | SetMode():
+                self._apply_to_rights(command)
             case Recover(recoveries, moved):
                 self.recoveries |= {recovery.log_id: recovery for recovery in recoveries}
                 self._move(moved)
@@ -147,6 +150,18 @@ class MetadataTable:
                 self._apply_to_moves(command)
         if was_moving and not self.is_moving:
             self.move_rate = 0
+
+    def _apply_to_rights(self, command: Command) -> None:
+        match command:
+            case SetUser(user):
+                self.users[user.name] = user
+            case RemoveUser(name):
+                invariant(name in self.users, "removed user was not there", user=name)
+                del self.users[name]
+            case ChangeRules(added, removed):
+                self.rights.change(self.index, self.rights.mode, added, removed)
+            case SetMode(mode):
+                self.rights.change(self.index, mode)
 
     def _apply_to_moves(self, command: Command) -> None:
         match command:
@@ -302,6 +317,7 @@ class MetadataTable:
         made = copy(self)
         made.nodes, made.topics = dict(self.nodes), dict(self.topics)
         made.users = dict(self.users)
+        made.rights = self.rights.copy()
         made.states, made.removed = dict(self.states), dict(self.removed)
         made.moves = dict(self.moves)
         made.recoveries, made.factors = dict(self.recoveries), dict(self.factors)
@@ -337,6 +353,7 @@ class MetadataTable:
         users = [user_to_fields(self.users[name]) for name in sorted(self.users)]
         for start in range(0, len(users), SLICE_ENTRIES):
             yield ["users", *users[start : start + SLICE_ENTRIES]]
+        yield from _rights_to_pieces(self.rights)
         yield from _members_to_pieces("moves", self.moves)
         for kind, rows in (("recoveries", self.recoveries), ("factors", self.factors)):
             listed = sorted(rows.items())
@@ -389,6 +406,11 @@ class TableLoader:
                 (table.release,) = values
             case "users":
                 table.users |= {user.name: user for user in (read(User, row) for row in values)}
+            case "rights":
+                version, mode = values
+                table.rights = Rights(Mode(mode), (), convert(int, version))
+            case "rules":
+                table.rights.rules.change(convert(list[Rule], values), ())
             case _:
                 raise ValueError(f"unknown piece of a metadata table: {kind!r}")
         table._begin_changes()  # the commands that led here are not known
@@ -398,6 +420,15 @@ def _add(counts: Counter[K], key: K, step: int) -> None:
     counts[key] += step
     if not counts[key]:
         del counts[key]
+
+
+def _rights_to_pieces(rights: Rights) -> Iterator[list[Any]]:
+    if rights.version:  # older releases do not know these pieces
+        yield ["rights", rights.version, rights.mode.value]
+    rules = list(rights.rules)
+    for start in range(0, len(rules), RULES_AT_ONCE_MAX):
+        some = rules[start : start + RULES_AT_ONCE_MAX]
+        yield ["rules", *(list(map(str, rule)) for rule in some)]
 
 
 def _members_to_pieces(kind: str, logs: dict[LogId, tuple[Member, ...]]) -> Iterator[list[Any]]:

@@ -8,6 +8,7 @@ import msgspec
 
 from aegis_cluster import versions
 from aegis_cluster.errors import PeerViolation, UnsupportedVersion
+from aegis_cluster.rights.model import Caller, plain_host
 from aegis_cluster.wire.protocol import Identifier, Number, convert
 
 if TYPE_CHECKING:
@@ -55,6 +56,19 @@ class Hello(NamedTuple):
 _HELLO_FIELDS: Final = 9
 _HELLO_FIELDS_OLD: Final = 7
 """The number of fields in release 0.1."""
+
+
+def naming(hello: Hello, caller: Caller | None) -> list[Any]:
+    """Return the fields of a HELLO request. caller: the user for whom a gateway acts."""
+    return hello.to_fields() + ([] if caller is None else [[caller.user, caller.host]])
+
+
+def named_in(fields: Sequence[Any]) -> Caller | None:
+    """Return the user that a HELLO request names, if any. Raises `PeerViolation`."""
+    if len(fields) <= _HELLO_FIELDS or fields[_HELLO_FIELDS] is None:
+        return None
+    user, host = convert(tuple[Identifier, Identifier], fields[_HELLO_FIELDS])
+    return Caller(user, plain_host(host))
 
 
 def agree(theirs: Hello, finalized: int = 0) -> int:

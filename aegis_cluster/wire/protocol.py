@@ -117,6 +117,10 @@ class Api(IntEnum):
     RECOVER = 141
     TRANSACTION_FATES = 142
 
+    RULES_CHANGE = 200
+    RULES_MODE = 201
+    RULES_LIST = 202
+
     CLUSTER_VIEW = 40
     LEASE = 41
 

@@ -11,6 +11,7 @@ from aegis_cluster.cluster.metadata import (
     CODEC,
     AlterTopic,
     AssignReplicas,
+    ChangeRules,
     Command,
     CreateTopic,
     DeleteTopic,
@@ -25,12 +26,14 @@ from aegis_cluster.cluster.metadata import (
     RemoveNode,
     RemoveUser,
     ReplaceMember,
+    SetMode,
     SetMoveRate,
     SetNodeState,
     SetRebalancing,
     SetUser,
 )
 from aegis_cluster.ids import LogId, Member, NodeId, ProducerId
+from aegis_cluster.rights.model import Effect, Kind, Mode, Operation, Rule
 from aegis_cluster.wire.descriptions import (
     Listener,
     NodeInfo,
@@ -113,6 +116,11 @@ STORED_FIELDS = [
     (Finalize(2), [2, "finalize", 2]),
     (SetUser(User("ann", [])), [2, "set_user", ["ann", []]]),
     (RemoveUser("ann"), [2, "remove_user", "ann"]),
+    (
+        ChangeRules((Rule("User:ann", Effect.ALLOW, Operation.READ, Kind.TOPIC, "t"),), ()),
+        [3, "change_rules", [["User:ann", "allow", "read", "topic", "t", "literal", "*"]], []],
+    ),
+    (SetMode(Mode.AUDIT), [3, "set_mode", "audit"]),
     (
         RegisterNode(replace(NODE, listeners=(), rack="a")),
         [1, "register_node", [*NODE_FIELDS, [], "a"]],

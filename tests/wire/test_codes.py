@@ -97,6 +97,7 @@ def test_error_codes_never_change() -> None:
         "UNAUTHORIZED": 170,
         "UNSUPPORTED_VERSION": 171,
         "WRONG_CLUSTER": 172,
+        "FORBIDDEN": 173,
         "LEASE_HELD": 180,
         "LEASE_LOST": 181,
         "SUBSCRIPTION_NOT_FOUND": 190,

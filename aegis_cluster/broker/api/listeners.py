@@ -21,7 +21,7 @@ from aegis_cluster.cluster.controller import was_removed
 from aegis_cluster.errors import AegisError, NotReady, PeerViolation, StorageFailed, WrongCluster
 from aegis_cluster.ids import NodeId
 from aegis_cluster.limits import KIB
-from aegis_cluster.wire.hello import Hello, agree
+from aegis_cluster.wire.hello import Hello, agree, named_in
 from aegis_cluster.wire.protocol import API_VERSION, Api, Request, check_version, decode_request
 
 if TYPE_CHECKING:
@@ -67,6 +67,7 @@ class _Listeners(ABC):
             if api is Api.HELLO:
                 hello = Hello.from_fields(request.fields)
                 self._greet(client, hello)
+                self._name(client, request.fields)
                 exchange.reply(self._env.context.hello.to_fields())
                 return
             if not client.greeted:
@@ -97,6 +98,9 @@ class _Listeners(ABC):
     def _greet(self, client: Client, hello: Hello) -> None:
         """Accept a hello, or raise an error that says what is wrong with it."""
 
+    def _name(self, client: Client, fields: list[Any]) -> None:  # noqa: B027 - optional
+        """Note whose requests follow a hello with these fields."""
+
     def _count(self, api: Api, exchange: Exchange, size: int) -> None:  # noqa: B027 - optional
         """Count a request against its client's limit until it is answered. Raises `Throttled`."""
 
@@ -124,6 +128,9 @@ class ClientListeners(_Listeners):
                 " Check the addresses that the client connects to.",
             )
         self._clients.greet(client)
+
+    def _name(self, client: Client, fields: list[Any]) -> None:
+        client.caller = named_in(fields) or client.caller
 
     def _count(self, api: Api, exchange: Exchange, size: int) -> None:
         if api not in HAVE_CREDITS:

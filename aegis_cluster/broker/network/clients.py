@@ -18,10 +18,15 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits
 from aegis_cluster.errors import Throttled
+from aegis_cluster.rights.model import ANONYMOUS, Caller
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.transport import Listener, Transport
     from aegis_cluster.wire.hello import Hello
+
+
+UNKNOWN: Final = Caller(ANONYMOUS, "", True)
+"""A peer, or a client of a node without keys. Nothing tells these apart, so no rule applies."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +92,10 @@ class Client:
     waiting_bytes: int = 0
     hello: Hello | None = None
     """A peer's description of itself."""
+    key_owner: Caller | None = None
+    """The owner of the connection's key; None: the node has no keys."""
+    caller: Caller = UNKNOWN
+    """Whose rights its requests have: the key's owner, or the user that a gateway has named."""
 
     @property
     def key(self) -> tuple[Listener, bytes]:

@@ -62,6 +62,7 @@ if TYPE_CHECKING:
 
     import zmq
 
+    from aegis_cluster.rights.model import Caller
     from aegis_cluster.security.keys import LinkKeys
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import Message, Request
@@ -104,6 +105,7 @@ class ClusterClient:
         keys: LinkKeys | None = None,
         insecure: bool = False,
         cluster_id: str = "",
+        caller: Caller | None = None,
     ) -> None:
         """context: a shared ZeroMQ context, which the caller closes; None: create one.
 
@@ -112,8 +114,9 @@ class ClusterClient:
         the first cluster that answers.
 
         stale_ok: accept metadata from a node that has not caught up since its start. This allows to
-        inspect a cluster that is not healthy.
+        inspect a cluster that is not healthy. caller: for whom a gateway acts on all links.
         """
+        self._caller = caller
         self._stale_ok = stale_ok
         self._keys = keys
         self._insecure = insecure
@@ -156,15 +159,17 @@ class ClusterClient:
     def now(self) -> float:
         return self._loop.time()
 
-    def link(self, endpoint: str, number: int = 0) -> Link:
+    def link(self, endpoint: str, number: int = 0, caller: Caller | None = None) -> Link:
         """The link to an address, which is opened on first use. Raises `Misuse` after `close`.
 
         number: that of the link, for a caller that needs more than one. A node limits what it
-        does for each.
+        does for each. caller: the user for whom a gateway acts on this link.
         """
         if self._closed:
             raise Misuse("The engine is closed.")
         name = f"{endpoint}#{number}" if number else endpoint
+        if caller is not None:
+            name = f"{name} {caller.host} {caller.user}"
         link = self._links.get(name)
         if link is None:
             cluster_id = self.metadata.cluster_id
@@ -175,6 +180,7 @@ class ClusterClient:
                 cluster_id=cluster_id,
                 keys=self._keys,
                 insecure=self._insecure,
+                caller=caller or self._caller,
             )
             self._links[name] = link
             if self.failure is not None:
@@ -254,7 +260,7 @@ class ClusterClient:
         while not is_known:  # repeat if another task has got newer metadata meanwhile
             asked = request()
             asked.least_index = max(least_index, asked.least_index)
-            reply = await self._ask_any(asked, deadline)
+            reply = await self.ask_any(asked, deadline)
             try:
                 is_known = self.metadata.merge(reply, asked.topics)
                 for link in self._links.values():  # some were opened before the id was known
@@ -308,7 +314,7 @@ class ClusterClient:
                 None if self.metadata.is_complete else list(self.metadata.topics), deadline
             )
 
-    async def _ask_any(self, request: Request[R], deadline: float) -> R:
+    async def ask_any(self, request: Request[R], deadline: float) -> R:
         """Send a request that any node can answer to one node after the other."""
 
         async def ask_all(_: Failures) -> R | AegisError:
@@ -327,7 +333,7 @@ class ClusterClient:
         return reply
 
     def _nobody_serves(self, failures: Failures) -> Unavailable:
-        """The error at the deadline of `_ask_any`."""
+        """The error at the deadline of `ask_any`."""
         best = failures.best
         if best is None:
             return Unavailable(f"The deadline passed before a node could be asked.{self.absent()}")
@@ -617,7 +623,7 @@ class ClusterClient:
     async def users(self, names: Sequence[str] | None, deadline: float) -> list[User]:
         """Those of these users that exist, by name. names: None: all. Raises `Unavailable`."""
         asked = AskUsers(None if names is None else list(names))
-        return (await self._ask_any(asked, deadline)).users
+        return (await self.ask_any(asked, deadline)).users
 
     def topic_gone(self, name: str) -> TopicNotFound:
         """The error for messages to a topic that was deleted meanwhile."""
@@ -625,7 +631,7 @@ class ClusterClient:
 
     async def new_producer_id(self, deadline: float) -> int:
         """Get a producer id that was never used before."""
-        return (await self._ask_any(InitProducer(), deadline)).producer_id
+        return (await self.ask_any(InitProducer(), deadline)).producer_id
 
 
 def _another_may_serve(error: AegisError) -> bool:

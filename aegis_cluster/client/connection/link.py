@@ -32,7 +32,7 @@ from aegis_cluster.network.dialer import CONNECTED, LOST, Dialer
 from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.security.handshakes import needs_keys
 from aegis_cluster.wire.codes import error_from_reply
-from aegis_cluster.wire.hello import Hello, agree
+from aegis_cluster.wire.hello import Hello, agree, naming
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.protocol import (
     PROTOCOL_VERSION,
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
     import zmq
 
+    from aegis_cluster.rights.model import Caller
     from aegis_cluster.security.handshakes import Handshakes
     from aegis_cluster.security.keys import LinkKeys
     from aegis_cluster.wire.messages.base import Message, Request
@@ -90,9 +91,11 @@ class Link:
         cluster_id: str,
         keys: LinkKeys | None = None,
         insecure: bool = False,
+        caller: Caller | None = None,
     ) -> None:
         """keys: the keys for encryption; None: the link is not encrypted. insecure: allow that for
-        another machine, too."""
+        another machine, too. caller: the user for whom a gateway acts on this link."""
+        self._caller = caller
         self.endpoint = endpoint
         self.hello: Hello | None = None
         self.refusal: AegisError | None = None
@@ -361,7 +364,7 @@ class Link:
             self._news.clear()
         if self._dialer.socket is not None:
             message = encode_request(
-                Api.HELLO, self._me.to_fields(), correlation=_HELLO, ms_left=HELLO_MS
+                Api.HELLO, naming(self._me, self._caller), correlation=_HELLO, ms_left=HELLO_MS
             )
             self._dialer.socket.send(message)
 

@@ -1,0 +1,1 @@
+"""The gate through which every request of a client goes, and the requests about rules."""
