@@ -125,6 +125,10 @@ SUBSCRIPTION_SESSIONS_KEPT: Final = 1_000
 """Consumers whose last settling request is remembered, so that a retry is recognised."""
 SUBSCRIPTION_DEAD_LETTERS_MAX: Final = 500
 """Dead letters that are written in one transaction."""
+SUBSCRIPTION_REASON_CHARS_MAX: Final = 500
+SUBSCRIPTION_TRACE_CHARS_MAX: Final = 8_000
+SUBSCRIPTION_TRACES_MAX: Final = 10_000
+"""Tracebacks that wait for their dead letters. Further letters have the error alone."""
 
 # Received bytes that ZeroMQ may hold before the program takes them
 READ_AHEAD_BYTES_MAX: Final = 128 * MIB

@@ -321,6 +321,17 @@ FETCH_SESSIONS: Final = Addition(
     3,
     True,
 )
+FAILURE_REASONS: Final = Addition(
+    "requests about subscriptions, and their replies",
+    "why a message has failed, and whether it may have ended its consumer",
+    3,
+    True,
+)
+DEAD_LETTER_STATES: Final = Addition(
+    "commands in `__subscriptions`, its snapshots, and requests",
+    "the errors for dead letters; the letters that were replayed",
+    3,
+)
 READING_DIGESTS: Final = Addition(
     "polls of a subscription, and their replies",
     "a digest in the place of the partitions to read ahead, while they stay the same",

@@ -143,6 +143,7 @@ class Api(IntEnum):
     SUBSCRIPTION_DELETE = 90
     SUBSCRIPTION_DEAD_LETTERS = 91
     SUBSCRIPTION_RESET = 92
+    SUBSCRIPTION_REPLAY_LETTERS = 93
     # 84 is not used; an unreleased version had it.
 
 

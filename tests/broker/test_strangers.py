@@ -124,6 +124,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.SUBSCRIPTION_LIST: [0],
     Api.SUBSCRIPTION_PARKED: ["t", "s", 0, 0, 10],
     Api.SUBSCRIPTION_REPLAY: ["t", "s", [[1, 0]]],
+    Api.SUBSCRIPTION_REPLAY_LETTERS: ["t", "s", "x", 1, 1, 0, [[0, 0, [1, 0], 1, None]], 1, 0],
     Api.SUBSCRIPTION_DELETE: ["t", "s"],
     Api.SUBSCRIPTION_RESET: ["t", "n", "k", [[1, 0]]],
     Api.TRANSACTION_INIT: ["x", 10_000, "here", "token", [1, 0]],

@@ -234,6 +234,7 @@ def test_api_numbers_never_change() -> None:
     later |= {f"TRANSACTION_{name}": 100 + at for at, name in enumerate(transactions.split())}
     later |= {"WRITE_MARKERS": 106, "VERIFY_TRANSACTION": 107}
     later |= {"DESCRIBE_PRODUCERS": 108, "DELETE_RECORDS": 109}
+    later |= {"SUBSCRIPTION_REPLAY_LETTERS": 93}
     backups = ("PIN", "HOLD", "CUT", "STATE", "FRAMES")
     later |= {f"BACKUP_{name}": 170 + at for at, name in enumerate(backups)}
     assert {api.name: api.value for api in Api} == first | later

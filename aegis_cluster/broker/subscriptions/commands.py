@@ -173,6 +173,49 @@ class Replay(Command, frozen=True, tag="replay"):
     messages: tuple[tuple[LogId, int], ...]
 
 
-SubscriptionCommand = Create | Configure | Reset | Drop | HandOut | Settle | SettleOnCommit | Replay
+class Failure(NamedTuple):
+    """Why the last try of a message has failed. trace: the traceback, if there is one."""
+
+    error: str
+    trace: str = ""
+
+
+class Fail(Command, frozen=True, tag="fail"):
+    """Keep a failure for the dead letters of these messages."""
+
+    key: Key
+    log: LogId
+    offsets: tuple[int, ...]
+    failure: Failure
+
+
+class Reopened(NamedTuple):
+    """A settled message that is delivered again. key: see `Handed`."""
+
+    log: LogId
+    offset: int
+    deliveries: int
+    key: int | None
+
+
+class TakeBack(Command, frozen=True, tag="take_back"):
+    """Deliver the messages of dead letters again.
+
+    at_ms: see `Later`. letters: the offsets in their topic that have nothing to replay from now on.
+    """
+
+    key: Key
+    at_ms: int
+    letters: tuple[Run, ...]
+    messages: tuple[Reopened, ...]
+
+
+REPLAYED: Final = 0
+"""The count of a `Letter` in `SettleOnCommit` that names a dead letter itself, which the
+transaction publishes again."""
+
+Change = Configure | Reset | HandOut | Settle | SettleOnCommit | Replay | Fail | TakeBack
+"""The commands for a subscription that exists."""
+SubscriptionCommand = Create | Drop | Change
 
 CODEC: Final = CommandCodec(SubscriptionCommand, versions.SUBSCRIPTION_COMMANDS)

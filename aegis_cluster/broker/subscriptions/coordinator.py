@@ -16,11 +16,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from aegis_cluster import versions
 from aegis_cluster.broker.command_log import Coordinator
 from aegis_cluster.broker.subscriptions.commands import (
+    REPLAYED,
     Configure,
     Create,
     Drop,
+    Fail,
     HandOut,
     Key,
     Later,
@@ -36,6 +39,7 @@ from aegis_cluster.broker.subscriptions.commands import (
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
 from aegis_cluster.broker.subscriptions.losses import Losses, losses_below
 from aegis_cluster.broker.subscriptions.readers import Readers, Report
+from aegis_cluster.broker.subscriptions.replaying import replay_letters
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold, created
 from aegis_cluster.errors import (
@@ -175,12 +179,15 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         now_ms: int,
         consumers_are_dead: bool = False,
         is_deleted: Callable[[LogId], bool] = lambda _: False,
+        release: Callable[[], int] = lambda: versions.NEWEST,
     ) -> None:
         """consumers_are_dead: no consumer that has received messages so far is still alive.
-        is_deleted: whether a log is certainly deleted, and not just unknown here yet."""
+        is_deleted: whether a log is certainly deleted, and not just unknown here yet.
+        release: the one at which the cluster is finalized."""
         super().__init__(partition, partition.state.of(SubscriptionFold))
         self._logs_of = logs_of
         self._is_deleted = is_deleted
+        self._release = release
         self._orphans: set[str] = set()
         """The tokens of the subscriptions whose topics were deleted at the last search."""
         self._orphans_ms = now_ms
@@ -382,7 +389,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
                 tuple(outcome.refused),
                 outcome.lost,
             )
-            self._write_down(live, command)
+            self._write_down(live, command, outcome.failures)
         self.answer_at(live.index, exchange, [outcome.refused, outcome.crowded])
         self._serve(live)
 
@@ -436,6 +443,26 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             for log, offset in chosen:
                 live.dispatcher.replayed(log, offset)
         self.answer_at(live.index, exchange, [len(chosen)])
+        self._serve(live)
+
+    def replay_letters(self, exchange: Exchange, request: messages.ReplayLetters) -> None:
+        """Deliver the messages of dead letters again. Replies [offsets of the letters that were not
+        replayed before]."""
+        key = key_of(request)
+        live = self._known(key)
+        if request.number and not versions.may_write(versions.DEAD_LETTER_STATES, self._release()):
+            raise NotReady("This node has not heard yet that the cluster is finalized.")
+        if request.number and any(letter.original is None for letter in request.letters):
+            producer = ProducerId(request.producer)
+            if not self.accepts(exchange, producer, request.epoch, f"subscription {key}"):
+                return
+        logs, log_ms = self._logs_of(key.topic), self.partition.time.now()
+        offsets, commands, reopened = replay_letters(live.state, request, logs, log_ms)
+        if commands:
+            self._append(live, commands)
+        for message in reopened:
+            live.dispatcher.replayed(message.log, message.offset)
+        self.answer_at(live.index, exchange, [offsets], own=bool(commands))
         self._serve(live)
 
     def committed(self, key: Key) -> Subscription:
@@ -598,13 +625,17 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             parked = tuple([change for change in changes if isinstance(change, Park)])
             self._write_down(live, Settle(live.state.key, later=later, parked=parked))
 
-    def _write_down(self, live: Live, command: Settle) -> None:
+    def _write_down(self, live: Live, command: Settle, failures: Sequence[Fail] = ()) -> None:
         """Append the outcome of messages, in several batches if there are many reasons."""
+        if not versions.may_write(versions.DEAD_LETTER_STATES, self._release()):
+            for failure in failures:  # only this coordinator knows them
+                live.state.apply(failure, 0)
+            failures = ()
         parked = command.parked
         while len(parked) > PARKS_OF_A_BATCH:
             self._append(live, [Settle(command.key, parked=parked[:PARKS_OF_A_BATCH])])
             parked = parked[PARKS_OF_A_BATCH:]
-        self._append(live, [msgspec.structs.replace(command, parked=parked)])
+        self._append(live, [msgspec.structs.replace(command, parked=parked), *failures])
 
     def _transaction_ended(
         self, key: Key, producer: ProducerId, epoch: int, committed: bool
@@ -618,7 +649,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         if live is None or transaction is None or transaction.epoch > epoch:
             return
         for (log, offset), count in transaction.letters.items():
-            delivery = live.state.of(log).open.get(offset)
+            delivery = None if count == REPLAYED else live.state.of(log).open.get(offset)
             if delivery is None or delivery.count != count:
                 continue  # settled or delivered again since it was added to the transaction
             if committed and transaction.epoch == epoch:
@@ -749,7 +780,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         """Answer a poll.
 
         The reply is [partitions to read ahead, messages to handle (`DeliveredRun`), dead letters to
-        write as [log, offset, count, deliveries], era, rules, limits that hold messages back].
+        write (`messages.DeadLetter`), era, rules, limits that hold messages back].
         """
         exchange, consumer.exchange = consumer.exchange, None
         consumer.heard_ms = self._now_ms
@@ -762,8 +793,9 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             else list(live.readers.partitions_of(consumer.name)),
             [list(run) for run in handed],
             [
-                [log, offset, delivery.count, live.state.of(log).deliveries(offset)]
+                [log, offset, delivery.count, live.state.of(log).deliveries(offset), *why]
                 for log, offset, delivery in letters
+                for why in [live.dispatcher.failure_of(log, offset)]
             ],
             live.era_of(consumer),
             list(live.state.rules),

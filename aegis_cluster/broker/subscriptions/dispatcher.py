@@ -14,6 +14,9 @@ each delivery.
 A message that a consumer reads ahead is *unseen* until its program gets it. If the program never
 does, the delivery does not count as a try.
 
+A message whose last try ended without a word is *suspect*: it may have killed its consumer, or only
+have run beside one that did. From its third try, or on its last, workers run it alone.
+
 One consumer at a time writes dead letters, in a transaction. Once that is committed, the messages
 are settled (`letter_written`).
 """
@@ -26,7 +29,7 @@ from heapq import heapify, heappop, heappush
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.broker.subscriptions.commands import Handed, Later, Park, Run
+from aegis_cluster.broker.subscriptions.commands import Failure, Handed, Later, Park, Run
 from aegis_cluster.broker.subscriptions.queues import queue_for
 from aegis_cluster.limits import (
     SUBSCRIPTION_DEAD_LETTERS_MAX,
@@ -48,6 +51,12 @@ DEAD_LETTERS_AGAIN_MS: Final = 1_000
 """The delay after a failed attempt to write dead letters."""
 DEADLINES_KEPT: Final = 10_000
 """The number of deadlines above which those of released locks are removed."""
+FAILURE_CHARS_MAX: Final = 500_000
+"""The limit for the errors and tracebacks in one reply."""
+SUSPECT_TRIES: Final = 3
+UNANSWERED: Final = Failure(
+    "The last try ended without a result: its worker died, or held it for longer than ack_timeout."
+)
 NOBODY: Final = ""
 """Stands for an unknown consumer, which got its messages from an earlier coordinator."""
 
@@ -82,6 +91,7 @@ class DeliveredRun(NamedTuple):
     deliveries: int
     alone: bool
     unseen: bool = True
+    suspect: bool = False
 
 
 class Dispatcher:
@@ -106,6 +116,8 @@ class Dispatcher:
         """Messages that need a dead letter, in this order."""
         self._writing = 0
         """The number of messages whose dead letters a consumer is writing."""
+        self._unanswered: set[tuple[LogId, int]] = set()
+        """Messages whose last try has ended without a word of their consumer."""
         self._pushed = 0
         for log, progress in sorted(state.progress.items()):
             for offset in sorted(progress.open):
@@ -116,6 +128,7 @@ class Dispatcher:
         delivery = self.state.of(log).open[offset]
         self._ready.hold(log, offset, delivery.key)
         is_used_up = bool(delivery.at_ms) and self._is_used_up(delivery)
+        is_used_up |= offset in self.state.of(log).failures
         is_in_transaction = self.state.transaction_of(log, offset) is not None
         if is_in_transaction or (is_used_up and self.state.rules.dead_letter):
             self._unwritten[log, offset] = None
@@ -257,16 +270,20 @@ class Dispatcher:
         while start < end:
             count, not_counted, *_ = opened[start]
             deliveries = progress.deliveries(start)
+            is_unanswered = (log, start) in self._unanswered
             stop = start + 1
             while stop < end:
                 delivery = opened[stop]
+                if count > 1 and ((log, stop) in self._unanswered) != is_unanswered:
+                    break
                 if delivery.count != count or delivery.not_counted != not_counted:
                     break
                 if not_counted and progress.deliveries(stop) != deliveries:
                     break
                 stop += 1
             alone = 1 < self.state.rules.max_deliveries == count - not_counted
-            yield DeliveredRun(log, start, stop, count, deliveries, alone)
+            suspect = is_unanswered and (alone or count - not_counted >= SUSPECT_TRIES)
+            yield DeliveredRun(log, start, stop, count, deliveries, alone or suspect, True, suspect)
             start = stop
 
     def take_dead_letters(self, consumer: str, now_ms: int) -> list[tuple[LogId, int, Delivery]]:
@@ -280,12 +297,22 @@ class Dispatcher:
             return []
         deadline_ms = now_ms + max(DEAD_LETTERS_MS, self.state.rules.ack_timeout_ms)
         lock = Lock(consumer, deadline_ms, dead_letter=True)
-        chosen = list(islice(self._unwritten, SUBSCRIPTION_DEAD_LETTERS_MAX))
+        chosen, chars = [], 0
+        for message in islice(self._unwritten, SUBSCRIPTION_DEAD_LETTERS_MAX):
+            chars += sum(map(len, self.failure_of(*message)))
+            if chars <= FAILURE_CHARS_MAX:
+                chosen.append(message)
         for log, offset in chosen:
             del self._unwritten[log, offset]
             self._lock(log, range(offset, offset + 1), lock)
         self._writing = len(chosen)
         return [(log, offset, self.state.of(log).open[offset]) for log, offset in chosen]
+
+    def failure_of(self, log: LogId, offset: int) -> Failure:
+        """Return why the last try of a message has failed; empty if its consumer gave no reason."""
+        progress = self.state.of(log)
+        is_answered = progress.open[offset].at_ms
+        return progress.failures.get(offset) or (Failure("") if is_answered else UNANSWERED)
 
     def dead_letter_of(self, log: LogId, offset: int, consumer: str) -> Delivery | None:
         """Return the message if this consumer should write its dead letter, or else None."""
@@ -325,23 +352,42 @@ class Dispatcher:
         key = self.state.of(log).open[offset].key
         self._unlock(log, offset)
         self._ready.free(log, offset, key)
+        if self._unanswered:
+            self._unanswered.discard((log, offset))
 
     def failed(
-        self, log: LogId, offset: int, *, counted: bool, delay_ms: int, now_ms: int, log_ms: int
+        self,
+        log: LogId,
+        offset: int,
+        *,
+        counted: bool,
+        delay_ms: int,
+        now_ms: int,
+        log_ms: int,
+        error: str = "",
+        is_final: bool = False,
     ) -> Later | Park:
         """Release a message that was not handled, and return what has to be recorded.
 
-        counted: the delivery counts as a try.
+        counted: the delivery counts as a try. error: the reason, in case it is parked. is_final: it
+        gets no further try.
         """
         delivery = self.state.of(log).open[offset]
         self._unlock(log, offset)
-        if counted and self._is_used_up(delivery):
-            return self._give_up(log, offset, delivery, now_ms) or Later(log, offset, log_ms, 0)
+        if counted:
+            self._unanswered.discard((log, offset))
+        if counted and (is_final or self._is_used_up(delivery)):
+            parked = self._give_up(log, offset, delivery, now_ms, error)
+            return parked or Later(log, offset, log_ms, 0)
         if delay_ms:
             heappush(self._delayed, (now_ms + delay_ms, log, offset))
         else:
             self._ready.again(log, offset, delivery.key)
         return Later(log, offset, log_ms + delay_ms, int(not counted))
+
+    def needs_letter(self, log: LogId, offset: int) -> bool:
+        """Whether a message waits for a consumer to write its dead letter."""
+        return (log, offset) in self._unwritten
 
     def extend(self, consumer: str, log: LogId, offsets: Iterable[int], now_ms: int) -> None:
         """Extend the locks of messages that the consumer's program has.
@@ -370,6 +416,7 @@ class Dispatcher:
             self._delayed = [due for due in self._delayed if due[1] != log or due[2] >= below]
             heapify(self._delayed)
         for offset in gone:
+            self._unanswered.discard((log, offset))
             self._ready.free(log, offset, self.state.of(log).open[offset].key)
         return gone
 
@@ -419,10 +466,12 @@ class Dispatcher:
         if lock.dead_letter:
             self._unwritten[log, offset] = None
         elif self._is_used_up(delivery):
+            self._unanswered.discard((log, offset))
             parked = self._give_up(log, offset, delivery, now_ms)
             if parked is not None:
                 yield parked
         else:
+            self._unanswered.add((log, offset))
             self._ready.again(log, offset, delivery.key)
 
     # ---- internals
@@ -431,7 +480,9 @@ class Dispatcher:
         limit = self.state.rules.max_deliveries
         return bool(limit) and delivery.tries >= limit
 
-    def _give_up(self, log: LogId, offset: int, delivery: Delivery, now_ms: int) -> Park | None:
+    def _give_up(
+        self, log: LogId, offset: int, delivery: Delivery, now_ms: int, error: str = ""
+    ) -> Park | None:
         """Return the message to park, or None if it needs a dead letter or too many are parked."""
         if self.state.rules.dead_letter:
             self._unwritten[log, offset] = None
@@ -440,7 +491,8 @@ class Dispatcher:
             heappush(self._delayed, (now_ms + NO_ROOM_MS, log, offset))
             return None
         self._ready.free(log, offset, delivery.key)
-        return Park(log, offset, f"it was delivered {delivery.tries} times and never acknowledged")
+        reason = error or f"it was delivered {delivery.tries} times and never acknowledged"
+        return Park(log, offset, reason)
 
     def _lock(self, log: LogId, offsets: range, lock: Lock) -> None:
         locks = self._locks.setdefault(log, {})

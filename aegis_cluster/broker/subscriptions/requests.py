@@ -49,6 +49,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 messages.ListSubscriptions: self.answers(_list),
                 messages.ListParked: self.answers(self._parked),
                 messages.ReplayParked: self.passes(SubscriptionCoordinator.replay),
+                messages.ReplayLetters: self.passes(SubscriptionCoordinator.replay_letters),
                 messages.ResetSubscription: self.passes(SubscriptionCoordinator.reset),
                 messages.DeleteSubscription: self.passes(SubscriptionCoordinator.drop),
             },
@@ -61,6 +62,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             now_ms=self._env.now_ms,
             consumers_are_dead=clients_are_gone,
             is_deleted=self._is_deleted,
+            release=lambda: self._env.table.release,
         )
 
     def _is_deleted(self, log: LogId) -> bool:

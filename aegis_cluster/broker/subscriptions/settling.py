@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.broker.subscriptions.commands import Later, Park, Run
-from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX
+from aegis_cluster.broker.subscriptions.commands import Fail, Failure, Later, Park, Run
+from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX, SUBSCRIPTION_TRACES_MAX
 from aegis_cluster.wire.messages.subscriptions import LOST
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ class Outcome:
     refused: messages that stay as they are, because their lock is lost or too many are parked.
     crowded: the refused messages that could not be parked for that second reason.
     lost: how many of the messages in `done` retention had removed.
+    failures: the reasons for dead letters.
     """
 
     done: list[Run] = field(default_factory=list)
@@ -36,6 +37,7 @@ class Outcome:
     refused: list[Run] = field(default_factory=list)
     crowded: list[Run] = field(default_factory=list)
     lost: int = 0
+    failures: list[Fail] = field(default_factory=list)
 
 
 def settle(
@@ -61,6 +63,8 @@ def settle(
             case _:
                 for offset in held:
                     _give_back(dispatcher, mark, offset, outcome, now_ms=now_ms, log_ms=log_ms)
+                if mark.reason and mark.kind != RELEASE:
+                    _keep_failure(dispatcher, mark, held, outcome)
     if outcome.refused and outcome.done:
         _forget_refusals_of_done(outcome)
     return outcome
@@ -116,12 +120,27 @@ def _give_back(
         return
     counted = mark.kind != RELEASE
     made = dispatcher.failed(
-        log, offset, counted=counted, delay_ms=mark.delay_ms, now_ms=now_ms, log_ms=log_ms
+        log,
+        offset,
+        counted=counted,
+        delay_ms=mark.delay_ms,
+        now_ms=now_ms,
+        log_ms=log_ms,
+        error=mark.reason,
+        is_final=mark.is_final,
     )
     if isinstance(made, Park):
         outcome.parked.append(made)
     else:
         outcome.later.append(made)
+
+
+def _keep_failure(dispatcher: Dispatcher, mark: Mark, held: list[int], outcome: Outcome) -> None:
+    """Keep the reason for those of the messages that become dead letters."""
+    if dead := tuple(offset for offset in held if dispatcher.needs_letter(mark.log, offset)):
+        trace = mark.trace if dispatcher.dead_letters <= SUBSCRIPTION_TRACES_MAX else ""
+        failure = Failure(mark.reason, trace)
+        outcome.failures.append(Fail(dispatcher.state.key, mark.log, dead, failure))
 
 
 def add_runs(runs: list[Run], log: LogId, offsets: Sequence[int]) -> None:

@@ -17,9 +17,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.broker.command_log import CommandFold
 from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
+    REPLAYED,
+    Change,
     Configure,
     Create,
     Drop,
+    Fail,
+    Failure,
     Handed,
     HandOut,
     Key,
@@ -30,6 +34,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     Settle,
     SettleOnCommit,
     SubscriptionCommand,
+    TakeBack,
 )
 from aegis_cluster.broker.subscriptions.parking import Parked, Parking
 from aegis_cluster.broker.subscriptions.ranges import Ranges
@@ -49,7 +54,10 @@ OPEN: Final = "open"
 PARKED: Final = "parked"
 AHEAD: Final = "ahead"
 TRANSACTIONS: Final = "burials"  # as snapshots have it since release 0.1
+FAILURES: Final = "failures"
+TAKEN_BACK: Final = "taken back"
 SLICE_ROWS = 1_000
+SLICE_FAILURES: Final = 20
 
 
 class Delivery(NamedTuple):
@@ -95,15 +103,18 @@ class Progress:
     """The progress in one log.
 
     position: everything below is settled, except for replayed messages that are open again.
+    failures: those of open messages that wait for their dead letters.
     """
 
     position: int = 0
     ahead: Ranges = field(default_factory=Ranges)
     open: dict[int, Delivery] = field(default_factory=dict)
     parked: Parking = field(default_factory=Parking)
+    failures: dict[int, Failure] = field(default_factory=dict)
 
     def copy(self) -> Progress:
-        return Progress(self.position, self.ahead.copy(), dict(self.open), self.parked.copy())
+        parked, failures = self.parked.copy(), dict(self.failures)
+        return Progress(self.position, self.ahead.copy(), dict(self.open), parked, failures)
 
     def is_settled(self, offset: int) -> bool:
         """Whether an offset was acknowledged, parked or skipped, and is not open again."""
@@ -148,6 +159,7 @@ class Progress:
             known = opened.get(offset)
             if known is not None:
                 opened[offset] = known._replace(count=known.count + 1, at_ms=0)
+                self.failures.pop(offset, None)
             else:
                 invariant(not self.is_settled(offset), "a settled message is out", at=offset)
                 key = None if run.keys is None else run.keys[index]
@@ -159,16 +171,21 @@ class Progress:
 
     def finish(self, first: int, end: int) -> None:
         """Settle a range, which may have a few messages or millions that retention has deleted."""
-        opened = self.open
-        if end - first <= len(opened):
-            for offset in range(first, end):
-                opened.pop(offset, None)
-        else:
-            for offset in [offset for offset in opened if first <= offset < end]:
-                del opened[offset]
+        _remove(self.open, first, end)
+        if self.failures:
+            _remove(self.failures, first, end)
         if end > self.position:
             self.ahead.add(max(first, self.position), end)
             self.position = self.ahead.take_prefix(self.position)
+
+
+def _remove(by_offset: dict[int, Any], first: int, end: int) -> None:
+    if end - first <= len(by_offset):
+        for offset in range(first, end):
+            by_offset.pop(offset, None)
+    else:
+        for offset in [offset for offset in by_offset if first <= offset < end]:
+            del by_offset[offset]
 
 
 class Subscription:
@@ -181,6 +198,7 @@ class Subscription:
         "rules",
         "settled",
         "skipped",
+        "taken_back",
         "token",
         "transactions",
     )
@@ -198,6 +216,8 @@ class Subscription:
         """The number of messages that were given up because retention had removed them."""
         self.parked = 0
         """The number of parked messages."""
+        self.taken_back: dict[LogId, Ranges] = {}
+        """For the logs of dead letters, the offsets that have nothing to replay any more."""
 
     def copy(self) -> Subscription:
         made = Subscription(self.key, self.token, self.rules)
@@ -206,6 +226,7 @@ class Subscription:
         made.progress = {log: progress.copy() for log, progress in self.progress.items()}
         made.settled = dict(self.settled)
         made.skipped, made.parked = self.skipped, self.parked
+        made.taken_back = {log: offsets.copy() for log, offsets in self.taken_back.items()}
         return made
 
     def of(self, log: LogId) -> Progress:
@@ -249,9 +270,7 @@ class Subscription:
 
     # ---- commands
 
-    def apply(
-        self, command: Configure | Reset | HandOut | Settle | SettleOnCommit | Replay, time_ms: int
-    ) -> None:
+    def apply(self, command: Change, time_ms: int) -> None:
         """Apply one command. time_ms: the append time of its frame."""
         match command:
             case Configure():
@@ -268,6 +287,19 @@ class Subscription:
             case Replay():
                 for log, offset in command.messages:
                     self._replay(log, offset, command.at_ms)
+            case Fail():
+                progress = self.of(command.log)
+                failed = filter(progress.open.__contains__, command.offsets)
+                progress.failures.update(dict.fromkeys(failed, command.failure))
+            case TakeBack():
+                for letters in command.letters:
+                    self.take_back(*letters)
+                for log, offset, count, key in command.messages:
+                    self.of(log).open[offset] = Delivery(count, count, command.at_ms, key)
+
+    def take_back(self, log: LogId, first: int, end: int) -> None:
+        """Note that these offsets have no dead letter that is still to be replayed."""
+        self.taken_back.setdefault(log, Ranges()).add(first, end)
 
     def _settle(self, command: Settle, time_ms: int) -> None:
         self.skipped += command.lost
@@ -320,6 +352,9 @@ class Subscription:
         if not committed or transaction.epoch < epoch:
             return
         for (log, offset), count in transaction.letters.items():
+            if count == REPLAYED:
+                self.take_back(log, offset, offset + 1)
+                continue
             progress = self.of(log)
             known = progress.open.get(offset)
             if known is not None and known.count == count:
@@ -384,6 +419,10 @@ class SubscriptionTable:
         if kind == TRANSACTIONS:
             self._add_transaction(Key(*key), ProducerId(log), rows)
             return
+        if kind == TAKEN_BACK:
+            for first, end in rows:
+                self.subscriptions[Key(*key)].take_back(LogId(log), first, end)
+            return
         progress = self.subscriptions[Key(*key)].of(LogId(log))
         if kind == AHEAD:
             for first, end in rows:
@@ -391,6 +430,9 @@ class SubscriptionTable:
         elif kind == OPEN:
             for offset, *delivery in rows:
                 progress.open[offset] = Delivery(*delivery)
+        elif kind == FAILURES:
+            for offset, *failure in rows:
+                progress.failures[offset] = Failure(*failure)
         else:
             for offset, *parked in rows:
                 self.subscriptions[Key(*key)].park(LogId(log), offset, Parked(*parked))
@@ -443,6 +485,13 @@ def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:
             for kind, rows in ((AHEAD, ahead), (OPEN, opened), (PARKED, parked)):
                 for start in range(0, len(rows), SLICE_ROWS):
                     yield [kind, subscription.key, log, rows[start : start + SLICE_ROWS]]
+            failures = [[offset, *why] for offset, why in sorted(progress.failures.items())]
+            for start in range(0, len(failures), SLICE_FAILURES):
+                yield [FAILURES, subscription.key, log, failures[start : start + SLICE_FAILURES]]
+        for log, offsets in sorted(subscription.taken_back.items()):
+            spans = [list(span) for span in offsets]
+            for start in range(0, len(spans), SLICE_ROWS):
+                yield [TAKEN_BACK, subscription.key, log, spans[start : start + SLICE_ROWS]]
         for producer, transaction in sorted(subscription.transactions.items()):
             letters = [[transaction.epoch, *at, n] for at, n in sorted(transaction.letters.items())]
             for start in range(0, len(letters), SLICE_ROWS):

@@ -18,6 +18,7 @@ from aegis_cluster.client.publish.batches import InTransaction, ProducerOptions
 from aegis_cluster.client.subscriptions.settling import RELEASE, Decision
 from aegis_cluster.errors import AegisError, TopicNotFound
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.limits import SUBSCRIPTION_REASON_CHARS_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.subscriptions import Letter, SettleDeadLetters
 from aegis_cluster.wire.partitioner import partition_for
@@ -40,6 +41,8 @@ PARTITION_HEADER: Final = "aegis-dead-letter-partition"
 OFFSET_HEADER: Final = "aegis-dead-letter-offset"
 SUBSCRIPTION_HEADER: Final = "aegis-dead-letter-subscription"
 DELIVERIES_HEADER: Final = "aegis-dead-letter-deliveries"
+ERROR_HEADER: Final = "aegis-dead-letter-error"
+TRACE_HEADER: Final = "aegis-dead-letter-traceback"
 LOST_HEADER: Final = "aegis-dead-letter-lost"
 """Set if the message was deleted before its letter was written. The letter then only says where
 the message was."""
@@ -95,9 +98,13 @@ def _letters(
     letters = []
     for original in dead_letters:
         letter = _letter(session, original, info)
+        if original.trace and _unfit(letter, info):
+            letter = _letter(session, original._replace(trace=""), info)
         reason = _unfit(letter, info)
         if reason:
-            session.settle_soon(Decision("park", reason=reason), [original.lock])
+            reason = "; ".join(filter(None, (reason, original.error)))
+            parked = Decision("park", reason=reason[:SUBSCRIPTION_REASON_CHARS_MAX])
+            session.settle_soon(parked, [original.lock])
         else:
             letters.append(letter)
     return letters
@@ -105,7 +112,7 @@ def _letters(
 
 def _letter(session: SubscriptionSession, original: DeadLetter, info: TopicInfo) -> _Letter:
     """Create a dead letter: the original message, with its position in additional headers."""
-    lock, record = original
+    lock, record, error, trace = original
     where: list[tuple[str, bytes | None]] = [
         (TOPIC_HEADER, session.calls.topic.encode()),
         (PARTITION_HEADER, str(session.partition_of(lock.log)).encode()),
@@ -113,11 +120,15 @@ def _letter(session: SubscriptionSession, original: DeadLetter, info: TopicInfo)
         (SUBSCRIPTION_HEADER, session.calls.name.encode()),
         (DELIVERIES_HEADER, str(lock.deliveries).encode()),
     ]
+    why = (ERROR_HEADER, error), (TRACE_HEADER, trace)
+    where += [(name, text.encode()) for name, text in why if text]
     count = len(info.partitions)
     if record is None:
         row: Row = (0, None, None, [*where, (LOST_HEADER, b"1")])
         return _Letter(original, row, lock.offset % count)
-    row = (record.timestamp_ms, record.key, record.value, [*record.headers, *where])
+    # A letter may die again, and the error of its first death is not that of this one.
+    own = [header for header in record.headers if header[0] not in (ERROR_HEADER, TRACE_HEADER)]
+    row = (record.timestamp_ms, record.key, record.value, [*own, *where])
     keyless = lock.offset % count
     return _Letter(
         original, row, keyless if record.key is None else partition_for(record.key, count)

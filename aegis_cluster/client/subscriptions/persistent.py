@@ -476,7 +476,7 @@ class PersistentSubscription:
             locks = [messages._lock]
         else:
             locks = list(dict.fromkeys(message._lock for message in messages))
-        at_once = most_at_once(decision.reason)
+        at_once = most_at_once(decision)
         settling = [
             self._settled(decision, locks[start : start + at_once], timeout)
             for start in range(0, len(locks), at_once)

@@ -72,10 +72,13 @@ LEAVE_S: Final = 2.0
 
 
 class DeadLetter(NamedTuple):
-    """A message to write to the dead letter topic. record: None if it no longer exists."""
+    """A message to write to the dead letter topic. record: None if it no longer exists. error,
+    trace: why its last try has failed, as far as that is known."""
 
     lock: MessageLock
     record: Record | None
+    error: str = ""
+    trace: str = ""
 
 
 class SubscriptionSession:
@@ -389,8 +392,11 @@ class SubscriptionSession:
         self._runs += [(run, since) for run in reply.runs]
         self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._want
         if reply.dead_letters and not self._closed:
-            locks = [MessageLock(*row) for row in reply.dead_letters]
-            self._tasks.start(self._read_dead_letters(locks))
+            letters = [
+                DeadLetter(MessageLock(log, offset, count, deliveries), None, error, trace)
+                for log, offset, count, deliveries, error, trace in reply.dead_letters
+            ]
+            self._tasks.start(self._read_dead_letters(letters))
 
     async def _read(self, run: Run, since: float) -> None:
         """Read the messages of a run, so that they wait for the program."""
@@ -432,10 +438,11 @@ class SubscriptionSession:
         partition = None if info is None else number_of(info, log)
         return -1 if partition is None else partition
 
-    async def _read_dead_letters(self, locks: Sequence[MessageLock]) -> None:
+    async def _read_dead_letters(self, letters: Sequence[DeadLetter]) -> None:
         deadline = self._loop.time() + PATIENCE_S
         dead_letters = []
-        for lock in locks:
+        for letter in letters:
+            lock = letter.lock
             try:
                 records = await self.reader.read(lock.log, lock.offset, lock.offset + 1, deadline)
             except FINAL:
@@ -444,7 +451,7 @@ class SubscriptionSession:
                 self.notices.failed(error)
                 self.settle_soon(RELEASE, [lock])
                 continue
-            dead_letters.append(DeadLetter(lock, records[0] if records else None))
+            dead_letters.append(letter._replace(record=records[0] if records else None))
         await self._write_dead_letters(self, dead_letters)
 
     # ---- tasks

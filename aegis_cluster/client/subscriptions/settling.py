@@ -53,11 +53,13 @@ log = logging.getLogger(__name__)
 class Decision(NamedTuple):
     """What to do with messages. kind: `"ack"`, `"nack"`, `"park"`, `"extend"`, or `"release"` for
     messages that the program has not got. delay_ms: deliver them again after this time. reason: why
-    they are parked."""
+    they are parked, or have failed. trace: the traceback of that. is_final: no further try."""
 
     kind: str
     delay_ms: int = 0
     reason: str = ""
+    trace: str = ""
+    is_final: bool = False
 
 
 ACK: Final = Decision("ack")
@@ -221,7 +223,7 @@ class Settling:
         full = 0.0
         while self._gathered:
             wanted = self._gathered[0]
-            full += len(wanted.locks) / most_at_once(wanted.decision.reason)
+            full += len(wanted.locks) / most_at_once(wanted.decision)
             # The reply lists refused messages without their locks. So a message that is settled
             # twice needs two requests, and each caller gets its own result.
             named = {lock[:2] for lock in wanted.locks}
@@ -253,9 +255,10 @@ class Settling:
         self._alarm.ring_by(min((wanted.deadline for wanted in self.pending), default=math.inf))
 
 
-def most_at_once(reason: str = "") -> int:
-    """The number of messages that one request may settle if each needs a line with this reason."""
-    return min(SUBSCRIPTION_IN_FLIGHT_MAX, LINES_BYTES // (LINE_BYTES + 4 * len(reason)))
+def most_at_once(decision: Decision) -> int:
+    """The number of messages that one request may settle if each needs a line of its own."""
+    chars = len(decision.reason) + len(decision.trace)
+    return min(SUBSCRIPTION_IN_FLIGHT_MAX, LINES_BYTES // (LINE_BYTES + 4 * chars))
 
 
 def marks(decided: Iterable[tuple[Decision, Iterable[MessageLock]]]) -> tuple[Mark, ...]:
@@ -263,15 +266,17 @@ def marks(decided: Iterable[tuple[Decision, Iterable[MessageLock]]]) -> tuple[Ma
     decision."""
     encoded: list[Mark] = []
     last = Mark("", LogId(0), 0, -1, 0, 0, "")
-    for (kind, delay_ms, reason), locks in decided:
-        is_alike = (last.kind, last.delay_ms, last.reason) == (kind, delay_ms, reason)
+    before: Decision | None = None
+    for decision, locks in decided:
+        is_alike = decision == before
+        kind, delay_ms, reason, trace, is_final = decision
         for log, offset, count, _ in locks:
             if is_alike and last.end == offset and last.log == log and last.count == count:
                 last.end = offset + 1
             else:
-                last = Mark(kind, log, offset, offset + 1, count, delay_ms, reason)
+                last = Mark(kind, log, offset, offset + 1, count, delay_ms, reason, trace, is_final)
                 encoded.append(last)
-                is_alike = True
+                before, is_alike = decision, True
     return tuple(encoded)
 
 

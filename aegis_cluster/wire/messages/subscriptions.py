@@ -11,6 +11,8 @@ from aegis_cluster.limits import (
     NACK_DELAY_MS_MAX,
     SUBSCRIPTION_DEAD_LETTERS_MAX,
     SUBSCRIPTION_IN_FLIGHT_MAX,
+    SUBSCRIPTION_REASON_CHARS_MAX,
+    SUBSCRIPTION_TRACE_CHARS_MAX,
 )
 from aegis_cluster.wire.messages.base import (
     ListRequest,
@@ -105,12 +107,14 @@ class Run(Range):
     count: number of this delivery; acknowledgements refer to it. deliveries: how often programs
     have received the messages, including this time. alone: this is their last delivery, so the
     program gets them one by one. unseen: the consumer reports when its program receives them.
+    suspect: they may have ended their last consumer, so nothing should run beside one of them.
     """
 
     count: Number
     deliveries: Annotated[int, Meta(ge=-1)] = -1
     alone: bool = False
     unseen: bool = False
+    suspect: bool = False
 
     def __post_init__(self) -> None:
         if self.deliveries < 0:  # nodes of release 0.1 do not send it
@@ -124,9 +128,14 @@ class Letter(Start):
 
 
 class DeadLetter(Letter):
-    """A message that this consumer moves to the dead letters. deliveries: see `Run`."""
+    """A message that this consumer moves to the dead letters. deliveries: see `Run`.
+
+    error, trace: why its last try has failed, as far as that is known.
+    """
 
     deliveries: Annotated[int, Meta(ge=-1)] = -1
+    error: Text = ""
+    trace: Text = ""
 
     def __post_init__(self) -> None:
         if self.deliveries < 0:
@@ -214,7 +223,8 @@ LOST: Final = "lost"
 class Mark(Message):
     """The outcome of the messages with offsets in [first, end).
 
-    count: see `Run`.
+    count: see `Run`. reason: why they are parked, or have failed. trace: the traceback of that.
+    is_final: they get no further try.
     """
 
     kind: Annotated[str, Meta(pattern=r"\A(ack|nack|release|extend|park)\Z")]
@@ -223,7 +233,9 @@ class Mark(Message):
     end: Number
     count: Number
     delay_ms: Annotated[int, Meta(ge=0, le=NACK_DELAY_MS_MAX)]
-    reason: Annotated[str, Meta(max_length=500)]
+    reason: Annotated[str, Meta(max_length=SUBSCRIPTION_REASON_CHARS_MAX)]
+    trace: Annotated[str, Meta(max_length=SUBSCRIPTION_TRACE_CHARS_MAX)] = ""
+    is_final: bool = False
 
 
 class Settled(Message):
@@ -374,6 +386,44 @@ class ReplayParked(SubscriptionRequest[Replayed]):
 
     api = Api.SUBSCRIPTION_REPLAY
     messages: tuple[Start, ...] | None
+
+
+class WrittenLetter(Message):
+    """A dead letter in its topic.
+
+    first: the offsets from here up to its own have no other letter of this subscription. original:
+    its message; None if the topic no longer has that. key: a hash of its key.
+    """
+
+    first: Number
+    offset: Number
+    original: Start | None
+    deliveries: Annotated[int, Meta(ge=1, le=2**31)]
+    key: Annotated[int, Meta(ge=0, le=2**31)] | None
+
+
+class FreshLetters(Message):
+    """The offsets of the letters that were not replayed before the request."""
+
+    offsets: tuple[Number, ...]
+
+
+class ReplayLetters(SubscriptionRequest[FreshLetters]):
+    """Deliver the messages of dead letters again, each once.
+
+    session, number: as in `SettleMessages`; number 0 changes nothing. log, start: the log of the
+    letters, and its first offset. producer, epoch: the transaction that publishes the letters
+    without an original again; they count as replayed if it is committed.
+    """
+
+    api = Api.SUBSCRIPTION_REPLAY_LETTERS
+    session: Token
+    number: Number
+    log: Log
+    start: Number
+    letters: Annotated[tuple[WrittenLetter, ...], Meta(max_length=SUBSCRIPTION_DEAD_LETTERS_MAX)]
+    producer: Number = 0
+    epoch: ProducerEpoch = 0
 
 
 class ResetSubscription(SubscriptionRequest[Nothing]):

@@ -288,7 +288,7 @@ def deliveries_in(exchange: Exchange) -> dict[int, tuple[int, bool]]:
     assert exchange.answer is not None, exchange.error
     return {
         offset: (deliveries, alone)
-        for _, first, end, _, deliveries, alone, _ in exchange.answer[1]
+        for _, first, end, _, deliveries, alone, *_ in exchange.answer[1]
         for offset in range(first, end)
     }
 
