@@ -23,11 +23,23 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Final, Literal, ParamSpec, TypeVar
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Concatenate,
+    Final,
+    Generic,
+    Literal,
+    ParamSpec,
+    TypeVar,
+    overload,
+)
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.earlier_calls import EarlierCalls
 from aegis_cluster.basics.options import given, refusal
+from aegis_cluster.basics.payload_types import NO_TYPE, PayloadT
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.home_loop import HomeLoop
 from aegis_cluster.client.session import CALLER, IS_FAILING, LEAVE_S, Session, leaving_s
@@ -46,6 +58,7 @@ if TYPE_CHECKING:
     from typing import Self, Unpack
 
     from aegis_cluster.backup.summary import BackupInfo
+    from aegis_cluster.basics.payload_types import ModelT, TypeOf
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.location import Location
@@ -58,8 +71,13 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.consumer_group import ConsumerGroup, GroupListing
     from aegis_cluster.client.read.filters import EventFilter
     from aegis_cluster.client.read.history import History
-    from aegis_cluster.client.read.subscribe_config import SubscribeConfig, SubscribeOptions
+    from aegis_cluster.client.read.subscribe_config import (
+        ReadingOptions,
+        SubscribeConfig,
+        SubscribeOptions,
+    )
     from aegis_cluster.client.read.subscriber import Subscriber
+    from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.client.subscriptions.persistent import (
         PersistentConfig,
         PersistentOptions,
@@ -586,8 +604,9 @@ class StreamingEngine(EarlierCalls):
         """Publish one message: `await engine.publish("orders", {"amount": 99.99}, key="order-1")`.
         Returns when a majority of the replicas have it on disk.
 
-        message: the payload (`bytes`, `str`, a JSON-like value, or None, which deletes the key in a
-        compacted topic), or a `Message`. key: messages of one key always go to the same partition.
+        message: the payload (`bytes`, `str`, a JSON-like value, a dataclass, msgspec struct or
+        Pydantic model, or None, which deletes the key in a compacted topic), or a `Message`.
+        key: messages of one key always go to the same partition.
         headers, timestamp: as in `Message`.
 
         Raises `TopicNotFound`, `MessageTooLarge`, `UnsupportedPayload`, `OutcomeUnknown`, ….
@@ -666,9 +685,15 @@ class StreamingEngine(EarlierCalls):
             self._publisher = self.producer()._for_engine()
         return self._publisher
 
-    def channel(self, topic: str) -> Channel:
-        """The calls of this engine for one topic, without its name as the first argument."""
-        return Channel(self, arguments.name(topic))
+    def channel(self, topic: str, *, type: TypeOf[ModelT] = NO_TYPE) -> Channel[ModelT]:
+        """The calls of this engine for one topic, without its name as the first argument.
+
+        type: the `type` of all its readers, as in `subscribe`. Publishing a payload that does not
+        fit it raises `UnsupportedPayload`.
+        """
+        from aegis_cluster.client.read.typed import typed_as
+
+        return Channel(self, arguments.name(topic), typed_as(type))
 
     # ---- transactions
 
@@ -718,21 +743,27 @@ class StreamingEngine(EarlierCalls):
         topic: str,
         name: str,
         config: PersistentConfig | None = None,
+        *,
+        type: TypeOf[ModelT] = NO_TYPE,
         **options: Unpack[PersistentOptions],
-    ) -> PersistentSubscription:
+    ) -> PersistentSubscription[ModelT]:
         """A subscription that is stored on the server and delivers each message to one of its
         consumers. An async context manager and an async iterator; entering creates the subscription
         if it does not exist.
+
+        type: as in `subscribe`. A message that does not fit it, or is damaged, is not delivered: it
+        becomes a dead letter, or is parked, with the reason.
 
         Options are those of `PersistentConfig`, as keywords or as an object. Without any, it uses
         an existing subscription as it is. Entering raises `TopicNotFound`, and `ConfigError` if it
         exists with other options.
         """
+        from aegis_cluster.client.read.typed import typed_as
         from aegis_cluster.client.subscriptions import persistent
 
         if config is not None or options:
             config = given(persistent.PersistentConfig, config, options)
-        return persistent.PersistentSubscription(self.session, topic, name, config)
+        return persistent.PersistentSubscription(self.session, topic, name, config, typed_as(type))
 
     async def list_subscriptions(
         self, topic: str | None = None, *, timeout: Timeout = None
@@ -751,9 +782,10 @@ class StreamingEngine(EarlierCalls):
         *,
         group: str | None = None,
         filter: EventFilter | None = None,
+        type: TypeOf[ModelT] = NO_TYPE,
         timeout: Timeout = None,
         **options: Unpack[SubscribeOptions],
-    ) -> Subscriber:
+    ) -> Subscriber[ModelT]:
         """Read topics: `engine.subscribe("orders", start="earliest", group="billing")`. An async
         context manager and an async iterator. Without `start` it reads only new messages.
 
@@ -762,6 +794,8 @@ class StreamingEngine(EarlierCalls):
         its committed positions. A message counts as handled when the program asks for the next one,
         so a message is delivered again if the program crashes while it handles it. `ack_mode`
         changes this, and so does the setting `auto_commit = false`.
+        type: deliver each payload as a checked value of this type, such as a dataclass, a msgspec
+        struct or a Pydantic model. One that does not fit raises `CorruptRecord`.
         filter: deliver only the messages that match. Other options are those of
         `SubscribeConfig`, as keywords or as an object. With an object, a message counts as handled
         only after `ack()`, unless `ack_mode` says otherwise.
@@ -771,6 +805,7 @@ class StreamingEngine(EarlierCalls):
         from aegis_cluster.client.read.filters import EventFilter
         from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
         from aegis_cluster.client.read.subscriber import Subscriber
+        from aegis_cluster.client.read.typed import typed_as
 
         names = _names(topics)
         if group is not None:
@@ -788,31 +823,50 @@ class StreamingEngine(EarlierCalls):
             self.request_timeout if timeout is None else arguments.seconds(timeout),
             max_poll_records=self.settings.consumer.max_poll_records,
             event_filter=filter,
+            typed=typed_as(type, filter),
         )
 
-    def history(self, topic: str, count: int, *, timeout: Timeout = None) -> History:
+    def history(
+        self, topic: str, count: int, *, type: TypeOf[ModelT] = NO_TYPE, timeout: Timeout = None
+    ) -> History[ModelT]:
         """The last `count` messages of a topic, oldest first. These are the newest by timestamp
-        among the last `count` messages of each partition.
+        among the last `count` messages of each partition. type: as in `subscribe`.
 
         `await` it for a list, or use `async for`. Raises `TopicNotFound`, `RequestTimeout`,
         `CorruptRecord`.
         """
         from aegis_cluster.client.read.history import History, last_messages
+        from aegis_cluster.client.read.typed import typed_as
 
         topic, count = arguments.name(topic), arguments.whole(count, "count", least=1)
-        return History(lambda: last_messages(self.cluster, topic, count, self.deadline(timeout)))
+        typed = typed_as(type)
+        return History(
+            lambda: last_messages(self.cluster, topic, count, self.deadline(timeout), typed)
+        )
 
-    def history_after(self, topic: str, timestamp: datetime, *, timeout: Timeout = None) -> History:
+    def history_after(
+        self,
+        topic: str,
+        timestamp: datetime,
+        *,
+        type: TypeOf[ModelT] = NO_TYPE,
+        timeout: Timeout = None,
+    ) -> History[ModelT]:
         """All stored messages with this timestamp or a later one, partition by partition.
+        type: as in `subscribe`.
 
         `await` it for a list, or use `async for`. Raises `TopicNotFound`, `RequestTimeout`,
         `CorruptRecord`, and `Misuse` for a time without a zone.
         """
         from aegis_cluster.client.message import to_ms
         from aegis_cluster.client.read.history import History, messages_after
+        from aegis_cluster.client.read.typed import typed_as
 
         topic, time_ms = arguments.name(topic), max(0, to_ms(timestamp))
-        return History(lambda: messages_after(self.cluster, topic, time_ms, self.deadline(timeout)))
+        typed = typed_as(type)
+        return History(
+            lambda: messages_after(self.cluster, topic, time_ms, self.deadline(timeout), typed)
+        )
 
 
 def _on_topic(
@@ -820,22 +874,28 @@ def _on_topic(
 ) -> Callable[Concatenate[Channel, P], T]:
     """Turn a call of the engine into one of a channel, which has no `topic` argument."""
 
-    @functools.wraps(call)
-    def bound(self: Channel, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return call(self._engine, self.topic, *args, **kwargs)
-
     signature = inspect.signature(call)
     engine, _, *others = signature.parameters.values()
+
+    @functools.wraps(call)
+    def bound(self: Channel, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        if self._typed is None:
+            return call(self._engine, self.topic, *args, **kwargs)
+        asked = signature.bind(self._engine, self.topic, *args, **kwargs)
+        self._typed.apply_to(asked)
+        return call(*asked.args, **asked.kwargs)
+
     bound.__signature__ = signature.replace(parameters=[engine, *others])  # type: ignore[attr-defined]
     return bound
 
 
-class Channel:
+class Channel(Generic[PayloadT]):
     """The calls of an engine for one topic, made by `engine.channel(topic)`. It needs no
     closing."""
 
-    def __init__(self, engine: StreamingEngine, topic: str) -> None:
+    def __init__(self, engine: StreamingEngine, topic: str, typed: Typed | None = None) -> None:
         self.topic = topic
+        self._typed = typed
         self._engine = engine
 
     def __repr__(self) -> str:
@@ -843,14 +903,76 @@ class Channel:
 
     publish = _on_topic(StreamingEngine.publish)
     publish_many = _on_topic(StreamingEngine.publish_many)
-    subscribe = _on_topic(StreamingEngine.subscribe)
-    persistent_subscription = _on_topic(StreamingEngine.persistent_subscription)
-    history = _on_topic(StreamingEngine.history)
-    history_after = _on_topic(StreamingEngine.history_after)
     offsets = _on_topic(StreamingEngine.offsets)
     alter = _on_topic(StreamingEngine.alter_topic)
     describe = _on_topic(StreamingEngine.describe_topic)
     delete = _on_topic(StreamingEngine.delete_topic)
+
+    if TYPE_CHECKING:  # without `type`, readers have the channel's
+
+        @overload
+        def subscribe(
+            self,
+            config: SubscribeConfig | None = None,
+            *,
+            type: None = None,
+            **options: Unpack[ReadingOptions],
+        ) -> Subscriber[PayloadT]: ...
+        @overload
+        def subscribe(
+            self,
+            config: SubscribeConfig | None = None,
+            *,
+            type: TypeOf[ModelT],
+            **options: Unpack[ReadingOptions],
+        ) -> Subscriber[ModelT]: ...
+        def subscribe(self, *args: Any, **options: Any) -> Any: ...
+
+        @overload
+        def persistent_subscription(
+            self,
+            name: str,
+            config: PersistentConfig | None = None,
+            *,
+            type: None = None,
+            **options: Unpack[PersistentOptions],
+        ) -> PersistentSubscription[PayloadT]: ...
+        @overload
+        def persistent_subscription(
+            self,
+            name: str,
+            config: PersistentConfig | None = None,
+            *,
+            type: TypeOf[ModelT],
+            **options: Unpack[PersistentOptions],
+        ) -> PersistentSubscription[ModelT]: ...
+        def persistent_subscription(self, *args: Any, **options: Any) -> Any: ...
+
+        @overload
+        def history(
+            self, count: int, *, type: None = None, timeout: Timeout = None
+        ) -> History[PayloadT]: ...
+        @overload
+        def history(
+            self, count: int, *, type: TypeOf[ModelT], timeout: Timeout = None
+        ) -> History[ModelT]: ...
+        def history(self, *args: Any, **options: Any) -> Any: ...
+
+        @overload
+        def history_after(
+            self, timestamp: datetime, *, type: None = None, timeout: Timeout = None
+        ) -> History[PayloadT]: ...
+        @overload
+        def history_after(
+            self, timestamp: datetime, *, type: TypeOf[ModelT], timeout: Timeout = None
+        ) -> History[ModelT]: ...
+        def history_after(self, *args: Any, **options: Any) -> Any: ...
+
+    else:
+        subscribe = _on_topic(StreamingEngine.subscribe)
+        persistent_subscription = _on_topic(StreamingEngine.persistent_subscription)
+        history = _on_topic(StreamingEngine.history)
+        history_after = _on_topic(StreamingEngine.history_after)
 
 
 async def _each(ends: Iterable[Coroutine[Any, Any, None]]) -> None:

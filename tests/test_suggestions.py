@@ -6,7 +6,6 @@ import array
 import asyncio
 import sqlite3
 from collections import OrderedDict, UserDict, deque
-from dataclasses import make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from types import SimpleNamespace
@@ -113,7 +112,6 @@ def test_a_future_is_not_taken_for_a_collection() -> None:
     ("value", "said"),
     [
         (DataFrame(), '.where(df.notna(), None).to_dict("records")'),
-        (make_dataclass("Order", [("payload", int, 0)])(), "dataclasses.asdict"),
         (Decimal(1), "str(…)"),
         (ndarray(2, float), ".tolist()"),
         (later(), "async for"),

@@ -7,7 +7,6 @@ Types are recognised by their methods, so that no other library has to be instal
 from __future__ import annotations
 
 from collections.abc import AsyncIterable, Awaitable, Iterable, Mapping
-from dataclasses import is_dataclass
 from enum import Enum
 from inspect import isroutine
 from typing import Any, Final
@@ -26,8 +25,7 @@ _NUMBERS: Final = {"tolist": "give its .tolist()"}
 """Arrays and numbers of numpy."""
 _RECORDS: Final = {
     "_asdict": "give its ._asdict()",  # named tuples
-    "model_dump": 'give its .model_dump(mode="json")',  # pydantic
-    "__struct_fields__": "give msgspec.to_builtins(…) of it",
+    "model_dump": "give it as a message of its own",  # pydantic
     "__attrs_attrs__": "give attrs.asdict(…) of it",
     "keys": "give dict(…) of it",  # mappings, rows of databases
 }
@@ -69,8 +67,6 @@ def many_instead(value: Any) -> str | None:
 def json_instead(value: Any) -> str:
     """Suggest how to replace a value that JSON does not support."""
     kind = type(value)
-    if is_dataclass(kind) and not kind.__module__.startswith("aegis_cluster."):
-        return "give dataclasses.asdict(…) of it"
     advice = _BY_NAME.get(kind.__name__) or many_instead(value) or _way(value, _RECORDS | _OTHERS)
     if advice is not None:
         return advice

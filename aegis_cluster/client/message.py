@@ -16,6 +16,7 @@ from typing import (
     Any,
     ClassVar,
     Final,
+    Generic,
     Literal,
     NamedTuple,
     Protocol,
@@ -26,6 +27,7 @@ from typing import (
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.options import Kind
+from aegis_cluster.basics.payload_types import PayloadT
 from aegis_cluster.errors import Misuse
 from aegis_cluster.wire.payload import (
     decode_key,
@@ -36,7 +38,7 @@ from aegis_cluster.wire.payload import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.wire.batch import Row
@@ -125,8 +127,8 @@ class Message:
     """A message to publish. Its first field is the key: write `Message(payload=…)`.
 
     key: `str`, `bytes` or None. Messages of one key always go to the same partition.
-    payload: `bytes`, `str`, a JSON-like value, or None, which deletes the key in a compacted topic.
-    A reader gets an equal value.
+    payload: `bytes`, `str`, a JSON-like value, a model, or None, which deletes the key in a
+    compacted topic. A reader gets an equal value; a model only with `type=`.
     headers: names with `str` or `bytes`. A reader gets `str` for UTF-8, and `bytes` for the rest.
     timestamp: a `datetime` with a time zone; default: now. Stored to the millisecond.
     """
@@ -137,7 +139,7 @@ class Message:
     timestamp: datetime | None = None
 
 
-class ReceivedMessage(Message):
+class ReceivedMessage(Message, Generic[PayloadT]):
     """A message that was read, with its topic, partition and offset.
 
     It behaves as a frozen dataclass, and is created three times as fast: it has plain private
@@ -181,9 +183,9 @@ class ReceivedMessage(Message):
         return self._key
 
     @property
-    def payload(self) -> Any:
-        """The payload, as it was published."""
-        return self._payload
+    def payload(self) -> PayloadT:
+        """The payload as it was published, or as the reader's `type`."""
+        return self._payload  # type: ignore[no-any-return]  # checked when it was decoded
 
     @property
     def headers(self) -> Mapping[str, str | bytes]:
@@ -432,14 +434,18 @@ def _headers(headers: Mapping[str, str | bytes]) -> list[tuple[str, bytes | None
 
 
 def from_record(
-    topic: str, partition: int, record: Record, source: Redelivery | None = None
+    topic: str,
+    partition: int,
+    record: Record,
+    source: Redelivery | None = None,
+    decode: Callable[[bytes | None, Any], Any] = decode_payload,
 ) -> ReceivedMessage:
     """Decode a record to a message. Raises `CorruptRecord`."""
     offset, time_ms, key, value, headers = record
     payload: Any = value
     shown = NO_HEADERS
     if headers:
-        payload = decode_payload(value, headers)
+        payload = decode(value, headers)
         shown = {n: header_from(c) for n, c in headers if n not in RESERVED_HEADERS} or NO_HEADERS
     name = None if key is None else decode_key(key, headers)
     return ReceivedMessage(name, payload, shown, None, topic, partition, offset, source, time_ms)

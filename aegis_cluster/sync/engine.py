@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
 
 from aegis_cluster import engine
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.payload_types import NO_TYPE, ModelT, PayloadT
 from aegis_cluster.client import message
 from aegis_cluster.client.portal import (
     NO_PORTAL,
@@ -33,11 +34,15 @@ from aegis_cluster.client.subscriptions import persistent
 from aegis_cluster.errors import Misuse
 
 if TYPE_CHECKING:
-    from typing import Self
+    from datetime import datetime
+    from typing import Self, Unpack
 
+    from aegis_cluster.basics.payload_types import TypeOf
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.publish.posts import Queue
+    from aegis_cluster.client.read.subscribe_config import ReadingOptions, SubscribeConfig
     from aegis_cluster.client.read.subscriber import MessageBatch
+    from aegis_cluster.client.subscriptions.persistent import PersistentConfig, PersistentOptions
     from aegis_cluster.ids import TopicPartition
 
 P = ParamSpec("P")
@@ -108,7 +113,7 @@ class Producer(ThreadPosting[producer.Producer]):
         return self._transaction(*(subscriber._own for subscriber in subscribers))
 
 
-class ReceivedMessage(message.ReceivedMessage):
+class ReceivedMessage(message.ReceivedMessage[PayloadT]):
     """See `aegis_cluster.ReceivedMessage`."""
 
     __slots__ = ("_inner", "_portal")
@@ -157,7 +162,7 @@ class Settled:
         self._portal.run(self._inner.extend(timeout=timeout))
 
 
-class LeasedMessage(Settled, persistent.LeasedMessage):  # type: ignore[misc]  # these do not block
+class LeasedMessage(Settled, persistent.LeasedMessage[PayloadT]):  # type: ignore[misc]  # these do not block
     """See `aegis_cluster.LeasedMessage`."""
 
     __slots__ = ("_inner", "_portal")
@@ -179,7 +184,7 @@ def _in_thread(callback: OnPartitions | None) -> OnPartitions | None:
     return lambda partitions: asyncio.to_thread(callback, partitions)
 
 
-class Subscriber(Entered[subscriber.Subscriber]):
+class Subscriber(Entered[subscriber.Subscriber], Generic[ModelT]):
     """See `aegis_cluster.Subscriber`; a step of the iterator blocks until there is a message.
 
     `on_assigned` and `on_revoked` are called on a thread of their own.
@@ -233,7 +238,7 @@ class Subscriber(Entered[subscriber.Subscriber]):
 
     def poll(
         self, max_records: int | None = None, timeout: Timeout = None
-    ) -> list[ReceivedMessage]:
+    ) -> list[ReceivedMessage[ModelT]]:
         """See `aegis_cluster.Subscriber.poll`."""
         return self._taken(lambda: self._inner.poll(max_records, timeout))
 
@@ -250,7 +255,7 @@ class Subscriber(Entered[subscriber.Subscriber]):
             self._unseen = ()
         return messages
 
-    def poll_batch(self, timeout: Timeout = None) -> MessageBatch | None:
+    def poll_batch(self, timeout: Timeout = None) -> MessageBatch[ModelT] | None:
         """See `aegis_cluster.Subscriber.poll_batch`."""
         with self._one_reader:
             return self._portal.run(self._inner.poll_batch(timeout))
@@ -279,14 +284,14 @@ class Subscriber(Entered[subscriber.Subscriber]):
         """Call `message.nack(delay)`."""
         message.nack(delay)
 
-    def batches(self) -> Iterator[MessageBatch]:
+    def batches(self) -> Iterator[MessageBatch[ModelT]]:
         """See `aegis_cluster.Subscriber.batches`."""
         return self._one_reader.stepped(self._portal, self._inner.batches())
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> ReceivedMessage:
+    def __next__(self) -> ReceivedMessage[ModelT]:
         for taken in self._taken(lambda: one_of(self._inner)):
             return taken
         raise StopIteration
@@ -295,11 +300,10 @@ class Subscriber(Entered[subscriber.Subscriber]):
         self._end(self._after_giving_back(lambda: self._inner.__aexit__(*raised)))
 
 
-class PersistentSubscription(Entered[persistent.PersistentSubscription]):
+class PersistentSubscription(Entered[persistent.PersistentSubscription], Generic[ModelT]):
     """See `aegis_cluster.PersistentSubscription`; a step of the iterator blocks until there is a
     message."""
 
-    poll = each(LeasedMessage, persistent.PersistentSubscription.poll)
     ack = blocking(persistent.PersistentSubscription.ack)
     nack = blocking(persistent.PersistentSubscription.nack)
     park = blocking(persistent.PersistentSubscription.park)
@@ -323,10 +327,15 @@ class PersistentSubscription(Entered[persistent.PersistentSubscription]):
         """The subscription's name."""
         return self._inner.name
 
+    def poll(self, max_records: int = 500, timeout: Timeout = 1.0) -> list[LeasedMessage[ModelT]]:
+        """See `aegis_cluster.PersistentSubscription.poll`."""
+        taken = self._portal.run(self._inner.poll(max_records, timeout))
+        return [LeasedMessage(self._portal, inner) for inner in taken]
+
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> LeasedMessage:
+    def __next__(self) -> LeasedMessage[ModelT]:
         for taken in self._portal.run(one_of(self._inner)):
             return LeasedMessage(self._portal, taken)
         raise StopIteration
@@ -347,7 +356,7 @@ class ConsumerGroup(Blocking[consumer_group.ConsumerGroup]):
         return self._inner.name
 
 
-class Channel(Blocking[engine.Channel]):
+class Channel(Blocking[engine.Channel], Generic[PayloadT]):
     """See `aegis_cluster.Channel`."""
 
     publish = blocking(engine.Channel.publish)
@@ -356,12 +365,74 @@ class Channel(Blocking[engine.Channel]):
     alter = blocking(engine.Channel.alter)
     describe = blocking(engine.Channel.describe)
     delete = blocking(engine.Channel.delete)
-    history = each(_of_history, engine.Channel.history)
-    history_after = each(_of_history, engine.Channel.history_after)
-    subscribe = lasting(Subscriber, engine.Channel.subscribe)
-    persistent_subscription = lasting(
-        PersistentSubscription, engine.Channel.persistent_subscription
-    )
+
+    if TYPE_CHECKING:  # without `type`, readers have the channel's
+
+        @overload
+        def subscribe(
+            self,
+            config: SubscribeConfig | None = None,
+            *,
+            type: None = None,
+            **options: Unpack[ReadingOptions],
+        ) -> Subscriber[PayloadT]: ...
+        @overload
+        def subscribe(
+            self,
+            config: SubscribeConfig | None = None,
+            *,
+            type: TypeOf[ModelT],
+            **options: Unpack[ReadingOptions],
+        ) -> Subscriber[ModelT]: ...
+        def subscribe(self, *args: Any, **options: Any) -> Any: ...
+
+        @overload
+        def persistent_subscription(
+            self,
+            name: str,
+            config: PersistentConfig | None = None,
+            *,
+            type: None = None,
+            **options: Unpack[PersistentOptions],
+        ) -> PersistentSubscription[PayloadT]: ...
+        @overload
+        def persistent_subscription(
+            self,
+            name: str,
+            config: PersistentConfig | None = None,
+            *,
+            type: TypeOf[ModelT],
+            **options: Unpack[PersistentOptions],
+        ) -> PersistentSubscription[ModelT]: ...
+        def persistent_subscription(self, *args: Any, **options: Any) -> Any: ...
+
+        @overload
+        def history(
+            self, count: int, *, type: None = None, timeout: Timeout = None
+        ) -> list[ReceivedMessage[PayloadT]]: ...
+        @overload
+        def history(
+            self, count: int, *, type: TypeOf[ModelT], timeout: Timeout = None
+        ) -> list[ReceivedMessage[ModelT]]: ...
+        def history(self, *args: Any, **options: Any) -> Any: ...
+
+        @overload
+        def history_after(
+            self, timestamp: datetime, *, type: None = None, timeout: Timeout = None
+        ) -> list[ReceivedMessage[PayloadT]]: ...
+        @overload
+        def history_after(
+            self, timestamp: datetime, *, type: TypeOf[ModelT], timeout: Timeout = None
+        ) -> list[ReceivedMessage[ModelT]]: ...
+        def history_after(self, *args: Any, **options: Any) -> Any: ...
+
+    else:
+        history = each(_of_history, engine.Channel.history)
+        history_after = each(_of_history, engine.Channel.history_after)
+        subscribe = lasting(Subscriber, engine.Channel.subscribe)
+        persistent_subscription = lasting(
+            PersistentSubscription, engine.Channel.persistent_subscription
+        )
 
     @property
     def topic(self) -> str:
@@ -394,22 +465,56 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     publish = blocking(engine.StreamingEngine.publish)
     publish_many = blocking(engine.StreamingEngine.publish_many)
     publish_to_many = blocking(engine.StreamingEngine.publish_to_many)
-    history = each(_of_history, engine.StreamingEngine.history)
-    history_after = each(_of_history, engine.StreamingEngine.history_after)
     producer = lasting(Producer, engine.StreamingEngine.producer)
-    subscribe = lasting(Subscriber, engine.StreamingEngine.subscribe)
     group = lasting(ConsumerGroup, engine.StreamingEngine.group)
     backup = blocking(engine.StreamingEngine.backup)
     list_groups = blocking(engine.StreamingEngine.list_groups)
     list_transactions = blocking(engine.StreamingEngine.list_transactions)
     describe_transaction = blocking(engine.StreamingEngine.describe_transaction)
     abort_transaction = blocking(engine.StreamingEngine.abort_transaction)
-    persistent_subscription = lasting(
-        PersistentSubscription, engine.StreamingEngine.persistent_subscription
-    )
     list_subscriptions = blocking(engine.StreamingEngine.list_subscriptions)
-    channel = lasting(Channel, engine.StreamingEngine.channel)
     kafka_address = reads(engine.StreamingEngine.kafka_address)
+
+    if TYPE_CHECKING:  # the results have the `type` of the call
+
+        def subscribe(
+            self,
+            topics: str | Sequence[str],
+            config: SubscribeConfig | None = None,
+            *,
+            type: TypeOf[ModelT] = NO_TYPE,
+            **options: Unpack[ReadingOptions],
+        ) -> Subscriber[ModelT]: ...
+        def persistent_subscription(
+            self,
+            topic: str,
+            name: str,
+            config: PersistentConfig | None = None,
+            *,
+            type: TypeOf[ModelT] = NO_TYPE,
+            **options: Unpack[PersistentOptions],
+        ) -> PersistentSubscription[ModelT]: ...
+        def history(
+            self, topic: str, count: int, *, type: TypeOf[ModelT] = NO_TYPE, timeout: Timeout = None
+        ) -> list[ReceivedMessage[ModelT]]: ...
+        def history_after(
+            self,
+            topic: str,
+            timestamp: datetime,
+            *,
+            type: TypeOf[ModelT] = NO_TYPE,
+            timeout: Timeout = None,
+        ) -> list[ReceivedMessage[ModelT]]: ...
+        def channel(self, topic: str, *, type: TypeOf[ModelT] = NO_TYPE) -> Channel[ModelT]: ...
+
+    else:
+        subscribe = lasting(Subscriber, engine.StreamingEngine.subscribe)
+        persistent_subscription = lasting(
+            PersistentSubscription, engine.StreamingEngine.persistent_subscription
+        )
+        history = each(_of_history, engine.StreamingEngine.history)
+        history_after = each(_of_history, engine.StreamingEngine.history_after)
+        channel = lasting(Channel, engine.StreamingEngine.channel)
 
     def __init__(self, inner: engine.StreamingEngine) -> None:
         super().__init__(NO_PORTAL, inner)

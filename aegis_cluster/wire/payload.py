@@ -5,7 +5,8 @@ names the kind, so Kafka clients can read the value and ours get an equal one ba
 
 The rule it protects: a value that would not come back equal (a tuple, a key that is not a string,
 NaN) is refused before it is sent, never changed silently. A value of a subclass, such as a
-`StrEnum` or a `defaultdict`, comes back equal, with the type from which its class is derived.
+`StrEnum` or a `defaultdict`, comes back equal, with the type from which its class is derived. A
+model is written as JSON, and comes back equal to readers that name its type; see `models`.
 
 msgspec writes and reads JSON in a fifth of the time of Python's own module, which is used only for
 text that msgspec refuses.
@@ -23,6 +24,8 @@ from aegis_cluster import limits
 from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.suggestions import json_instead
 from aegis_cluster.errors import CorruptRecord, MessageTooLarge, UnsupportedPayload
+from aegis_cluster.wire.models.kinds import is_model
+from aegis_cluster.wire.models.writing import encode_model
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -55,6 +58,8 @@ _BASE_VALUES: Final[dict[type[Any], Callable[[Any], Any]]] = {
     list: list,
     dict: lambda value: dict(value.items()),
 }
+
+_BASES: Final = tuple(_BASE_VALUES)
 
 _JSON_ONLY: Final = [(PAYLOAD_HEADER, _JSON)]
 
@@ -90,12 +95,33 @@ def base_value(value: Any) -> Any:
     return value
 
 
-def _base_values(value: Any) -> Any:
-    """Apply `base_value` at all levels of a value that was checked."""
+def _base_values(value: Any, name: str) -> Any:
+    """Apply `base_value` at all levels of a value that was checked, and encode its models."""
     value = base_value(value)
     if type(value) is dict:
-        return {base_value(key): _base_values(item) for key, item in value.items()}
-    return list(map(_base_values, value)) if type(value) is list else value
+        return {base_value(key): _base_values(item, name) for key, item in value.items()}
+    if type(value) is list:
+        return [_base_values(item, name) for item in value]
+    if type(value) in _FLAT_TYPES:
+        return value
+    return msgspec.Raw(encode_model(value, f"In {name}, {type(value).__name__}"))
+
+
+def _within_depth(data: bytes, name: str) -> bytes:
+    """Return the JSON of a value with models, unless readers would refuse it."""
+    if data.count(b"[") + data.count(b"{") > limits.PAYLOAD_DEPTH_MAX:
+        try:
+            _decode_json(data)
+        except (ValueError, RecursionError):
+            raise _nested_too_deep(name) from None
+    return data
+
+
+def _nested_too_deep(name: str) -> UnsupportedPayload:
+    return UnsupportedPayload(
+        f"{name} is nested deeper than {limits.PAYLOAD_DEPTH_MAX} levels, or contains itself.",
+        at_most=limits.PAYLOAD_DEPTH_MAX,
+    )
 
 
 def to_json(value: Any, name: str = "payload", *, same_types: bool = False) -> bytes:
@@ -105,12 +131,22 @@ def to_json(value: Any, name: str = "payload", *, same_types: bool = False) -> b
     "payload['lines'][0]['tax'] is …". Raises `MessageTooLarge` for more values than a message can
     hold.
 
-    name: the name of the value in errors. same_types: refuse values of subclasses.
+    name: the name of the value in errors. same_types: refuse values of subclasses, and models.
     """
-    if (type(value) is not dict or not _is_flat(value)) and _refuse_unequal(value, name):
-        if same_types:
-            raise UnsupportedPayload(f"{name} has a value that would come back with another type.")
-        value = _base_values(value)
+    kind = type(value)
+    if kind is not dict or not _is_flat(value):
+        is_whole_model = (
+            kind not in _JSON_TYPES and is_model(kind) and not isinstance(value, _BASES)
+        )
+        if is_whole_model or _refuse_unequal(value, name):
+            if same_types:
+                raise UnsupportedPayload(
+                    f"{name} has a value that would come back with another type."
+                )
+            data = (
+                encode_model(value, name) if is_whole_model else _WRITE(_base_values(value, name))
+            )
+            return _within_depth(data, name)
     try:
         return _WRITE(value)
     except UnicodeEncodeError:
@@ -297,16 +333,12 @@ def _too_deep(value: Any) -> bool:
 
 def _refuse_unequal(value: Any, name: str) -> bool:
     """Check level by level, which also finds a value that contains itself. Returns whether there
-    are values of subclasses."""
+    are values of subclasses, or models."""
     derived: set[type[Any]] = set()
     levels: list[list[Any]] = [[[value]]]
     while levels[-1]:
         if len(levels) > limits.PAYLOAD_DEPTH_MAX + 1:
-            raise UnsupportedPayload(
-                f"{name} is nested deeper than {limits.PAYLOAD_DEPTH_MAX} levels, or contains"
-                " itself.",
-                at_most=limits.PAYLOAD_DEPTH_MAX,
-            )
+            raise _nested_too_deep(name)
         nested: list[Any] = []
         for container in levels[-1]:
             fault = _fault_in(container, nested, derived)
@@ -357,7 +389,7 @@ def _fault_in(container: Any, nested: list[Any], derived: set[type[Any]]) -> tup
                 return item, (
                     f"is an integer of {bits} bits; {INTEGER_BITS_MAX} are possible. Give text."
                 )
-        elif kind is not bool and item is not None:
+        elif kind is not bool and item is not None and not is_model(kind):
             return (
                 item,
                 f"is of type {kind.__name__}, which JSON cannot hold; {json_instead(item)}.",

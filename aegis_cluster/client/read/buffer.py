@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.membership import Membership
     from aegis_cluster.client.read.message_batch import MessageBatch
     from aegis_cluster.client.read.subscribe_config import SubscribeConfig
+    from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.client.session import Session
 
 
@@ -33,7 +34,11 @@ class ReadBuffer:
     """Between the fetcher and the program. It tells the membership what it delivers."""
 
     def __init__(
-        self, session: Session, config: SubscribeConfig, event_filter: EventFilter | None
+        self,
+        session: Session,
+        config: SubscribeConfig,
+        event_filter: EventFilter | None,
+        typed: Typed | None = None,
     ) -> None:
         self.fetcher: Fetcher | None = None
         """None before the start."""
@@ -50,6 +55,7 @@ class ReadBuffer:
         self._run_start = 0
         self._session = session
         self._filter = event_filter
+        self._typed = typed
         self._blocks: deque[Block] = deque()
         """Messages to deliver, in this order."""
         self._held: dict[TopicPartition, list[Block]] = {}
@@ -287,7 +293,7 @@ class ReadBuffer:
             self._end_delays()
             return False
         self._filled, batches = fetched
-        self._blocks.extend(Block(self._filled, columns) for columns in batches)
+        self._blocks.extend(Block(self._filled, columns, self._typed) for columns in batches)
         return True
 
     def _pass_what_is_no_message(self) -> None:

@@ -53,12 +53,13 @@ class EventFilter:
 
     def matches(self, message: ReceivedMessage) -> bool:
         """Whether the message meets all conditions. Raises the errors of `where`."""
+        return self._matches_envelope(message) and (self.where is None or bool(self.where(message)))
+
+    def _matches_envelope(self, message: ReceivedMessage) -> bool:
         if self.keys is not None and message.key not in self.keys:
             return False
         if self.key_prefix is not None:
             key = message.key
             if not isinstance(key, str) or not key.startswith(self.key_prefix):
                 return False
-        if any(message.headers.get(name) != value for name, value in self.headers.items()):
-            return False
-        return self.where is None or bool(self.where(message))
+        return all(message.headers.get(name) == value for name, value in self.headers.items())

@@ -8,34 +8,38 @@ last stable offset of each partition at the time of the call.
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import aclosing
 from itertools import chain
-from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic
 
+from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.message import ReceivedMessage, from_record
 from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.read.message_batch import undecodable
 from aegis_cluster.client.read.offsets import list_offsets
-from aegis_cluster.errors import RequestTimeout
+from aegis_cluster.errors import Corruption, RequestTimeout
 from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Generator
+    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator
 
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.records import Record
 
 
-class History:
+class History(Generic[ModelT]):
     """Stored messages. `await` it for a list, or use `async for`, which keeps only a few in memory
     at a time. Each use reads the messages again."""
 
     def __init__(self, read: Callable[[], AsyncIterator[ReceivedMessage]]) -> None:
         self._read = read
 
-    def __aiter__(self) -> AsyncIterator[ReceivedMessage]:
+    def __aiter__(self) -> AsyncIterator[ReceivedMessage[ModelT]]:
         return self._read()
 
-    def __await__(self) -> Generator[Any, None, list[ReceivedMessage]]:
+    def __await__(self) -> Generator[Any, None, list[ReceivedMessage[ModelT]]]:
         return self._all().__await__()
 
     async def _all(self) -> list[ReceivedMessage]:
@@ -43,7 +47,7 @@ class History:
 
 
 async def last_messages(
-    cluster: ClusterClient, topic: str, count: int, deadline: float
+    cluster: ClusterClient, topic: str, count: int, deadline: float, typed: Typed | None = None
 ) -> AsyncIterator[ReceivedMessage]:
     """The newest `count` messages by timestamp among the last `count` messages of each partition,
     oldest first.
@@ -54,7 +58,7 @@ async def last_messages(
     """
     info = await cluster.topic(topic, deadline)
     offsets = await list_offsets(cluster, topic, deadline)
-    messages: list[ReceivedMessage] = []
+    stored: list[tuple[int, Record]] = []
     back = dict.fromkeys(offsets, count)
     while back:
         ranges = {}
@@ -64,23 +68,23 @@ async def last_messages(
                 max(bounds.log_start, bounds.last_stable_offset - width),
                 bounds.last_stable_offset,
             )
-        got: defaultdict[int, list[ReceivedMessage]] = defaultdict(list)
-        async for message in _read(cluster, info, ranges, deadline):
-            got[message.partition].append(message)
+        got: defaultdict[int, list[Record]] = defaultdict(list)
+        async for partition, record in _read(cluster, info, ranges, deadline):
+            got[partition].append(record)
         back = {
             partition: 2 * back[partition]
             for partition, (first, _) in ranges.items()
             if len(got[partition]) < count and first > offsets[partition].log_start
         }
         for partition in ranges.keys() - back.keys():
-            messages += got[partition][-count:]
-    messages.sort(key=attrgetter("timestamp", "partition", "offset"))
-    for message in messages[-count:]:
-        yield message
+            stored += [(partition, record) for record in got[partition][-count:]]
+    stored.sort(key=lambda row: (row[1].timestamp_ms, row[0], row[1].offset))
+    for partition, record in stored[-count:]:
+        yield _message(topic, partition, record, typed)
 
 
 async def messages_after(
-    cluster: ClusterClient, topic: str, time_ms: int, deadline: float
+    cluster: ClusterClient, topic: str, time_ms: int, deadline: float, typed: Typed | None = None
 ) -> AsyncIterator[ReceivedMessage]:
     """All messages with this timestamp or a later one, in the order in which partitions answer."""
     info = await cluster.topic(topic, deadline)
@@ -90,8 +94,16 @@ async def messages_after(
         for partition, bounds in offsets.items()
         if bounds.at_time is not None
     }
-    async for message in _read(cluster, info, ranges, deadline, not_before_ms=time_ms):
-        yield message
+    async with aclosing(_read(cluster, info, ranges, deadline, not_before_ms=time_ms)) as records:
+        async for partition, record in records:
+            yield _message(topic, partition, record, typed)
+
+
+def _message(topic: str, partition: int, record: Record, typed: Typed | None) -> ReceivedMessage:
+    try:
+        return (from_record if typed is None else typed.message)(topic, partition, record)
+    except Corruption as error:
+        raise undecodable(TopicPartition(topic, partition), record.offset, error, "") from error
 
 
 async def _read(
@@ -101,8 +113,8 @@ async def _read(
     deadline: float,
     *,
     not_before_ms: int = 0,
-) -> AsyncIterator[ReceivedMessage]:
-    """The messages of a range of offsets [first, end) in each partition.
+) -> AsyncGenerator[tuple[int, Record]]:
+    """The records of a range of offsets [first, end) in each partition, with their partitions.
 
     Raises `RequestTimeout` if the deadline passes before the ends are reached.
     """
@@ -125,7 +137,7 @@ async def _read(
             end = left.get(partition, 0)
             for record in chain.from_iterable(batch.records() for batch in batches):
                 if record.offset < end and record.timestamp_ms >= not_before_ms:
-                    yield from_record(*partition, record)
+                    yield partition.partition, record
             if partition in left and fetcher.position(partition) >= end:
                 del left[partition]
                 fetcher.hold(partition, held=True)

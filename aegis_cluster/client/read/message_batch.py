@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Generic
 
+from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.message import EPOCH, ReceivedMessage, from_columns, to_ms
 from aegis_cluster.errors import Corruption, CorruptRecord
 from aegis_cluster.wire.payload import decode_key, decode_keys, decode_payload, decode_payloads
@@ -19,10 +21,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from aegis_cluster.client.message import Redelivery
+    from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.ids import TopicPartition
 
 
-class MessageBatch:
+class MessageBatch(Generic[ModelT]):
     """Consecutive messages of one partition, as lists of equal length.
 
     All lists except `values` are created on first use.
@@ -37,7 +40,7 @@ class MessageBatch:
         offsets: list[int] | None,
         timestamps: list[int] | None,
         keys: list[str | bytes | None] | None,
-        values: list[Any],
+        values: list[ModelT],
         columns: RecordColumns | None = None,
     ) -> None:
         """columns: the source of the lists that are None."""
@@ -89,6 +92,7 @@ class Block:
 
     partition: TopicPartition
     columns: RecordColumns
+    typed: Typed | None = None
     at: int = 0
     messages: Iterator[ReceivedMessage] | None = None
     """The messages from `at` on, decoded one by one."""
@@ -110,7 +114,11 @@ class Block:
         time."""
         if self.messages is None:
             left = self.columns.after(self.at) if self.at else self.columns
-            self.messages = from_columns(*self.partition, left, source)
+            if self.typed is None:
+                self.messages = from_columns(*self.partition, left, source)
+            else:
+                make = partial(self.typed.message, *self.partition, source=source)
+                self.messages = map(make, left.records())
         try:
             message = next(self.messages, None)
         except Corruption as error:
@@ -138,6 +146,8 @@ class Block:
             batch = MessageBatch(
                 *self.partition, [message.offset], times, [message.key], [message.payload]
             )
+        elif self.typed is not None:
+            batch = _typed_batch(self.partition, columns, self.typed)
         else:
             batch = _as_batch(self.partition, columns)
         self.at, self.messages = self.at + len(batch), None
@@ -156,6 +166,20 @@ def _as_batch(partition: TopicPartition, columns: RecordColumns) -> MessageBatch
         return _decoded_batch(partition, columns)
     except Corruption:
         return _decoded_batch(partition, columns.part(0, _good(partition, columns)))
+
+
+def _typed_batch(partition: TopicPartition, columns: RecordColumns, typed: Typed) -> MessageBatch:
+    keys: list[str | bytes | None] = []
+    values = []
+    try:
+        for key, value, headers in zip(columns.keys, columns.values, columns.headers, strict=True):
+            keys.append(decode_key(key, headers))
+            values.append(typed.model.decode(value, headers))
+    except Corruption as error:
+        if not values:
+            raise undecodable(partition, columns.offsets[0], error) from error
+        keys, columns = keys[: len(values)], columns.part(0, len(values))
+    return MessageBatch(*partition, None, None, keys, values, columns)
 
 
 def _decoded_batch(partition: TopicPartition, columns: RecordColumns) -> MessageBatch:
@@ -177,10 +201,12 @@ def _good(partition: TopicPartition, columns: RecordColumns) -> int:
     return len(columns)
 
 
-def undecodable(partition: TopicPartition, offset: int, error: Corruption) -> CorruptRecord:
+def undecodable(
+    partition: TopicPartition, offset: int, error: Corruption, hint: str = " Seek past it."
+) -> CorruptRecord:
     """The error for a damaged record."""
     return CorruptRecord(
-        f"The message at offset {offset} of {partition} cannot be decoded: {error}. Seek past it.",
+        f"The message at offset {offset} of {partition} cannot be decoded: {error}.{hint}",
         topic=partition.topic,
         partition=partition.partition,
         offset=offset,

@@ -26,8 +26,9 @@ from aegis_cluster.limits import (
 from aegis_cluster.wire.protocol import Isolation
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.quantities import Span
+    from aegis_cluster.basics.quantities import Span, Timeout
     from aegis_cluster.client.message import StartAt
+    from aegis_cluster.client.read.filters import EventFilter
 
 DeliveryWord = Literal["at_most_once", "at_least_once", "exactly_once"]
 AckWord = Literal["manual", "auto", "none"]
@@ -141,6 +142,14 @@ class SubscribeOptions(TypedDict, total=False):
     max_poll_records: int | None
     session_timeout: Span | None
     member_id: str | None
+
+
+class ReadingOptions(SubscribeOptions, total=False):
+    """All keywords of `subscribe` but `type`."""
+
+    group: str | None
+    filter: EventFilter | None
+    timeout: Timeout
 
 
 _OF_GROUPS: Final = {

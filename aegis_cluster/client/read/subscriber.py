@@ -17,11 +17,12 @@ import sys
 import uuid
 from contextvars import ContextVar
 from datetime import datetime
-from typing import TYPE_CHECKING, ClassVar, Final, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final, Generic, TypeVar
 from weakref import ref
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.earlier_calls import EarlierCalls
+from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.basics.seldom import Seldom
 from aegis_cluster.client.connection.failures import is_passing
 from aegis_cluster.client.connection.retries import RESTART
@@ -57,6 +58,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.message import ReceivedMessage, StartAt
     from aegis_cluster.client.read.filters import EventFilter
     from aegis_cluster.client.read.transactional import Committer
+    from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.client.session import Session
 
 _CALLBACK: Final[ContextVar[object]] = ContextVar("callback")
@@ -67,7 +69,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class Subscriber(EarlierCalls):
+class Subscriber(EarlierCalls, Generic[ModelT]):
     """Reads the messages of some topics, each partition in order. Made by `engine.subscribe`, for
     one event loop."""
 
@@ -93,6 +95,7 @@ class Subscriber(EarlierCalls):
         *,
         max_poll_records: int,
         event_filter: EventFilter | None = None,
+        typed: Typed | None = None,
     ) -> None:
         self.on_assigned: Callable[[list[TopicPartition]], object] | None = None
         """Called when this subscriber gets partitions, and awaited if it is async. Their messages
@@ -106,7 +109,7 @@ class Subscriber(EarlierCalls):
         self._timeout = timeout
         self._max_poll_records = config.max_poll_records or max_poll_records
         self._filter = event_filter
-        self._buffer = ReadBuffer(engine, config, event_filter)
+        self._buffer = ReadBuffer(engine, config, event_filter, typed)
         self._transactional = TransactionalPositions(self._buffer, config)
         self._membership: Membership | None = None
         self._starting = asyncio.Lock()
@@ -169,7 +172,7 @@ class Subscriber(EarlierCalls):
 
     # ---- messages
 
-    def __aiter__(self) -> AsyncIterator[ReceivedMessage]:
+    def __aiter__(self) -> AsyncIterator[ReceivedMessage[ModelT]]:
         return _Steps(self)
 
     async def _messages(self, steps: ref[_Steps]) -> AsyncGenerator[ReceivedMessage]:
@@ -202,9 +205,10 @@ class Subscriber(EarlierCalls):
                 block.messages = None  # the next step raises the error, with the offset
             buffer.end_run()
 
-    async def __anext__(self) -> ReceivedMessage:
-        """Wait for the next message. Raises `OffsetOutOfRange` and `TopicNotFound`. A damaged
-        message raises `CorruptRecord` at every step, until `seek` skips it."""
+    async def __anext__(self) -> ReceivedMessage[ModelT]:
+        """Wait for the next message. Raises `OffsetOutOfRange` and `TopicNotFound`. A message
+        that is damaged, or does not fit the `type`, raises `CorruptRecord` at every step, until
+        `seek` skips it."""
         while not self._closed:
             if self._membership is not None and not await self._asked(self._membership):
                 continue
@@ -216,7 +220,7 @@ class Subscriber(EarlierCalls):
 
     async def poll(
         self, max_records: int | None = None, timeout: Timeout = None
-    ) -> list[ReceivedMessage]:
+    ) -> list[ReceivedMessage[ModelT]]:
         """The next messages, at most `max_records` (default: `max_poll_records`); an empty list if
         there is none within `timeout` seconds. Raises the errors of a step of the iterator."""
         limit = self._max_poll_records if max_records is None else max_records
@@ -252,7 +256,7 @@ class Subscriber(EarlierCalls):
             raise Misuse("This subscriber is closed; subscribe again.")
         return self._now() + (self._timeout if timeout is None else arguments.seconds(timeout))
 
-    async def batches(self) -> AsyncIterator[MessageBatch]:
+    async def batches(self) -> AsyncIterator[MessageBatch[ModelT]]:
         """Iterate over whole batches as columns, which is faster. Ends when the subscriber is
         closed.
 
@@ -266,7 +270,7 @@ class Subscriber(EarlierCalls):
             yield batch
             self._batch_done(batch)
 
-    async def poll_batch(self, timeout: Timeout = None) -> MessageBatch | None:
+    async def poll_batch(self, timeout: Timeout = None) -> MessageBatch[ModelT] | None:
         """The next whole batch as columns, which is faster than `poll`; None if there is none
         within `timeout`.
 

@@ -22,6 +22,7 @@ from aegis_cluster.limits import SUBSCRIPTION_REASON_CHARS_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.subscriptions import Letter, SettleDeadLetters
 from aegis_cluster.wire.partitioner import partition_for
+from aegis_cluster.wire.payload import true_headers
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -128,6 +129,7 @@ def _letter(session: SubscriptionSession, original: DeadLetter, info: TopicInfo)
         return _Letter(original, row, lock.offset % count)
     # A letter may die again, and the error of its first death is not that of this one.
     own = [header for header in record.headers if header[0] not in (ERROR_HEADER, TRACE_HEADER)]
+    own = true_headers(record.value, own)  # the letter of a damaged message can be read
     row = (record.timestamp_ms, record.key, record.value, [*own, *where])
     keyless = lock.offset % count
     return _Letter(

@@ -109,6 +109,14 @@ class Notices:
         else:
             self._raise_soon(error)
 
+    def undecodable(self, partition: int, offset: int, error: AegisError) -> None:
+        """Tell of a message that the program does not get."""
+        self._seldom.warn(
+            "undecodable",
+            f"The message at offset {offset} of {self._topic}/{partition} cannot be decoded:"
+            f" {error}. The subscription {self._name} makes it a dead letter, or parks it.",
+        )
+
     def waits(self, why: str) -> None:
         self._seldom.warn("waits", f"Messages of the {self._label} wait: {why}")
 

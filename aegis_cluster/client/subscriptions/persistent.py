@@ -12,7 +12,7 @@ import uuid
 from dataclasses import dataclass
 from enum import StrEnum
 from operator import attrgetter
-from typing import TYPE_CHECKING, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Generic, TypeAlias, TypedDict
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import (
@@ -27,6 +27,7 @@ from aegis_cluster.basics.options import (
     refusal,
     text,
 )
+from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.connection.coordinators import ask_all, deletion
 from aegis_cluster.client.message import (
     OFFSET,
@@ -67,6 +68,7 @@ from aegis_cluster.wire.messages.subscriptions import (
     Rules,
     Start,
 )
+from aegis_cluster.wire.payload import true_headers
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -76,6 +78,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Span, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.message import StartAt
+    from aegis_cluster.client.read.typed import Typed
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.wire.messages.subscriptions import Opened, Parked
@@ -167,7 +170,7 @@ def _check_dead_letter(topic: str, config: PersistentConfig | None) -> None:
         raise refusal("dead_letter", topic, "another topic than that of the subscription")
 
 
-class LeasedMessage(ReceivedMessage):
+class LeasedMessage(ReceivedMessage[PayloadT]):
     """A message that this consumer may handle until its lock ends.
 
     `ack`, `nack`, `park` and `extend` return once the result is durable, unlike the calls of a
@@ -279,13 +282,18 @@ class SubscriptionListing:
     parked: int
 
 
-class PersistentSubscription:
+class PersistentSubscription(Generic[ModelT]):
     """A persistent subscription, made by `engine.persistent_subscription`. As an async context
     manager and iterator, the object is one of its consumers. `describe`, `parked`, … also work
     without entering it."""
 
     def __init__(
-        self, engine: Session, topic: str, name: str, config: PersistentConfig | None
+        self,
+        engine: Session,
+        topic: str,
+        name: str,
+        config: PersistentConfig | None,
+        typed: Typed | None = None,
     ) -> None:
         kind = text(GROUP_NAME_CHARS_MAX)
         try:
@@ -297,6 +305,7 @@ class PersistentSubscription:
         self.name = name
         self._session = engine
         self._config = config
+        self._decode = from_record if typed is None else typed.message
         self._default = PersistentConfig()
         """The options if there is no `config`, for this consumer and for a subscription that it
         creates."""
@@ -319,7 +328,7 @@ class PersistentSubscription:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> LeasedMessage:
+    async def __anext__(self) -> LeasedMessage[ModelT]:
         if self._closed:
             raise StopAsyncIteration  # another task closed it while this one handled a message
         messages = await self._next(1, None)
@@ -328,7 +337,9 @@ class PersistentSubscription:
         message: LeasedMessage = messages[0]
         return message
 
-    async def poll(self, max_records: int = 500, timeout: Timeout = 1.0) -> list[LeasedMessage]:
+    async def poll(
+        self, max_records: int = 500, timeout: Timeout = 1.0
+    ) -> list[LeasedMessage[ModelT]]:
         """Wait for messages, and return at most `max_records`; an empty list if there is none
         within `timeout`. timeout: None: wait without limit.
 
@@ -429,7 +440,7 @@ class PersistentSubscription:
             raise refusal("dead_letter", config.dead_letter, allowed)
 
     def _make(self, partition: int, lock: MessageLock, record: Record) -> LeasedMessage:
-        return LeasedMessage(from_record(self.topic, partition, record), lock, self)
+        return LeasedMessage(self._decode(self.topic, partition, record), lock, self)
 
     # ---- settling
 
@@ -565,7 +576,7 @@ class PersistentSubscription:
                 records: list[Record] = []
                 if row.partition >= 0:
                     records = await reader.read(row.log, row.offset, row.offset + 1, deadline_of())
-                message = from_record(self.topic, row.partition, records[0]) if records else None
+                message = _readable(self.topic, row.partition, records[0]) if records else None
                 yield _parked(row, message)
                 after = row.log, row.offset
             left = left - len(rows) if len(rows) == wanted else 0
@@ -656,6 +667,12 @@ def _config_from(rules: Rules) -> PersistentConfig:
         strategy=Strategy(rules.strategy),
         ordered=rules.ordered,
     )
+
+
+def _readable(topic: str, partition: int, record: Record) -> ReceivedMessage:
+    """A parked message. It has no type, and may be parked because it cannot be decoded."""
+    headers = true_headers(record.value, list(record.headers))
+    return from_record(topic, partition, record._replace(headers=headers))
 
 
 def _parked(row: Parked, message: ReceivedMessage | None) -> ParkedMessage:

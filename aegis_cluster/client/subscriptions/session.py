@@ -38,8 +38,8 @@ from aegis_cluster.client.subscriptions.settling import (
     Settling,
     marks,
 )
-from aegis_cluster.errors import AegisError, LockLost, OutcomeUnknown
-from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX
+from aegis_cluster.errors import AegisError, CorruptRecord, LockLost, OutcomeUnknown
+from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX, SUBSCRIPTION_REASON_CHARS_MAX
 from aegis_cluster.wire.messages.subscriptions import (
     LeaveSubscription,
     PollSubscription,
@@ -417,7 +417,10 @@ class SubscriptionSession:
             return
         self._unreadable.pop(run.log, None)
         locks = _locks(run, (record.offset for record in records))
-        messages = list(map(self._make, repeat(partition), locks, records))
+        try:
+            messages = list(map(self._make, repeat(partition), locks, records))
+        except CorruptRecord:
+            locks, messages = self._decodable(partition, locks, records)
         announced = 0 if run.unseen else len(locks)
         self._held.add(Portion(since, locks, messages, run.alone, announced))
         if len(records) != run.end - run.first:
@@ -426,6 +429,22 @@ class SubscriptionSession:
             self.lose([lock for lock in gone if lock.offset < start])
             # Compaction has replaced the others by later records, which are delivered.
             self.settle_soon(ACK, [lock for lock in gone if lock.offset >= start])
+
+    def _decodable(
+        self, partition: int, locks: Sequence[MessageLock], records: Sequence[Record]
+    ) -> tuple[list[MessageLock], list[Any]]:
+        """The messages that can be decoded, with their locks. The others get no further try, since
+        it would end the same."""
+        good, messages = [], []
+        for lock, record in zip(locks, records, strict=True):
+            try:
+                messages.append(self._make(partition, lock, record))
+                good.append(lock)
+            except CorruptRecord as error:
+                self.notices.undecodable(partition, lock.offset, error)
+                reason = f"CorruptRecord: {error}"[:SUBSCRIPTION_REASON_CHARS_MAX]
+                self.settle_soon(Decision("nack", reason=reason, is_final=True), [lock])
+        return good, messages
 
     def _put_off(self, run: Run) -> None:
         """Give messages back for a later delivery, so that a partition without a leader does not

@@ -1,0 +1,131 @@
+"""Encodes a model as JSON.
+
+The rule it protects: a value that the libraries would replace in silence is refused. They write
+`null` for NaN, and Pydantic writes stars for a secret.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from math import isfinite
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from aegis_cluster import limits
+from aegis_cluster.errors import UnsupportedPayload
+from aegis_cluster.wire.models import with_pydantic
+from aegis_cluster.wire.models.kinds import fields_of, is_model, is_pydantic
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+_STARS: Final = b'"**********"'
+_FAILURES: Final = (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError)
+_PLAIN: Final = frozenset({str, int, bool, type(None)})
+
+
+def _replacement(value: Any) -> Any:
+    """What to write for a value that msgspec does not know."""
+    if is_pydantic(type(value)):
+        return msgspec.Raw(encode_model(value, type(value).__name__))
+    for base, convert in ((float, float.__float__), (int, int.__int__), (str, str.__str__)):
+        if isinstance(value, base):
+            return convert(value)  # type: ignore[arg-type]  # each with its own base
+    raise TypeError(f"JSON cannot hold a value of type {type(value).__name__}")
+
+
+_WRITE: Final = msgspec.json.Encoder(enc_hook=_replacement).encode
+
+
+def encode_model(model: Any, name: str) -> bytes:
+    """Raises `UnsupportedPayload`, which names the field. name: the model's name in errors."""
+    by_pydantic = is_pydantic(type(model))
+    try:
+        data = with_pydantic.written(model) if by_pydantic else _WRITE(model)
+    except _FAILURES as error:
+        paths = () if by_pydantic else _paths(model, name, _is_unwritable)
+        raise UnsupportedPayload(
+            f"{next(iter(paths), name)} cannot be written as JSON: {str(error).rstrip('.'):.300}."
+        ) from error
+    if by_pydantic:
+        _refuse_replaced_by_pydantic(model, data, name)
+    elif b"null" in data:
+        _refuse_no_number(model, name)
+    return data
+
+
+def _refuse_replaced_by_pydantic(model: Any, data: bytes, name: str) -> None:
+    if _STARS in data:
+        for path in _paths(with_pydantic.dumped(model), name, _is_secret):
+            raise UnsupportedPayload(
+                f"{path} is a secret, of which Pydantic writes only stars. Exclude the field, or"
+                " give it a field_serializer."
+            )
+    if b"null" in data:
+        _refuse_no_number(with_pydantic.dumped(model), name, data)
+    if b"NaN" in data or b"Infinity" in data:
+        json.loads(data, parse_constant=lambda _: _refuse_no_number(model, name))
+
+
+def _refuse_no_number(value: Any, name: str, data: bytes = b"") -> None:
+    """data: the JSON, in which Pydantic may have been told to write such numbers as text."""
+    if _has_no_number(value) and b'"NaN"' not in data and b'Infinity"' not in data:
+        path = next(_paths(value, name, _is_no_number), name)
+        raise UnsupportedPayload(
+            f"{path} is NaN or infinite, which JSON does not have; give None or text."
+        )
+
+
+def _has_no_number(value: Any) -> bool:
+    """The same search as that of `_paths`, but quick: it runs for every model with a None."""
+    waiting = [value]
+    for item in waiting:
+        if type(item) not in _PLAIN:
+            if _is_no_number(item):
+                return True
+            waiting += _items(item).values()
+    return False
+
+
+def _is_no_number(value: Any) -> bool:
+    return isinstance(value, float) and not isfinite(value)
+
+
+def _is_secret(value: Any) -> bool:
+    return hasattr(value, "get_secret_value")
+
+
+def _is_unwritable(value: Any) -> bool:
+    if _items(value):
+        return False
+    try:
+        _WRITE(value)
+    except _FAILURES:
+        return True
+    return False
+
+
+def _items(value: Any) -> Mapping[Any, Any]:
+    """The values in a model or a collection."""
+    if isinstance(value, dict):
+        return value
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        return dict(enumerate(value))
+    return fields_of(value) if is_model(type(value)) else {}
+
+
+def _paths(value: Any, name: str, is_wanted: Callable[[Any], bool]) -> Iterator[str]:
+    """The paths of wanted values, such as "payload.lines[0].price"."""
+    waiting, seen = deque([(value, name, 0)]), set()
+    while waiting:
+        item, path, depth = waiting.popleft()
+        if is_wanted(item):
+            yield path
+        elif id(item) not in seen and depth < limits.PAYLOAD_DEPTH_MAX:
+            seen.add(id(item))
+            for key, inner in _items(item).items():
+                is_name = isinstance(key, str) and key.isidentifier()
+                step = f".{key:.60}" if is_name else f"[{key!r:.60}]"
+                waiting.append((inner, path + step, depth + 1))
