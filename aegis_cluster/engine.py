@@ -379,11 +379,11 @@ class StreamingEngine(EarlierCalls):
             # fail, and the caller may be cancelled.
             ends.push_async_callback(self._close_node)
             ends.push_async_callback(self.session.close)
-            ends.push_async_exit(partial(self._close_producers, until))
+            ends.push_async_exit(partial(self._close_producers, until, timeout is None))
             await _each(user.close() for user in self.session.users)
 
     async def _close_producers(
-        self, until: float, kind: type[BaseException] | None, *_: object
+        self, until: float, outwaits_quota: bool, kind: type[BaseException] | None, *_: object
     ) -> None:
         """Close all producers by the time `until`. kind: the exception of the step before; after a
         cancellation, do not wait."""
@@ -393,7 +393,9 @@ class StreamingEngine(EarlierCalls):
         publisher, self._publisher = self._publisher, None
         await _each(
             # Callers of `publish` still wait for their receipts.
-            producer.close(timeout=min(left, LEAVE_S) if producer is publisher else left)
+            producer.close(timeout=min(left, LEAVE_S))
+            if producer is publisher
+            else producer._close(left, outwaits_quota=outwaits_quota)
             for producer in self.session.producers
         )
 

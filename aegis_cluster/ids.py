@@ -55,6 +55,8 @@ INTERNAL_TOPICS: Final = (GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC, TRANSACTIONS_TOPIC)
 
 CDC_TOPIC: Final = "aegis.cdc"
 """The statuses of connectors, their commands, and records of the changes that they have skipped."""
+AUDIT_TOPIC: Final = "__audit"
+"""Refusals and administrative acts. Clients may read it as any topic, and only shards write."""
 SCHEMAS_TOPIC: Final = "_schemas"
 """The records of the schema registry. Clients may read and add to them, but none is ever removed,
 by compaction either: a later record with the same key could make an id stand for another schema."""

@@ -338,6 +338,11 @@ READING_DIGESTS: Final = Addition(
     3,
     True,
 )
+QUOTAS: Final = Addition(
+    "`__cluster` and its snapshots, requests", "quotas, and bookings of their bytes", 3
+)
+DELAY_NOTICES: Final = Addition("replies", "notices that a quota delays an answer", 3, True)
+AUDIT: Final = Addition("the topic `__audit`, requests", "refusals and administrative acts", 3)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

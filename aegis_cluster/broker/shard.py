@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.broker.api import supervisor as supervisor_requests
 from aegis_cluster.broker.api.listeners import ClientListeners, PeerListener
 from aegis_cluster.broker.api.status import Status
+from aegis_cluster.broker.audit import Audit
 from aegis_cluster.broker.environment import Environment
 from aegis_cluster.broker.events.requests import EventRequests
 from aegis_cluster.broker.events.table import EventFold
@@ -38,6 +39,8 @@ from aegis_cluster.broker.network.clients import Clients
 from aegis_cluster.broker.network.links import Links
 from aegis_cluster.broker.network.violations import ViolationLog
 from aegis_cluster.broker.parts import Parts
+from aegis_cluster.broker.quotas.delays import Delays
+from aegis_cluster.broker.quotas.requests import QuotaRequests
 from aegis_cluster.broker.raft_messages import RaftMessages
 from aegis_cluster.broker.reconcile import members
 from aegis_cluster.broker.reconcile.repair import Repairs
@@ -191,7 +194,8 @@ class Shard:
         )
         env.parts.register(tick=self._tick)
         self.clients = clients = Clients(transport)
-        self.client_api = ClientListeners(env, self.violations, clients)
+        self.delays = Delays(env, clients)
+        self.client_api = ClientListeners(env, self.violations, clients, self.delays)
         self.peer_api = PeerListener(env, self.violations, lambda: self.finalizing.release)
 
         # Each of these registers its requests, jobs and report with `env.parts`.
@@ -208,7 +212,7 @@ class Shard:
         self.producer_ids = ProducerIds(env)
         self.admission = Admission(env)
         self.elections = Elections(env)
-        self.fetches = Fetches(env, clients)
+        self.fetches = Fetches(env, clients, self.delays, rng)
         self.offsets = Offsets(env)
         Produce(env, clients, self.admission.admit, self.elections)
         admin.register(env)
@@ -219,6 +223,8 @@ class Shard:
         Joining(env, controller)
         UserRequests(env, metadata, controller)
         RightsRequests(env, metadata, controller)
+        QuotaRequests(env, metadata, controller)
+        Audit(env, controller)
         self.groups = GroupRequests(env)
         self.subscriptions = SubscriptionRequests(env)
         self.transactions = TransactionRequests(env, self.producer_ids)

@@ -32,7 +32,7 @@ from aegis_cluster.errors import (
     TopicNotFound,
     WrongCluster,
 )
-from aegis_cluster.ids import INTERNAL_TOPICS, SCHEMAS_TOPIC
+from aegis_cluster.ids import AUDIT_TOPIC, INTERNAL_TOPICS, SCHEMAS_TOPIC
 from aegis_cluster.limits import (
     FILE_NAME_BYTES_MAX,
     INTERNAL_PARTITIONS,
@@ -124,6 +124,8 @@ def create_topic(
     check_counts(name, count, factor)
     if name in table.topics:
         raise TopicExists(f"Topic {name!r} exists already.", topic=name)
+    if name == AUDIT_TOPIC:
+        raise InvalidTopic(f"The cluster creates {name} itself, at `aegis acl enable`.")
     check_schemas_topic(name, count, settings)
     if replicas is None:
         _check_registered(table, name, factor)

@@ -17,6 +17,7 @@ from aegis_cluster.ids import LogId, Member, NodeId, ProducerId, RecordOffset, T
 from aegis_cluster.rights.model import Mode, Rule
 from aegis_cluster.wire import commands, descriptions
 from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo, TopicSettings
+from aegis_cluster.wire.messages.quotas import Quota
 from aegis_cluster.wire.messages.users import User, user_to_fields
 from aegis_cluster.wire.protocol import convert
 
@@ -181,6 +182,13 @@ class ChangeRules(Command, frozen=True, tag="change_rules"):
 class SetMode(Command, frozen=True, tag="set_mode"):
     mode: Mode
     version = versions.RIGHTS.since
+
+
+class SetQuotas(Command, frozen=True, tag="set_quotas"):
+    """Replaces the quotas of these entities. One without any rate is removed."""
+
+    quotas: tuple[Quota, ...]
+    version = versions.QUOTAS.since
 
 
 _KINDS: Final = {kind.__struct_config__.tag: kind for kind in Command.__subclasses__()}

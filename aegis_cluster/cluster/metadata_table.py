@@ -36,6 +36,7 @@ from aegis_cluster.cluster.metadata import (
     SetMode,
     SetMoveRate,
     SetNodeState,
+    SetQuotas,
     SetRebalancing,
     SetUser,
 )
@@ -56,6 +57,7 @@ from aegis_cluster.wire.descriptions import (
     topic_to_fields,
 )
 from aegis_cluster.wire.messages.base import read
+from aegis_cluster.wire.messages.quotas import Entity, Quota
 from aegis_cluster.wire.messages.users import User, user_to_fields
 from aegis_cluster.wire.protocol import convert
 from aegis_cluster.wire.topic_rules import is_own
@@ -78,6 +80,9 @@ class MetadataTable:
         self.topics: dict[str, TopicInfo] = {}
         self.users: dict[str, User] = {}
         self.rights = Rights()
+        self.quotas: dict[Entity, Quota] = {}
+        """It is replaced as a whole, so copies of the table share it."""
+        self.quotas_index = 0
         self.next_log_id = LogId(METADATA_LOG + 1)
         self.next_producer_id = ProducerId(1)
         self.release = versions.FIRST
@@ -143,6 +148,10 @@ class MetadataTable:
                 self.release = max(self.release, release)
             case SetUser() | RemoveUser() | ChangeRules() | SetMode():
                 self._apply_to_rights(command)
+            case SetQuotas(quotas):
+                after = self.quotas | {quota.entity: quota for quota in quotas}
+                self.quotas = {entity: q for entity, q in after.items() if q.write or q.read}
+                self.quotas_index = index
             case Recover(recoveries, moved):
                 self.recoveries |= {recovery.log_id: recovery for recovery in recoveries}
                 self._move(moved)
@@ -354,6 +363,9 @@ class MetadataTable:
         for start in range(0, len(users), SLICE_ENTRIES):
             yield ["users", *users[start : start + SLICE_ENTRIES]]
         yield from _rights_to_pieces(self.rights)
+        quotas = list(self.quotas.values())
+        for start in range(0, max(len(quotas), bool(self.quotas_index)), SLICE_ENTRIES):
+            yield ["quotas", self.quotas_index, *quotas[start : start + SLICE_ENTRIES]]
         yield from _members_to_pieces("moves", self.moves)
         for kind, rows in (("recoveries", self.recoveries), ("factors", self.factors)):
             listed = sorted(rows.items())
@@ -404,6 +416,9 @@ class TableLoader:
                 table.is_rebalancing, table.move_rate = values
             case "release":
                 (table.release,) = values
+            case "quotas":
+                table.quotas_index, *rows = values
+                table.quotas |= {quota.entity: quota for quota in convert(list[Quota], rows)}
             case "users":
                 table.users |= {user.name: user for user in (read(User, row) for row in values)}
             case "rights":

@@ -129,6 +129,7 @@ class AppendQueue:
         for item in sent + shard.waiting:
             if item.future.done():
                 continue
+            item.deadline = max(item.deadline, self._cluster.delays.until)
             if item.deadline > now:
                 earliest = min(earliest, item.deadline)
             elif item.is_sent:

@@ -44,13 +44,14 @@ _PIECES_MAX: Final = 1_024
 
 class Call(msgspec.Struct, eq=False):
     """A request that has begun. correlation: None for a bare token of a login. size: its bytes.
-    response: None until it is answered."""
+    response: None until it is answered. is_alone: no later write may overlap it."""
 
     request: Request[Any]
     caller: Caller
     correlation: int | None
     size: int
     response: list[Buffer] | None = None
+    is_alone: bool = False
 
 
 class Connection:
@@ -142,6 +143,7 @@ class Connection:
         return (
             isinstance(call.request, ProduceRequest)
             and isinstance(calls[-1].request, ProduceRequest)
+            and not calls[-1].is_alone
             and len(calls) < limits.KAFKA_WRITES_IN_FLIGHT_MAX
             and self._calls_bytes < limits.KAFKA_WRITES_IN_FLIGHT_BYTES_MAX
         )

@@ -28,6 +28,7 @@ from aegis_cluster.kafka.messages.records import (
     FetchResponse,
     PartitionData,
 )
+from aegis_cluster.kafka.pacing import Pacing
 from aegis_cluster.kafka.reading import READ_COMMITTED
 from aegis_cluster.kafka.repeated_fetch import BY_ID_SINCE, COMPARED_SINCE, RepeatedFetch
 from aegis_cluster.kafka.room import Room
@@ -51,6 +52,7 @@ async def fetch(gateway: Gateway, caller: Caller, request: FetchRequest) -> Fetc
         session, request = _session_for(sessions, caller, request)
     except Refusal as refusal:
         return FetchResponse(error_code=refusal.code)
+    request.max_bytes = gateway.state(Pacing).fetch_bytes(caller, request.max_bytes)
     reading, now = session.reading, gateway.cluster.now
     try:
         answers = await _read(gateway, reading, request)

@@ -20,6 +20,7 @@ from aegis_cluster.kafka.connection import Connection
 from aegis_cluster.kafka.gateway import HangUp, Peer
 from aegis_cluster.kafka.messages.records import ProduceRequest
 from aegis_cluster.kafka.outlet import Outlet
+from aegis_cluster.kafka.pacing import End, PacedCalls, Pacing
 from aegis_cluster.kafka.produce import Writer
 from aegis_cluster.kafka.room import Room
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
@@ -53,6 +54,7 @@ class Server:
         self.handlers = handlers
         self.clients: set[Client] = set()
         self.room = gateway.state(Room)
+        self.pacing = gateway.state(Pacing)
         self.read_bytes = READ_BYTES
         self._user = None if users else ""
         self._numbers = itertools.count()
@@ -111,6 +113,7 @@ class Client(asyncio.Protocol):
         self._peer = peer
         self._connection = Connection(server.handlers, peer)
         self._writer = Writer(server.gateway, peer)
+        self._paced: PacedCalls | None = None
         self._loop = asyncio.get_running_loop()
         self._is_dropped = False
         self._is_advancing = False
@@ -127,6 +130,7 @@ class Client(asyncio.Protocol):
         self._peer.host = host.removeprefix("::ffff:")  # how a socket for IPv6 shows IPv4
         self._timer = self._loop.call_later(GREETING_S, self._check_silence)
         self._server.clients.add(self)
+        self._server.pacing.follow(self._server.clients)
         if len(self._server.clients) > limits.CONNECTIONS_MAX:
             self.drop(f"There are {limits.CONNECTIONS_MAX} connections already.")
 
@@ -215,15 +219,22 @@ class Client(asyncio.Protocol):
         self._server.check_room()
 
     def _begin(self, call: Call) -> None:
-        if isinstance(call.request, ProduceRequest):
-            self._writer.write(call.caller.version, call.request, partial(self._end, call))
+        if self._server.pacing.quotas:
+            self._paced = self._paced or PacedCalls(self._server.pacing, self._start, self._end)
+            self._paced.begin(call)
         else:
-            self._server.gateway.tasks.start(self._carry_out(call))
+            self._start(call, self._end)
 
-    async def _carry_out(self, call: Call) -> None:
+    def _start(self, call: Call, end: End) -> None:
+        if isinstance(call.request, ProduceRequest):
+            self._writer.write(call.caller.version, call.request, partial(end, call))
+        else:
+            self._server.gateway.tasks.start(self._carry_out(call, end))
+
+    async def _carry_out(self, call: Call, end: End) -> None:
         handler = self._server.handlers[type(call.request)]
         try:
-            self._end(call, await handler(self._server.gateway, call.caller, call.request))
+            end(call, await handler(self._server.gateway, call.caller, call.request))
         except HangUp as reason:
             self._end(call, reason)
         except Exception:

@@ -121,6 +121,12 @@ class Api(IntEnum):
     RULES_MODE = 201
     RULES_LIST = 202
 
+    QUOTA_CHANGE = 220
+    QUOTA_LIST = 221
+    QUOTA_BOOK = 222
+    AUDIT_RECORD = 223
+    QUOTA_USAGE = 224
+
     CLUSTER_VIEW = 40
     LEASE = 41
 

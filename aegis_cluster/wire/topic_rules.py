@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.errors import InvalidTopic
-from aegis_cluster.ids import CDC_TOPIC, INTERNAL_TOPICS, SCHEMAS_TOPIC, is_internal_topic
+from aegis_cluster.ids import (
+    AUDIT_TOPIC,
+    CDC_TOPIC,
+    INTERNAL_TOPICS,
+    SCHEMAS_TOPIC,
+    is_internal_topic,
+)
 from aegis_cluster.limits import (
     MESSAGE_BYTES_MAX,
     REPLICATION_FACTOR_MAX,
@@ -28,7 +34,7 @@ _KAFKAS: Final = (
     "__transaction_state",
 )
 """Tools take these for Kafka's own topics."""
-SHARED_TOPICS: Final = (*INTERNAL_TOPICS, SCHEMAS_TOPIC, CDC_TOPIC)
+SHARED_TOPICS: Final = (*INTERNAL_TOPICS, SCHEMAS_TOPIC, CDC_TOPIC, AUDIT_TOPIC)
 """The topics that serve all users."""
 PLAIN: Final = "topic"
 _KINDS: Final = (PLAIN, EVENT_STORE, "cdc")
@@ -74,7 +80,9 @@ def check_counts(name: str, partitions: int, replicas: int) -> None:
 
 
 def check_schemas_topic(name: str, partitions: int, settings: TopicSettings) -> None:
-    """Raise `InvalidTopic` unless the registry's topic has the shape that registries need."""
+    """Raise `InvalidTopic` unless the registry's topic, or the audit topic, keeps its shape."""
+    if name == AUDIT_TOPIC and (partitions > 1 or settings.cleanup != "delete"):
+        raise InvalidTopic(f"{name} has one partition, and the cleanup 'delete'.")
     if name == SCHEMAS_TOPIC and (partitions > 1 or settings.cleanup != "compact"):
         raise InvalidTopic(
             f"{name} is the topic of the schema registry: it has one partition, and the cleanup"
@@ -118,6 +126,11 @@ def is_of_processor(name: str, max_message_bytes: int | None, retention_ms: int 
     if ending in ("progress", "questions"):
         return retention_ms == 3_600_000
     return max_message_bytes == MESSAGE_BYTES_MAX and bool(_OF_STATE.fullmatch(ending))
+
+
+def is_audit_topic(topic: TopicInfo) -> bool:
+    """Whether the cluster has created it. Release 0.2 let users take the name, with a token."""
+    return topic.name == AUDIT_TOPIC and not topic.token
 
 
 def is_own(topic: TopicInfo) -> bool:

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.clients import Clients
     from aegis_cluster.broker.network.exchange import Handler
     from aegis_cluster.broker.network.violations import ViolationLog
+    from aegis_cluster.broker.quotas.delays import Delays
     from aegis_cluster.wire.protocol import Part
 
 WAITING_BYTES: Final = 1 * KIB
@@ -108,9 +109,12 @@ class _Listeners(ABC):
 class ClientListeners(_Listeners):
     """The control and data listeners of one shard."""
 
-    def __init__(self, env: Environment, violations: ViolationLog, clients: Clients) -> None:
+    def __init__(
+        self, env: Environment, violations: ViolationLog, clients: Clients, delays: Delays
+    ) -> None:
         super().__init__(env, env.parts.handlers, violations)
         self._clients = clients
+        self._delays = delays
         self.heard_ms = env.now_ms
         """The time of the last message of any client."""
 
@@ -127,12 +131,15 @@ class ClientListeners(_Listeners):
                 f"This node belongs to cluster {cluster_id}, not to {hello.cluster_id}."
                 " Check the addresses that the client connects to.",
             )
+        client.release = hello.newest
         self._clients.greet(client)
 
     def _name(self, client: Client, fields: list[Any]) -> None:
         client.caller = named_in(fields) or client.caller
 
     def _count(self, api: Api, exchange: Exchange, size: int) -> None:
+        if self._env.table.quotas:
+            self._delays.arrive(api, exchange)
         if api not in HAVE_CREDITS:
             size = WAITING_BYTES + WAITING_GROWTH * size
             self._clients.check_room(exchange.client)

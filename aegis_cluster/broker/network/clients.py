@@ -92,6 +92,8 @@ class Client:
     waiting_bytes: int = 0
     hello: Hello | None = None
     """A peer's description of itself."""
+    release: int = 0
+    """That of a client's program."""
     key_owner: Caller | None = None
     """The owner of the connection's key; None: the node has no keys."""
     caller: Caller = UNKNOWN

@@ -29,13 +29,15 @@ class Exchange:
     client: the connection that the request came over.
     """
 
-    __slots__ = ("_transport", "client", "on_answer", "request")
+    __slots__ = ("_transport", "client", "hold", "on_answer", "request")
 
     def __init__(self, request: RawRequest, client: Client, transport: Transport) -> None:
         self.request = request
         self.client = client
         self.on_answer: Callable[[], None] | None = None
         """Called once, before the answer is sent."""
+        self.hold: Callable[[Exchange, list[Part]], None] | None = None
+        """Sends a reply in the place of this object, when a quota allows it."""
         self._transport = transport
 
     @property
@@ -62,14 +64,17 @@ class Exchange:
 
     def refuse(self, error: AegisError) -> None:
         code, fields = error_to_reply(error)
-        request = self.request
+        request, self.hold = self.request, None
         self._send(encode_reply(request.api, fields, correlation=request.correlation, code=code))
 
     def _send(self, message: list[Part]) -> None:
         if self.on_answer is not None:
             self.on_answer()
             self.on_answer = None
-        self._transport.reply(self.client.listener, self.client.origin, message)
+        if self.hold is not None:
+            self.hold(self, message)
+        else:
+            self._transport.reply(self.client.listener, self.client.origin, message)
 
 
 class OwnExchange(Exchange):

@@ -8,6 +8,8 @@ and a helper thread reads the others.
 A client whose unsent answers fill its share (`Clients.room`) gets no more data read. Its fetches
 wait until some of these answers are sent, or until they time out.
 
+A long poll of a user at its quota waits in the same way; see `quotas.delays`.
+
 A fetch in a session (`sessions`) looks only at the partitions that have changed.
 """
 
@@ -20,6 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.network.exchange import refusal
+from aegis_cluster.broker.quotas.delays import is_patient
 from aegis_cluster.broker.records.sessions import FetchSession, FetchSessions
 from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex
@@ -30,13 +33,17 @@ from aegis_cluster.limits import (
     FRAME_BYTES_MAX,
 )
 from aegis_cluster.wire.gap import without_gaps
+from aegis_cluster.wire.messages.quotas import Budget, Direction
 from aegis_cluster.wire.messages.records import Fetch, FetchItem, InSession
 from aegis_cluster.wire.protocol import Isolation, Part
 
 if TYPE_CHECKING:
+    import random
+
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.clients import Client, Clients
     from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.broker.quotas.delays import Delays
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.storage.types import ReadResult
 
@@ -72,6 +79,10 @@ class FetchCall:
     told: dict[LogId, list[Any]] = field(default_factory=dict)
     """In a session, the results of partitions that stay in it."""
     kept: int = 0
+    quota: Budget | None = None
+    """It gets records only when this has room for them."""
+    counted: int = 0
+    """The bytes that were taken from its quota before its frames were read."""
 
     @property
     def client(self) -> Client:
@@ -104,8 +115,13 @@ def _for_clients(log_id: LogId, read: ReadResult) -> ReadResult:
 class Fetches:
     """Answers fetch requests, and keeps those that wait for data by partition."""
 
-    def __init__(self, env: Environment, clients: Clients) -> None:
+    def __init__(
+        self, env: Environment, clients: Clients, delays: Delays, rng: random.Random
+    ) -> None:
         self._env = env
+        self._delays = delays
+        self._rng = rng
+        self._over_quota: dict[Budget, dict[int, FetchCall]] = {}
         self._clients = clients
         self._short_of_room: dict[Client, dict[int, FetchCall]] = {}
         """Fetches, by number, that wait for earlier answers to be sent."""
@@ -130,11 +146,23 @@ class Fetches:
         wait_ms = min(request.wait_ms, FETCH_WAIT_MS_MAX, exchange.request.ms_left)
         now_ms = self._env.now_ms
         call = FetchCall(exchange, items, now_ms + wait_ms, strict, committed, len(items))
+        if exchange.hold is not None:
+            self._limit(call, request)
         if isinstance(request.session, InSession):
             self._enter(call, request.session)
         else:
             self._clients.take_fetch(exchange.client, call.size)
         self._start(call, now_ms)
+
+    def _limit(self, call: FetchCall, request: Fetch) -> None:
+        """Choose how a quota applies. The caller of a single read takes an empty answer for the
+        end of the partition, so its answer is delayed instead, and kept small."""
+        quota = self._delays.budget(call.client, Direction.READ)
+        is_old_poll = request.wait_ms > 0 and not is_patient(call.client)
+        if isinstance(request.session, InSession) or is_old_poll:
+            call.quota, call.exchange.hold = quota, None
+        elif quota is not None:
+            call.bytes_max = max(quota.rate // 10, 1)
 
     def _enter(self, call: FetchCall, step: InSession) -> None:
         """Make a call the request of its session. The one that has waited so far gets nothing."""
@@ -166,6 +194,8 @@ class Fetches:
         heapq.heappush(self._deadlines, (call.deadline_ms, call.number, call))
         if self._clients.room(call.client) <= 0:
             self._wait_for_room(call)
+        elif call.quota is not None:
+            self._woken[call.number] = call  # it can wait for its quota only with a number
 
     def wake(self, log_id: LogId) -> None:
         """Mark the partition's fetches to be checked, after new data or a change of its role."""
@@ -215,6 +245,8 @@ class Fetches:
     def _forget(self, call: FetchCall) -> None:
         self._short_of_room.get(call.client, {}).pop(call.number, None)
         self._woken.pop(call.number, None)
+        if call.quota is not None:
+            self._over_quota.get(call.quota, {}).pop(call.number, None)
         for item in call.items:
             waiting = self._by_log.get(item.log_id)
             if waiting is not None:
@@ -229,6 +261,10 @@ class Fetches:
             if call.number:
                 self._wait_for_room(call)
             return False
+        if call.quota is not None:
+            call.quota = self._delays.budget(call.client, Direction.READ)  # it may have changed
+        if call.quota is not None:
+            budget = min(budget, max(1, self._delays.pacer.room(call.quota, self._env.now_ms)))
         if call.session is not None:
             return self._try_due(call, call.session, budget)
         answers: list[_Answer] = []
@@ -238,9 +274,11 @@ class Fetches:
             ready |= _is_news(answer)
             budget = max(budget - _size(answer), 0)
             answers.append(answer)
-        if ready:
-            self._answer(call, answers)
-        return ready
+        logs = [item.log_id for item in call.items] if call.quota is not None else []
+        if not ready or (logs and self._exceeds_quota(call, dict(zip(logs, answers, strict=True)))):
+            return False
+        self._answer(call, answers)
+        return True
 
     def _try_due(self, call: FetchCall, session: FetchSession, budget: int) -> bool:
         """Look at the partitions that are due. Those beyond the budget come first next time."""
@@ -255,9 +293,39 @@ class Fetches:
                     break
             elif log_id not in call.asked or log_id in call.confirmed:
                 del session.due[log_id]
-        if news:
-            self._answer_changed(call, session, news)
-        return bool(news)
+        if not news or self._exceeds_quota(call, news):
+            return False
+        self._answer_changed(call, session, news)
+        return True
+
+    def _exceeds_quota(self, call: FetchCall, answers: dict[LogId, _Answer]) -> bool:
+        """Whether these answers have to wait. If not, their expected size is counted."""
+        quota, pacer, now_ms = call.quota, self._delays.pacer, self._env.now_ms
+        if quota is None:
+            return False
+        sizes = [self._expected(log_id, answer) for log_id, answer in answers.items()]
+        first = next(filter(None, sizes), 0)
+        if first <= pacer.room(quota, now_ms):
+            call.counted = sum(sizes)
+            pacer.spend(quota, call.counted, now_ms)
+            return False
+        if call.number:
+            self._over_quota.setdefault(quota, {})[call.number] = call
+        pacer.want(quota, first, partial(self._quota_has_room, quota), now_ms)
+        return True
+
+    def _expected(self, log_id: LogId, answer: _Answer) -> int:
+        """The size of an answer. From disk, it has at least one frame, of unknown size."""
+        if answer.data is not None:
+            return len(answer.data)
+        log = self._env.partitions[log_id].log
+        frames = log.last_index - log.first_index + 1
+        return max(answer.bytes_max, sum(segment.end for segment in log.segments) // frames)
+
+    def _quota_has_room(self, quota: Budget) -> None:
+        calls = list(self._over_quota.pop(quota, {}).items())
+        self._rng.shuffle(calls)  # the first may take all
+        self._woken.update(calls)
 
     def _answer_changed(
         self, call: FetchCall, session: FetchSession, news: dict[LogId, _Answer]
@@ -404,6 +472,9 @@ class Fetches:
 
     def _reply(self, call: FetchCall, results: list[list[Any]], parts: list[Part]) -> None:
         self._clients.give_back_fetch(call.client, call.size)
+        if call.quota is not None and call.counted:
+            more = sum(map(len, parts)) - call.counted
+            self._delays.pacer.spend(call.quota, more, self._env.now_ms)
         if call.session is None:
             call.exchange.reply([results], parts)
             return

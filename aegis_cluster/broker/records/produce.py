@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.network.exchange import Results
 from aegis_cluster.errors import AegisError, InvalidTopic, MessageTooLarge, PeerViolation
+from aegis_cluster.ids import AUDIT_TOPIC
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.batch import (
     BATCH_HEADER_BYTES,
@@ -26,6 +27,7 @@ from aegis_cluster.wire.kafka_configs import stamps_append_time
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.messages import records as messages
 from aegis_cluster.wire.protocol import Acks
+from aegis_cluster.wire.topic_rules import is_audit_topic
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -187,6 +189,8 @@ class Produce:
                 f"{topic} belongs to the cluster itself; clients cannot write to it."
             )
         settings = self._env.settings_of(partition.log_id)
+        if topic == AUDIT_TOPIC and is_audit_topic(self._env.table.topics[topic]):
+            raise InvalidTopic(f"Only the cluster itself writes to {topic}.")
         if settings.kind == FEED_KIND:
             raise InvalidTopic("This topic is a change feed; only its connector writes to it.")
         if settings.holds_events:

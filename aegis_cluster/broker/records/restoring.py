@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster import versions
 from aegis_cluster.broker.records.produce import FEED_KIND
 from aegis_cluster.errors import InvalidBatch, InvalidTopic
-from aegis_cluster.ids import SCHEMAS_TOPIC
+from aegis_cluster.ids import AUDIT_TOPIC, SCHEMAS_TOPIC
 from aegis_cluster.wire.batch import check_client_batch
 from aegis_cluster.wire.messages.records import RestoreBatches
 from aegis_cluster.wire.restored_batches import BATCHES_MAX, RESTORING, SEQUENCES
@@ -37,7 +37,7 @@ def restore_batches(
     exchange.on_answer = partial(clients.give_back, exchange.client, size)
     partition, settings = env.leader(request.log), env.settings_of(request.log)
     is_plain = not (partition.is_internal or settings.holds_events or settings.kind == FEED_KIND)
-    if not is_plain or partition.name.topic == SCHEMAS_TOPIC:
+    if not is_plain or partition.name.topic in (SCHEMAS_TOPIC, AUDIT_TOPIC):
         raise InvalidTopic(f"Only a topic of messages can be restored, and not {partition.name}.")
     release = max(env.table.release, env.context.finalized)
     if not versions.may_write(versions.RESTORED_TOPICS, release):

@@ -1,8 +1,8 @@
 """The client of one cluster: its links, its metadata, and requests to any node or the controller.
 
 The rule it protects: every public call has one absolute deadline, which covers connecting, retries
-and waiting. A request is only repeated if that is harmless, or if the cluster can recognise the
-repeated request.
+and waiting, except for a quota (`delays`). A request is only repeated if that is harmless, or if
+the cluster can recognise the repeated request.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.backoff import Pauses
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.connection.bundles import Bundles
+from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.connection.failures import better, is_answer, is_undecided
 from aegis_cluster.client.connection.first_answer import first_answer
 from aegis_cluster.client.connection.link import Link, NotAccepted
@@ -127,6 +128,7 @@ class ClusterClient:
         """Why the nodes that answer cannot serve a request that any of them could; None: they do,
         or none answers."""
         self.client_id = uuid.uuid4().hex
+        self.delays = Delays()
         self._bootstrap = list(bootstrap)
         self._own_context = context is None
         self._context: zmq.Context[zmq.Socket[bytes]] = (
@@ -182,6 +184,7 @@ class ClusterClient:
                 insecure=self._insecure,
                 caller=caller or self._caller,
             )
+            link.delays = self.delays
             self._links[name] = link
             if self.failure is not None:
                 link.fail(self.failure)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.basics.tasks import Alarm
 from aegis_cluster.basics.waiting import is_set_within
+from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.connection.plain_socket import PlainSocket
 from aegis_cluster.client.connection.socket import ClientSocket
 from aegis_cluster.errors import (
@@ -34,6 +35,7 @@ from aegis_cluster.security.handshakes import needs_keys
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.hello import Hello, agree, naming
 from aegis_cluster.wire.messages.base import read
+from aegis_cluster.wire.messages.quotas import NOTICE, Delayed
 from aegis_cluster.wire.protocol import (
     PROTOCOL_VERSION,
     Api,
@@ -101,6 +103,7 @@ class Link:
         self.refusal: AegisError | None = None
         self.is_ready = False
         """Whether requests can be sent now."""
+        self.delays = Delays()
         self._context = context
         self._keys = keys
         self._loop = asyncio.get_running_loop()
@@ -391,6 +394,9 @@ class Link:
             if reply.correlation == _HELLO:
                 self._greeted(reply)
                 return
+            if reply.correlation == NOTICE:
+                self._delayed(read(Delayed, reply.fields).requests)
+                return
             refusal = error_from_reply(reply.code, reply.fields) if reply.code else None
         except PeerViolation:
             self._lost()
@@ -402,6 +408,12 @@ class Link:
         if refusal is not None and "hello" in refusal.details:
             self._connected()  # the node has restarted or forgotten this client, so greet it again
         done(reply if refusal is None else refusal)
+
+    def _delayed(self, requests: list[int]) -> None:
+        """Wait longer for answers that a quota holds back."""
+        self.delays.note(self._loop.time())
+        for number in self._deadlines.keys() & requests:
+            self._deadlines[number] = max(self._deadlines[number], self.delays.until)
 
     def _greeted(self, reply: Reply) -> None:
         self._broken_at = None

@@ -85,7 +85,7 @@ class Accumulator:
         partition = self.partition_of(info, row[1])
         try:
             while (batch := self._add_row(info, partition, row, deadline, False)) is None:
-                await self.wait_for_room(deadline)
+                deadline = await self.wait_for_room(deadline)
         except (KeyRequired, MessageTooLarge):
             await self._cluster.refresh([info.name], deadline)  # it may have been altered
             if self._cluster.metadata.topic(info.name).settings == info.settings:
@@ -118,7 +118,7 @@ class Accumulator:
         of its batch and its index there. Raises `MessageTooLarge`, `KeyRequired`, `RequestTimeout`.
         """
         while (batch := self._add_row(info, partition, row, deadline, False)) is None:
-            await self.wait_for_room(deadline)
+            deadline = await self.wait_for_room(deadline)
         return batch.outcome, batch.count - 1
 
     def _put_row(self, info: TopicInfo, row: Row, deadline: float) -> None:
@@ -271,18 +271,22 @@ class Accumulator:
             self._has_full_batch = False
             await asyncio.sleep(0)
 
-    async def wait_for_room(self, deadline: float) -> None:
-        """Wait until records have left the buffer. Raises `RequestTimeout`."""
+    async def wait_for_room(self, deadline: float) -> float:
+        """Wait until records have left the buffer. Returns the deadline, moved by the delays of
+        quotas meanwhile. Raises `RequestTimeout`."""
         self.sender.wake()
+        delays, room = self._cluster.delays, self.buffer.more_room()
+        undelayed = deadline - delays.total_s
         try:
-            async with asyncio.timeout_at(deadline):
-                await self.buffer.more_room()
-        except TimeoutError:
-            troubles = [target.queue.trouble for target in self.sender.busy.values()]
-            why = next((f" {trouble}" for trouble in troubles if trouble), "")
-            raise RequestTimeout(
-                f"The producer's buffer stayed full until the deadline.{why}"
-            ) from None
+            while (wait_s := undelayed + delays.total_s - self._cluster.now()) > 0:
+                await asyncio.wait([room], timeout=None if wait_s == math.inf else wait_s)
+                if room.done():
+                    return undelayed + delays.total_s
+        finally:
+            room.cancel()
+        troubles = [target.queue.trouble for target in self.sender.busy.values()]
+        why = next((f" {trouble}" for trouble in troubles if trouble), "")
+        raise RequestTimeout(f"The producer's buffer stayed full until the deadline.{why}")
 
     async def emptied(self) -> None:
         """Wait until every record has an outcome, including those with `acks="none"`."""
@@ -317,16 +321,21 @@ class Accumulator:
             target.close_batch()
         self.sender.wake()
 
-    async def finish(self, until: float) -> None:
+    async def finish(self, until: float, *, outwaits_quota: bool = False) -> None:
         """Refuse new records, and wait until every record has an outcome. until: the latest time to
-        wait, in the event loop's time. After a permanent failure of the cluster, do not wait."""
+        wait, in the event loop's time. After a permanent failure of the cluster, do not wait.
+        outwaits_quota: the delays of quotas move that time."""
         self.close_batches()
         if self.posts.batched is not None and self._cluster.failure is None:
             left = max(0.0, until - self._cluster.now())  # a topic must be found first
             await asyncio.wait([self.posts.batched], timeout=left)
         self.sender.is_ended = True
         self.close_batches()
-        if self._cluster.failure is None:
+        if self._cluster.failure is None and outwaits_quota:
+            with contextlib.suppress(RequestTimeout):
+                while self.buffer.used:
+                    until = await self.wait_for_room(until)
+        elif self._cluster.failure is None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(until):
                     await self.emptied()

@@ -105,9 +105,14 @@ class Publication:
         self.outcomes = Outcomes()
         self._accumulator = accumulator
         self._info = info
-        self._deadline = deadline
+        self._delays = accumulator.sender.cluster.delays
+        self._undelayed = deadline - self._delays.total_s
         self._at_ms = now_ms()
         self._turn_bytes = 0
+
+    @property
+    def _deadline(self) -> float:
+        return self._undelayed + self._delays.total_s
 
     async def add(self, messages: Iterable[Any], keys: Iterable[Any] | None) -> None:
         """Add all inputs to batches, which are sent meanwhile."""
@@ -139,7 +144,7 @@ class Publication:
         loop = asyncio.get_running_loop()
         asked = loop.time()
         for chunk in chunks:
-            self._deadline += loop.time() - asked
+            self._undelayed += loop.time() - asked
             yield chunk
             asked = loop.time()
 

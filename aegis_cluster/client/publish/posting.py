@@ -121,7 +121,7 @@ class LoopPosting(Posting):
                 if (await asyncio.wait(waiting, timeout=left))[1]:
                     break
         while accumulator.buffered_bytes > accumulator.buffer.limit // 2:
-            await accumulator.wait_for_room(deadline)
+            deadline = await accumulator.wait_for_room(deadline)
 
     def _queue_for(self, topic: str, size: int, *, has_key: bool, pause: float = 0.0) -> Queue:
         """pause: the seconds after which the event loop takes the messages."""
@@ -148,7 +148,7 @@ class LoopPosting(Posting):
             try:
                 return self._queue_for(topic, size, has_key=has_key, pause=SHARE_S)
             except BufferFull:
-                await self._accumulator_now().wait_for_room(deadline)
+                deadline = await self._accumulator_now().wait_for_room(deadline)
 
     def _accumulator_now(self) -> Accumulator:
         """The batches for new messages. Raises `Misuse` after the end."""

@@ -296,15 +296,17 @@ class Producer(LoopPosting, EarlierCalls):
         `request_timeout`. The call raises no error for messages that are not stored: awaiting their
         `Pending` does, and a warning in the log has the number of the others.
         """
-        if timeout is None:
-            timeout = self._request_timeout
-        until = asyncio.get_running_loop().time() + max(0.0, arguments.seconds(timeout))
+        wait_s = self._request_timeout if timeout is None else arguments.seconds(timeout)
+        await self._close(wait_s, outwaits_quota=timeout is None)
+
+    async def _close(self, wait_s: float, *, outwaits_quota: bool) -> None:
+        until = asyncio.get_running_loop().time() + max(0.0, wait_s)
         self._closed = True
         try:
             if self._transactional is not None:
                 await self._transactional.close()
             if self._accumulator is not None:
-                await self._accumulator.finish(until)
+                await self._accumulator.finish(until, outwaits_quota=outwaits_quota)
         finally:
             self._session.producers.discard(self)
             if self._accumulator is not None and self._losses is not None:

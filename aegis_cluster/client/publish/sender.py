@@ -103,6 +103,7 @@ class Sender:
         """Whether new records are refused. Buffered ones are still sent, until `stop`."""
         self.stalled_s = 0.0
         """The total time by which deadlines were moved."""
+        self._delayed_s = cluster.delays.total_s
         self.producer_id: int | None = None if within is None else within.producer_id
         self.first_epoch = 0 if within is None else within.epoch
         self._within = within
@@ -197,8 +198,11 @@ class Sender:
             self._alarm.ring_by(self.loop.time() + pause)
 
     def excuse_stall(self, now: float) -> None:
-        """Move all deadlines by the time for which the event loop has been blocked. Call this
-        before a deadline is added or looked at."""
+        """Move all deadlines by the time for which the event loop has been blocked, or a quota has
+        delayed answers. Call this before a deadline is added or looked at."""
+        if (delayed_s := self.cluster.delays.total_s) != self._delayed_s:
+            self._postpone(delayed_s - self._delayed_s)
+            self._delayed_s = delayed_s
         if now - self._turned_at <= STALL_S or now - self._excused_at <= EXPIRY_STEP_S:
             return
         seconds = now - max(self._turned_at + EXPIRY_STEP_S, self._excused_at)
@@ -206,6 +210,9 @@ class Sender:
         if not self.buffer.used:
             return
         self.stalled_s += seconds
+        self._postpone(seconds)
+
+    def _postpone(self, seconds: float) -> None:
         if self.backlog is not None:
             self.backlog.postpone(seconds)
         for target in self.busy.values():

@@ -1,0 +1,231 @@
+"""Keeps the bytes of many processes within shared rates, without a clock or a socket.
+
+The idea: one `Ledger` for the whole cluster knows until when each rate is spent. A process books
+bytes there, is told how long to wait, and then has them as credit. It has one booking at a time
+for each rate, so processes take turns, and one that is alone gets all. A small overdraft lets
+those who stay below their rate pass without waiting for the ledger.
+
+The rule it protects: in any time, no more passes than the rate gives in that time and `BURST_MS`,
+and in each process two `SHARE_MS` and what was waiting when the time began.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+BURST_MS: Final = 500
+"""So much of an unused rate is kept. It makes up for the time between two bookings."""
+SHARE_MS: Final = 50
+"""A process books so much of the rate beyond its need, and may overdraw as much."""
+ALONE_MS: Final = 2_000
+"""After a booking without an answer, a process uses a ledger of its own for this time."""
+OWED_MS_MAX: Final = 60_000
+"""Bytes that pass early delay later ones by no more than this."""
+UNUSED_MS: Final = 600_000
+
+
+class Rated(Protocol):
+    """Identifies a budget. With another rate, it is another budget."""
+
+    @property
+    def rate(self) -> int:
+        """Bytes per second."""
+
+    def __hash__(self) -> int: ...
+
+
+B = TypeVar("B", bound=Rated)
+
+
+@dataclass(slots=True)
+class Spending:
+    """until_ms: the time until which a rate is spent. size: all bytes that were booked.
+    delayed_ms: the time in which some of them had to wait."""
+
+    until_ms: float = -math.inf
+    size: int = 0
+    delayed_ms: float = 0
+
+
+class Ledger(Generic[B]):
+    """What is spent of each budget in use."""
+
+    def __init__(self) -> None:
+        self.spent: dict[B, Spending] = {}
+
+    def book(self, budget: B, size: int, now_ms: int) -> int:
+        """Return the milliseconds after which so many bytes may pass."""
+        spent = self.spent.setdefault(budget, Spending())
+        begin = max(spent.until_ms, now_ms - BURST_MS)
+        spent.until_ms = begin + size * 1_000 / budget.rate
+        spent.size += size
+        spent.delayed_ms += max(0, spent.until_ms - max(begin, now_ms))
+        return max(0, math.ceil(spent.until_ms - now_ms))
+
+    def keep_only(self, holds: Callable[[B], bool], now_ms: int) -> None:
+        """Forget the other budgets, and those that are not used any more."""
+        self.spent = {
+            budget: spent
+            for budget, spent in self.spent.items()
+            if holds(budget) and now_ms < spent.until_ms + UNUSED_MS
+        }
+
+
+@dataclass(slots=True, eq=False)
+class Turn:
+    """Bytes that wait.
+
+    go: is called when they may pass, or at `until_ms`. It gets the milliseconds that are still owed
+    then. is_owed: bytes that pass early delay later ones; otherwise they are not counted.
+    """
+
+    size: int
+    go: Callable[[int], None]
+    until_ms: float = math.inf
+    is_owed: bool = True
+
+
+@dataclass(slots=True, eq=False)
+class _Account:
+    """A budget in this process. booked: bytes that become credit at `due_ms`. wanted: the credit
+    for which `wake` waits."""
+
+    rate: int
+    used_ms: int
+    credit: int = 0
+    booked: int = 0
+    due_ms: float = math.inf
+    turns: deque[Turn] = field(default_factory=deque)
+    wanted: int = 0
+    wake: Callable[[], None] | None = None
+
+    @property
+    def share(self) -> int:
+        return max(1, self.rate * SHARE_MS // 1_000)
+
+    @property
+    def room(self) -> int:
+        return self.credit + self.share
+
+
+class Pacer(Generic[B]):
+    """The budgets of one process. Call `tick` often while `is_busy`, and now and then otherwise."""
+
+    def __init__(self, book: Callable[[B, int, Callable[[int | None, int], None]], None]) -> None:
+        """book: asks the ledger for bytes, and calls back once: with the wait, or None if no answer
+        came, and the time."""
+        self._book = book
+        self._accounts: dict[B, _Account] = {}
+        self._own: Ledger[B] = Ledger()
+        self._alone_until_ms = -math.inf
+
+    @property
+    def is_busy(self) -> bool:
+        return any(account.booked or account.wake for account in self._accounts.values())
+
+    def take(self, budget: B, size: int, now_ms: int) -> bool:
+        """Count bytes if they may pass now. Otherwise the caller goes on with `wait`."""
+        if size > self.room(budget, now_ms):
+            return False
+        self.spend(budget, size, now_ms)
+        return True
+
+    def wait(self, budget: B, turn: Turn, now_ms: int) -> None:
+        """Let bytes pass after all that wait already."""
+        account = self._account(budget, now_ms)
+        account.turns.append(turn)
+        self._step(budget, account, now_ms)
+
+    def room(self, budget: B, now_ms: int) -> int:
+        """Return how many bytes may pass now."""
+        account = self._account(budget, now_ms)
+        return 0 if account.turns else max(0, account.room)
+
+    def want(self, budget: B, size: int, wake: Callable[[], None], now_ms: int) -> None:
+        """Call `wake` in a later tick, when there is room for so many bytes. Of several calls, the
+        largest size and the last `wake` count."""
+        account = self._account(budget, now_ms)
+        account.wanted, account.wake = max(account.wanted, size), wake
+        self._book_more(budget, account, now_ms)
+
+    def spend(self, budget: B, size: int, now_ms: int) -> None:
+        """Count bytes that have passed, whether there was room or not."""
+        account = self._account(budget, now_ms)
+        account.credit -= size
+        self._book_more(budget, account, now_ms)
+
+    def tick(self, now_ms: int) -> None:
+        for budget, account in list(self._accounts.items()):
+            if account.turns and any(turn.until_ms <= now_ms for turn in account.turns):
+                self._release_late(account, now_ms)
+            self._step(budget, account, now_ms)
+            if account.wake is not None and not account.turns and account.wanted <= account.room:
+                self._wake(account)
+            elif not account.booked and now_ms >= account.used_ms + UNUSED_MS:
+                del self._accounts[budget]
+                self._own.spent.pop(budget, None)
+
+    def keep_only(self, holds: Callable[[B], bool]) -> None:
+        """Forget the other budgets, and let all pass that waits for them."""
+        for budget in [budget for budget in self._accounts if not holds(budget)]:
+            account = self._accounts.pop(budget)
+            self._own.spent.pop(budget, None)
+            while account.turns:
+                account.turns.popleft().go(0)
+            self._wake(account)
+
+    def _account(self, budget: B, now_ms: int) -> _Account:
+        account = self._accounts.get(budget)
+        if account is None:
+            account = self._accounts[budget] = _Account(budget.rate, now_ms)
+        account.used_ms = now_ms
+        return account
+
+    def _wake(self, account: _Account) -> None:
+        wake, account.wake, account.wanted = account.wake, None, 0
+        if wake is not None:
+            wake()
+
+    def _release_late(self, account: _Account, now_ms: int) -> None:
+        late = [turn for turn in account.turns if turn.until_ms <= now_ms]
+        account.turns = deque(turn for turn in account.turns if turn.until_ms > now_ms)
+        for turn in late:
+            if turn.is_owed:
+                least = min(account.credit, -account.rate * OWED_MS_MAX // 1_000)
+                account.credit = max(account.credit - turn.size, least)
+            owed_ms = max(0, -account.credit - account.booked) * 1_000 // account.rate
+            due_ms = account.due_ms - now_ms if account.due_ms < math.inf else 0
+            turn.go(owed_ms + max(0, int(due_ms)))
+
+    def _step(self, budget: B, account: _Account, now_ms: int) -> None:
+        if account.due_ms <= now_ms:
+            account.credit += account.booked
+            account.booked, account.due_ms = 0, math.inf
+        while account.turns and account.turns[0].size <= account.room:
+            turn = account.turns.popleft()
+            account.credit -= turn.size
+            turn.go(0)
+        self._book_more(budget, account, now_ms)
+
+    def _book_more(self, budget: B, account: _Account, now_ms: int) -> None:
+        needed = account.turns[0].size if account.turns else account.wanted
+        if account.booked or needed <= account.credit:
+            return
+        account.booked = size = needed - account.credit + account.share
+        if now_ms < self._alone_until_ms:
+            account.due_ms = now_ms + self._own.book(budget, size, now_ms)
+        else:
+            self._book(budget, size, partial(self._booked, budget, account))
+
+    def _booked(self, budget: B, account: _Account, wait_ms: int | None, now_ms: int) -> None:
+        if wait_ms is None:
+            self._alone_until_ms = now_ms + ALONE_MS
+            wait_ms = self._own.book(budget, account.booked, now_ms)
+        account.due_ms = now_ms + wait_ms

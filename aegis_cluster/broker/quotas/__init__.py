@@ -1,0 +1,1 @@
+"""Quotas: their table, the ledger of the controller, and the delays of a shard."""

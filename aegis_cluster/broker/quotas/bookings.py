@@ -1,0 +1,66 @@
+"""Books a shard's bytes in the controller's ledger, wherever the controller is."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from aegis_cluster.errors import AegisError, PeerViolation
+from aegis_cluster.ids import METADATA_LOG, NodeId
+from aegis_cluster.wire.messages.base import read
+from aegis_cluster.wire.messages.quotas import BOOK_MS, BookBytes, Booked
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.wire.messages.quotas import Budget
+    from aegis_cluster.wire.protocol import Reply
+
+    Done = Callable[[int | None, int], None]
+
+
+class Bookings:
+    """Most shards have no replica of `__cluster`, and learn of its leader only from refusals."""
+
+    def __init__(self, env: Environment) -> None:
+        self._env = env
+        self._node = env.here.node
+        self._retries: list[Callable[[], None]] = []
+        env.parts.register(tick=self._tick)
+
+    def book(self, budget: Budget, size: int, done: Done) -> None:
+        """See `Pacer`."""
+        self._ask(BookBytes(budget, size), self._env.now_ms + BOOK_MS, done)
+
+    def _ask(self, request: BookBytes, until_ms: int, done: Done) -> None:
+        env = self._env
+        key = env.controller or env.shard_of(self._node, METADATA_LOG)
+
+        def answered(reply: Reply | AegisError) -> None:
+            wait_ms = _wait_ms(reply)
+            if isinstance(reply, AegisError) and self._node == key.node:
+                self._move_on(reply)
+            if wait_ms is None and env.now_ms < until_ms:
+                self._retries.append(partial(self._ask, request, until_ms, done))
+            else:
+                done(wait_ms, env.now_ms)
+
+        env.call(key, request, answered, wait_ms=max(1, until_ms - env.now_ms))
+
+    def _move_on(self, error: AegisError) -> None:
+        nodes, named = sorted(self._env.table.nodes), error.details.get("leader")
+        later = [node for node in nodes if node == named] or [n for n in nodes if n > self._node]
+        self._node = NodeId((later or nodes or [self._node])[0])
+
+    def _tick(self) -> None:
+        retries, self._retries = self._retries, []
+        for retry in retries:
+            retry()
+
+
+def _wait_ms(reply: Reply | AegisError) -> int | None:
+    try:
+        return None if isinstance(reply, AegisError) else read(Booked, reply.fields).wait_ms
+    except PeerViolation:
+        return None

@@ -1,0 +1,138 @@
+"""Keeps a shard's clients within their quotas.
+
+A write is carried out at once, and its answer waits until its bytes are paid for. So does the
+answer to a single read. A long poll gets no records until there is room for them, so it holds no
+memory, and may end empty.
+
+The rule it protects: a quota causes no error. A client is told while its answers wait, and stops
+its deadlines. One of an earlier release cannot, and is answered in time even beyond its quota.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster import limits, versions
+from aegis_cluster.basics.pacing import Pacer, Turn
+from aegis_cluster.broker.quotas.bookings import Bookings
+from aegis_cluster.errors import Throttled
+from aegis_cluster.wire.messages.quotas import (
+    NOTICE,
+    NOTICE_EVERY_MS,
+    Budget,
+    Delayed,
+    Direction,
+    budget_of,
+    still_holds,
+)
+from aegis_cluster.wire.protocol import Api, decode_reply, encode_reply
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.network.clients import Client, Clients
+    from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.wire.protocol import Part
+
+WRITES: Final = frozenset({Api.PRODUCE, Api.EVENT_APPEND, Api.FEED_APPEND})
+READS: Final = frozenset({Api.FETCH, Api.EVENT_READ})
+HELD_BYTES_MAX: Final = 2 * limits.REQUEST_BYTES_MAX
+"""A connection that goes on without waiting for its answers is refused beyond this."""
+ANSWER_BYTES_MIN: Final = 4 * limits.KIB
+
+
+class Delays:
+    """The quotas of one shard."""
+
+    def __init__(self, env: Environment, clients: Clients) -> None:
+        self._env = env
+        self._clients = clients
+        self.pacer: Pacer[Budget] = Pacer(Bookings(env).book)
+        self._held: dict[Client, _Held] = {}
+        self._index = 0
+        env.parts.register(tick=self._tick, on_metadata=self._quotas_changed)
+
+    def budget(self, client: Client, direction: Direction) -> Budget | None:
+        quotas = self._env.table.quotas
+        if not quotas or client.caller.is_trusted:
+            return None
+        return budget_of(quotas, client.caller.user, None, direction)
+
+    def arrive(self, api: Api, exchange: Exchange) -> None:
+        """Have the answer to a request delayed, if a quota applies. Raises `Throttled`."""
+        if api not in WRITES and api not in READS:
+            return
+        budget = self.budget(exchange.client, Direction.WRITE if api in WRITES else Direction.READ)
+        if budget is None:
+            return
+        held = self._held.get(exchange.client)
+        if held is not None and held.size >= HELD_BYTES_MAX:
+            raise Throttled("A quota holds back many answers to this client. Wait for them.")
+        until_ms = math.inf
+        if not is_patient(exchange.client):
+            until_ms = self._env.now_ms + exchange.wait_ms // 2
+        exchange.hold = partial(self._answer, budget, until_ms)
+
+    def _answer(
+        self, budget: Budget, until_ms: float, exchange: Exchange, message: list[Part]
+    ) -> None:
+        env, client = self._env, exchange.client
+        is_read = budget.direction is Direction.READ
+        size = sum(map(len, message[1:] if is_read else exchange.parts))
+        is_free = not size or not still_holds(env.table.quotas, budget)
+        if is_free or self.pacer.take(budget, size, env.now_ms) or _stores_nothing(message):
+            env.transport.reply(client.listener, client.origin, message)
+            return
+        number, kept = exchange.request.correlation, size if is_read else 0
+        held = self._held.setdefault(client, _Held())
+        held.requests.append(number)
+        held.size += max(size, ANSWER_BYTES_MIN)
+        self._clients.set_aside(client, kept)
+
+        def go(_: int) -> None:
+            self._clients.set_aside(client, -kept)
+            held.requests.remove(number)
+            held.size -= max(size, ANSWER_BYTES_MIN)
+            if not held.requests:
+                del self._held[client]
+            env.transport.reply(client.listener, client.origin, message)
+
+        self.pacer.wait(budget, Turn(size, go, until_ms, is_owed=False), env.now_ms)
+
+    def _tick(self) -> None:
+        now_ms = self._env.now_ms
+        self.pacer.tick(now_ms)
+        for client, held in self._held.items():
+            if now_ms >= held.notice_ms and is_patient(client):
+                held.notice_ms = now_ms + NOTICE_EVERY_MS
+                fields = Delayed(held.requests[: limits.REQUEST_PARTS_MAX])
+                notice = encode_reply(Api.QUOTA_LIST, fields, correlation=NOTICE)
+                self._env.transport.reply(client.listener, client.origin, notice)
+
+    def _quotas_changed(self) -> None:
+        table = self._env.table
+        if table.quotas_index != self._index:
+            self._index = table.quotas_index
+            self.pacer.keep_only(partial(still_holds, table.quotas))
+
+
+class _Held:
+    """The answers to one connection that wait. notice_ms: when it is told next."""
+
+    def __init__(self) -> None:
+        self.requests: list[int] = []
+        self.size = 0
+        self.notice_ms = 0
+
+
+def _stores_nothing(message: list[Part]) -> bool:
+    """Whether all batches of a write are refused. Its client should find their leader at once."""
+    reply = decode_reply(message)
+    has_results = reply.api in (Api.PRODUCE, Api.EVENT_APPEND)
+    return has_results and all(result[0] != 0 for result in reply.fields[0])
+
+
+def is_patient(client: Client) -> bool:
+    """Whether a client stops its deadlines at a notice."""
+    return client.release >= versions.QUOTAS.since

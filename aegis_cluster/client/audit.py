@@ -1,0 +1,57 @@
+"""Takes the refusals and administrative acts of a gateway to the audit topic, by way of a shard."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.errors import AegisError, UnsupportedVersion
+from aegis_cluster.wire.audit_trail import Trail, event_of
+from aegis_cluster.wire.messages.audit import RecordAudit
+
+if TYPE_CHECKING:
+    from aegis_cluster.basics.tasks import Tasks
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.rights.guard import Guard
+    from aegis_cluster.wire.messages.audit import Entry, Event
+
+EVERY_S: Final = 0.25
+ANSWER_S: Final = 5.0
+
+
+class Auditor:
+    """One for each process. tasks: their owner ends the sending."""
+
+    def __init__(self, cluster: ClusterClient, tasks: Tasks) -> None:
+        self._cluster = cluster
+        self._tasks = tasks
+        self._trail = Trail()
+
+    def record(self, event: Event) -> None:
+        """Note an event, without waiting. A cluster that has never used rules drops it."""
+        self._trail.record(event, self._now_ms())
+        self._tasks.once(self, self._send)
+
+    def listen(self, guard: Guard, door: str) -> None:
+        """Record all that a door's guard reports."""
+        guard.listeners.append(lambda act: self.record(event_of(act, door)))
+
+    def _now_ms(self) -> int:
+        return int(self._cluster.now() * 1_000)
+
+    async def _send(self) -> None:
+        entries: list[Entry] = []
+        while entries or self._trail:
+            entries = entries or self._trail.take(self._now_ms())
+            if entries and await self._hand_over(entries):
+                entries = []
+            await asyncio.sleep(EVERY_S)
+
+    async def _hand_over(self, entries: list[Entry]) -> bool:
+        try:
+            await self._cluster.ask_any(RecordAudit(entries), self._cluster.now() + ANSWER_S)
+        except UnsupportedVersion:
+            pass  # a cluster with a node of release 0.2 has no audit topic
+        except AegisError:
+            return False
+        return True

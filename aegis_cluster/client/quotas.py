@@ -1,0 +1,38 @@
+"""Changes and lists the cluster's quotas."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from aegis_cluster import versions
+from aegis_cluster.wire.messages.quotas import AskQuotas, AskUsages, ChangeQuotas
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.wire.messages.quotas import Change, Quota, Usage
+
+
+async def set_quotas(cluster: ClusterClient, changes: Sequence[Change], deadline: float) -> None:
+    """Make all of these changes or none, on all nodes that answer. Raises `Refused`."""
+    if not await cluster.may_write(versions.QUOTAS, deadline):
+        raise versions.not_finalized("Quotas", cluster.metadata.release)
+    done = await cluster.ask_controller(ChangeQuotas(list(changes)), deadline)
+    await cluster.await_everybody(done.index, deadline)
+
+
+async def list_quotas(cluster: ClusterClient, deadline: float) -> list[Quota]:
+    """Return all quotas. Raises `Unavailable`."""
+    if not versions.may_write(versions.QUOTAS, cluster.metadata.release):
+        await cluster.refresh([], deadline)
+        if not versions.may_write(versions.QUOTAS, cluster.metadata.release):
+            return []
+    return (await cluster.ask_any(AskQuotas(), deadline)).quotas or []
+
+
+async def read_usages(cluster: ClusterClient, deadline: float) -> list[Usage]:
+    """Return the budgets that were used in the last ten minutes. Raises `RequestTimeout`."""
+    if not versions.may_write(versions.QUOTAS, cluster.metadata.release):
+        return []
+    return (await cluster.ask_controller(AskUsages(), deadline)).usages

@@ -1,0 +1,26 @@
+"""The controller's decision to create the audit topic. It is a pure function."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.cluster.metadata import CreateTopic
+from aegis_cluster.cluster.own_logs import size_for
+from aegis_cluster.cluster.placement import new_partitions
+from aegis_cluster.ids import AUDIT_TOPIC
+from aegis_cluster.limits import MIB
+from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
+
+if TYPE_CHECKING:
+    from aegis_cluster.cluster.metadata_table import MetadataTable
+
+SETTINGS: Final = TopicSettings(retention_ms=90 * 24 * 3_600_000, retention_bytes=1_024 * MIB)
+
+
+def create_audit_topic(table: MetadataTable) -> CreateTopic | None:
+    """Returns None if it exists, or if no node can hold it yet."""
+    nodes = len(table.holders())
+    if AUDIT_TOPIC in table.topics or not nodes:
+        return None
+    partitions = new_partitions(table, 0, 1, size_for(table, nodes))
+    return CreateTopic(TopicInfo(AUDIT_TOPIC, SETTINGS, partitions))
