@@ -512,6 +512,10 @@ class NodeConfig:
     """Base addresses of any nodes of the cluster; one that runs is enough."""
     id: int | None = setting(integer(1, limits.NODE_ID_MAX), default=None)
     """The id that the cluster has given it, for the case that its directory is lost."""
+    http_users: bool = setting(BOOLEAN, default=False)
+    """Whether clients of HTTP must log in as a user of the cluster."""
+    http_metrics: HostPort | None = setting(SERVED_AT, default=None)
+    """An address at which it serves only metrics and health, and asks for no login."""
 
     @property
     def address(self) -> NodeAddress:
@@ -545,7 +549,11 @@ class NodeConfig:
     @property
     def gateway_addresses(self) -> list[tuple[str, HostPort]]:
         """The addresses at which its gateways listen, each with its key in the file."""
-        addresses = [("kafka", self.kafka), ("http", self.http)]
+        addresses = [
+            ("kafka", self.kafka),
+            ("http", self.http),
+            ("http_metrics", self.http_metrics),
+        ]
         addresses += [("kafka_listeners", listener.address) for listener in self.kafka_listeners]
         return [(key, address) for key, address in addresses if address is not None]
 
@@ -659,8 +667,6 @@ def _check_gateways(config: NodeConfig, file: Path) -> None:
             file=str(file),
             key="node.tls",
         )
-    has_login = config.kafka_users and config.tls.certificate is not None
-    login = " let clients log in over TLS (`kafka_users = true` and `[node.tls]`), or,"
     if config.kafka_listeners and config.kafka is None:
         raise ConfigError(
             f"{file}: `node.kafka` is missing; `node.kafka_listeners` adds addresses to that one",
@@ -668,7 +674,9 @@ def _check_gateways(config: NodeConfig, file: Path) -> None:
             key="node.kafka",
         )
     for name, served_at in config.gateway_addresses:
-        is_guarded, guard = (False, "") if name == "http" else (has_login, login)
+        users = "http_users" if name == "http" else "kafka_users"
+        is_guarded = name == "http_metrics" or (getattr(config, users) and tls.certificate)
+        guard = f" let clients log in over TLS (`{users} = true` and `[node.tls]`), or,"
         if config.has_keys and config.security.gateway is None:
             raise ConfigError(
                 f"{file}: `node.security.gateway` is missing; `node.{name}` needs it, because this"
@@ -681,6 +689,8 @@ def _check_gateways(config: NodeConfig, file: Path) -> None:
                 f"an address in 127.0.0.0/8 or ::1. To be reached from other machines,{guard} where"
                 " everybody on the network may read and write everything, say `insecure = true`"
             )
+            if name == "http":
+                allowed += ". `http_metrics` offers only metrics and health to the network"
             raise _refusal(_Written(str(served_at), str(file), f"node.{name}"), allowed)
 
 

@@ -243,6 +243,7 @@ MOVES: Final = Addition(
     "nodes that join, are drained, leave or were removed; moves of replicas, and their limit",
     3,
 )
+TOKENS: Final = Addition("`__cluster` and its snapshots, requests", "the hashes of tokens", 3)
 RESTORED_TOPICS: Final = Addition(
     "requests, and frames of a log", "the batches of a topic that is restored from a backup", 3
 )

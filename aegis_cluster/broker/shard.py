@@ -59,6 +59,7 @@ from aegis_cluster.broker.recovery.takeovers import Takeovers
 from aegis_cluster.broker.replica.campaigns import Campaigns
 from aegis_cluster.broker.replica.replicas import ReplicaManager
 from aegis_cluster.broker.replica.state import PartitionState
+from aegis_cluster.broker.rights.doors import DoorWarnings
 from aegis_cluster.broker.rights.requests import RightsRequests
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold
@@ -225,6 +226,7 @@ class Shard:
         RightsRequests(env, metadata, controller)
         QuotaRequests(env, metadata, controller)
         Audit(env, controller)
+        DoorWarnings(env)
         self.groups = GroupRequests(env)
         self.subscriptions = SubscriptionRequests(env)
         self.transactions = TransactionRequests(env, self.producer_ids)

@@ -99,7 +99,10 @@ COMMANDS: Final = {
     "txn": ("txn_commands:txn", "List, describe and abort transactions."),
     "node": ("node_commands:node", "Format, run and check single nodes."),
     "keys": ("keys_commands:keys", "Create and show key pairs of nodes and clients."),
-    "user": ("user_commands:user", "Add, remove and list users, for clients of Kafka."),
+    "user": (
+        "user_commands:user",
+        "Add, remove and list users and their tokens, for Kafka's clients and HTTP.",
+    ),
     "backup": ("backup_commands:backup", "Take, check and restore backups."),
     "log": ("log_commands:log", "Inspect a node's files, and save damaged ones."),
     "bench": ("bench:bench", "Measure a cluster of three nodes on this machine."),

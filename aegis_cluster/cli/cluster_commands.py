@@ -76,8 +76,8 @@ def bring_up(wanted: Wanted, timeout_ms: int) -> list[LocalNode]:
     with interruptible():
         nodes = local_cluster().up(wanted, seconds=timeout_ms / 1000)
     configs = [node.config for node in nodes if node.config.has_keys]
-    if any(config.http or (config.kafka and not config.kafka_users) for config in configs):
-        note("The keys do not guard the gateways, which ask for no login.")
+    if any((c.http and not c.http_users) or (c.kafka and not c.kafka_users) for c in configs):
+        note("The keys do not guard gateways that ask for no login (`kafka_users`, `http_users`).")
     return nodes
 
 

@@ -11,6 +11,7 @@ import click
 
 from aegis_cluster.cli.connection import Output, on_cluster
 from aegis_cluster.cli.terminal import note
+from aegis_cluster.cli.token_commands import token
 from aegis_cluster.limits import PASSWORD_BYTES_MAX, USER_NAME_CHARS_MAX
 from aegis_cluster.security.passwords import new_user
 
@@ -24,7 +25,10 @@ _NAME: Final = re.compile(rf"[\w.@+-]{{1,{USER_NAME_CHARS_MAX}}}", re.ASCII)
 
 @click.group()
 def user() -> None:
-    """Add, remove and list users, for clients of Kafka."""
+    """Add, remove and list users and their tokens, for Kafka's clients and HTTP."""
+
+
+user.add_command(token)
 
 
 def _checked(context: click.Context, _argument: click.Parameter, name: str) -> str:
@@ -85,7 +89,7 @@ async def add(engine: StreamingEngine, name: str, replace: bool, password: bytes
 @click.argument("name", callback=_checked)
 @on_cluster()
 async def remove(engine: StreamingEngine, name: str) -> Output:
-    """Remove the user NAME. Its clients are refused within a few seconds.
+    """Remove the user NAME with its tokens. Its clients are refused within a few seconds.
 
     \b
     Example:

@@ -18,6 +18,7 @@ from aegis_cluster.rights.model import Mode, Rule
 from aegis_cluster.wire import commands, descriptions
 from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo, TopicSettings
 from aegis_cluster.wire.messages.quotas import Quota
+from aegis_cluster.wire.messages.tokens import Token
 from aegis_cluster.wire.messages.users import User, user_to_fields
 from aegis_cluster.wire.protocol import convert
 
@@ -101,6 +102,14 @@ class SetUser(Command, frozen=True, tag="set_user"):
 class RemoveUser(Command, frozen=True, tag="remove_user"):
     name: str
     version = versions.USERS.since
+
+
+class ChangeTokens(Command, frozen=True, tag="change_tokens"):
+    """removed: by their ids."""
+
+    added: tuple[Token, ...]
+    removed: tuple[str, ...]
+    version = versions.TOKENS.since
 
 
 class NodeState(StrEnum):

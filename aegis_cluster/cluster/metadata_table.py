@@ -20,6 +20,7 @@ from aegis_cluster.cluster.metadata import (
     AlterTopic,
     AssignReplicas,
     ChangeRules,
+    ChangeTokens,
     Command,
     CreateTopic,
     DeleteTopic,
@@ -58,6 +59,7 @@ from aegis_cluster.wire.descriptions import (
 )
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.quotas import Entity, Quota
+from aegis_cluster.wire.messages.tokens import Token
 from aegis_cluster.wire.messages.users import User, user_to_fields
 from aegis_cluster.wire.protocol import convert
 from aegis_cluster.wire.topic_rules import is_own
@@ -83,6 +85,7 @@ class MetadataTable:
         self.quotas: dict[Entity, Quota] = {}
         """It is replaced as a whole, so copies of the table share it."""
         self.quotas_index = 0
+        self.tokens: dict[str, Token] = {}
         self.next_log_id = LogId(METADATA_LOG + 1)
         self.next_producer_id = ProducerId(1)
         self.release = versions.FIRST
@@ -146,7 +149,7 @@ class MetadataTable:
                 self.next_producer_id = ProducerId(first + count)
             case Finalize(release):
                 self.release = max(self.release, release)
-            case SetUser() | RemoveUser() | ChangeRules() | SetMode():
+            case SetUser() | RemoveUser() | ChangeTokens() | ChangeRules() | SetMode():
                 self._apply_to_rights(command)
             case SetQuotas(quotas):
                 after = self.quotas | {quota.entity: quota for quota in quotas}
@@ -167,6 +170,11 @@ class MetadataTable:
             case RemoveUser(name):
                 invariant(name in self.users, "removed user was not there", user=name)
                 del self.users[name]
+                self.tokens = {key: kept for key, kept in self.tokens.items() if kept.user != name}
+            case ChangeTokens(tokens, token_ids):
+                self.tokens |= {token.id: token for token in tokens}
+                for token_id in token_ids:
+                    del self.tokens[token_id]
             case ChangeRules(added, removed):
                 self.rights.change(self.index, self.rights.mode, added, removed)
             case SetMode(mode):
@@ -325,8 +333,8 @@ class MetadataTable:
         """Return an equal table, without the past changes. Its immutable values are shared."""
         made = copy(self)
         made.nodes, made.topics = dict(self.nodes), dict(self.topics)
-        made.users = dict(self.users)
         made.rights = self.rights.copy()
+        made.users, made.tokens = dict(self.users), dict(self.tokens)
         made.states, made.removed = dict(self.states), dict(self.removed)
         made.moves = dict(self.moves)
         made.recoveries, made.factors = dict(self.recoveries), dict(self.factors)
@@ -367,7 +375,11 @@ class MetadataTable:
         for start in range(0, max(len(quotas), bool(self.quotas_index)), SLICE_ENTRIES):
             yield ["quotas", self.quotas_index, *quotas[start : start + SLICE_ENTRIES]]
         yield from _members_to_pieces("moves", self.moves)
-        for kind, rows in (("recoveries", self.recoveries), ("factors", self.factors)):
+        for kind, rows in (
+            ("recoveries", self.recoveries),
+            ("factors", self.factors),
+            ("tokens", self.tokens),
+        ):
             listed = sorted(rows.items())
             for start in range(0, len(listed), SLICE_ENTRIES):
                 yield [kind, *listed[start : start + SLICE_ENTRIES]]
@@ -406,6 +418,8 @@ class TableLoader:
                 table.moves |= _members_from_piece(values)
             case "recoveries":
                 table.recoveries |= {log_id: convert(Recovery, row) for log_id, row in values}
+            case "tokens":
+                table.tokens |= {token_id: convert(Token, row) for token_id, row in values}
             case "factors":
                 table.factors |= dict(values)
             case "states":

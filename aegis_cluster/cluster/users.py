@@ -1,16 +1,17 @@
-"""The controller's decisions about users. They are pure functions, as those of `controller`."""
+"""The controller's decisions about users and their tokens. They are pure functions."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from aegis_cluster import versions
-from aegis_cluster.cluster.metadata import RemoveUser, SetUser
+from aegis_cluster.cluster.metadata import ChangeTokens, RemoveUser, SetUser
 from aegis_cluster.errors import Refused
-from aegis_cluster.limits import USERS_MAX
+from aegis_cluster.limits import TOKENS_MAX, USERS_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
+    from aegis_cluster.wire.messages.tokens import Token
     from aegis_cluster.wire.messages.users import User
 
 
@@ -37,3 +38,29 @@ def remove_user(table: MetadataTable, name: str) -> RemoveUser:
     if name not in table.users:
         raise Refused(f"There is no user {name!r}. `aegis user list` shows all.", user=name)
     return RemoveUser(name)
+
+
+def add_token(table: MetadataTable, token: Token) -> ChangeTokens | None:
+    """Add a token. Expired ones make room for it. Returns None for a repeated request. Raises
+    `Refused`."""
+    if not versions.may_write(versions.TOKENS, table.release):
+        raise versions.not_finalized("Tokens", table.release)
+    if token.user not in table.users:
+        raise Refused(f"There is no user {token.user!r}. `aegis user add` adds one.")
+    if token.id in table.tokens:
+        if table.tokens[token.id] != token:
+            raise Refused(f"Another token has the id {token.id!r}. Try again.")
+        return None
+    if len(table.tokens) < TOKENS_MAX:
+        return ChangeTokens((token,), ())
+    expired = sorted(old.id for old in table.tokens.values() if old.is_expired(token.created_ms))
+    if not expired:
+        raise Refused(f"A cluster can have {TOKENS_MAX} tokens. Remove one first.")
+    return ChangeTokens((token,), tuple(expired))
+
+
+def remove_token(table: MetadataTable, token_id: str) -> ChangeTokens:
+    """Remove a token. Raises `Refused`."""
+    if token_id not in table.tokens:
+        raise Refused(f"There is no token {token_id!r}. `aegis user token list` shows all.")
+    return ChangeTokens((), (token_id,))

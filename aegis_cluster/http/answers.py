@@ -11,13 +11,22 @@ from starlette.responses import Response
 from aegis_cluster.http.json_text import read_json, write_json
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from starlette.requests import Request
 
 JSON_TYPE: Final = "application/json"
 STRUCTURE_BYTES_MAX: Final = 256 * 1024
 """The size of a body without its long texts. Arrays and objects take far longer to read."""
+
+
+class Refusal(Exception):
+    """An answer with this status, which is also its error code."""
+
+    def __init__(self, status: int, message: str, headers: Mapping[str, str] | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+        self.headers = headers or {}
 
 
 def json_answer(value: Any, status: int = 200, media_type: str = JSON_TYPE) -> Response:

@@ -1,20 +1,21 @@
 """The application of a door: all routes, and what errors look like.
 
-A subject is a module or package that returns its routes, each with its own handlers. Add it in
+A subject is a module or package that returns its routes, each with what it needs. Add it in
 `routes`.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
-from aegis_cluster.errors import AegisError, Refused, RequestTimeout
-from aegis_cluster.http.answers import json_answer
+from aegis_cluster.errors import AegisError, Forbidden, Refused, RequestTimeout, invariant
+from aegis_cluster.http.access import Declared
+from aegis_cluster.http.answers import Refusal, json_answer
 from aegis_cluster.http.guards import Guards
 from aegis_cluster.http.health import HealthRoutes
 from aegis_cluster.http.metrics.routes import MetricRoutes
@@ -22,19 +23,24 @@ from aegis_cluster.http.schemas.model import RegistryError
 from aegis_cluster.http.schemas.routes import SchemaRoutes
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from starlette.requests import Request
     from starlette.responses import Response
-    from starlette.routing import Route
     from starlette.types import ASGIApp
 
     from aegis_cluster.client.session import Session
+    from aegis_cluster.http.access import Entrance
     from aegis_cluster.http.own_node import OwnNode
     from aegis_cluster.http.schemas.examiner import Examiner
+
+MONITORED: Final = ("/metrics", "/metrics/node", "/health", "/ready")
+"""The only routes at the address for metrics."""
 
 log = logging.getLogger(__name__)
 
 
-def routes(session: Session, node: OwnNode, examiner: Examiner) -> list[Route]:
+def routes(session: Session, node: OwnNode, examiner: Examiner) -> list[Declared]:
     """The routes of all subjects."""
     subjects = (
         SchemaRoutes(session, examiner),
@@ -44,18 +50,25 @@ def routes(session: Session, node: OwnNode, examiner: Examiner) -> list[Route]:
     return [route for subject in subjects for route in subject.routes()]
 
 
-def application(session: Session, node: OwnNode, examiner: Examiner, *, host: str) -> ASGIApp:
-    """The application of the door of this node, which listens at this host."""
+def application(table: Sequence[Declared], entrance: Entrance, *, host: str) -> ASGIApp:
+    """The application at one address of a door, which listens at this host."""
+    for route in table:
+        invariant(isinstance(route, Declared), "a route does not say what it needs", route=route)
+    if entrance.is_monitor:
+        table = [route for route in table if route.path in MONITORED]
     handlers: Any = {
         RegistryError: _refused,
+        Refusal: _turned_away,
+        Forbidden: _forbidden,
         HTTPException: _not_routed,
         ClientDisconnect: _left,
         AegisError: _failed,
         Exception: _broken,
     }
-    app = Starlette(routes=routes(session, node, examiner), exception_handlers=handlers)
+    app = Starlette(routes=table, exception_handlers=handlers)
     app.router.redirect_slashes = False
-    return Guards(app, host=host)
+    app.state.entrance = entrance
+    return Guards(app, host=host, has_users=entrance.has_users)
 
 
 def _error(status: int, code: int, message: str) -> Response:
@@ -64,6 +77,21 @@ def _error(status: int, code: int, message: str) -> Response:
 
 async def _refused(_: Request, error: RegistryError) -> Response:
     return _error(error.status, error.code, str(error))
+
+
+async def _turned_away(_: Request, error: Refusal) -> Response:
+    answer = _error(error.status, error.status, str(error))
+    answer.headers.update(error.headers)
+    return answer
+
+
+async def _forbidden(_: Request, error: Forbidden) -> Response:
+    """Tools look for the code and the first words, which are those of Confluent's registry."""
+    operation, kind = (
+        str(error.details.get(key, "")).title().replace("_", "") for key in ("operation", "kind")
+    )
+    name = f": {error.details['name']}" if error.details.get("name") else ""
+    return _error(403, 40301, f"User is denied operation {operation} on {kind}{name}. {error}")
 
 
 async def _not_routed(request: Request, error: HTTPException) -> Response:

@@ -5,13 +5,16 @@
   from us, the page cannot read answers either.
 - A page can also give its own name the address 127.0.0.1 (DNS rebinding), and then counts as the
   same origin. So a door on the loopback address only answers to names that always mean this
-  machine.
+  machine. On the network, a login keeps such a page out; without one, it can change nothing
+  under a name that a stranger could own.
 - Bodies, the time of a request and the number of requests are limited. Probes are always answered.
 """
 
 from __future__ import annotations
 
 import asyncio
+import ipaddress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from starlette.exceptions import HTTPException
@@ -38,7 +41,8 @@ CONTAINER_NAMES: Final = frozenset({"host.docker.internal", "host.containers.int
 class Guards:
     """Refuses requests that no route should see. host: the host at which the door listens."""
 
-    def __init__(self, app: ASGIApp, *, host: str) -> None:
+    def __init__(self, app: ASGIApp, *, host: str, has_users: bool) -> None:
+        self._has_users = has_users
         self._app = app
         self._is_local = is_loopback(host)
         self._requests = 0
@@ -50,7 +54,9 @@ class Guards:
         headers = {
             name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]
         }
-        refusal = refused(scope["method"], headers, is_local=self._is_local)
+        refusal = refused(
+            scope["method"], headers, is_local=self._is_local, has_users=self._has_users
+        )
         if refusal is not None:
             await _error(403, refusal)(scope, receive, send)
             return
@@ -82,14 +88,15 @@ class Guards:
             self._requests -= 1
 
 
-def refused(method: str, headers: dict[str, str], *, is_local: bool) -> str | None:
+def refused(
+    method: str, headers: dict[str, str], *, is_local: bool, has_users: bool = False
+) -> str | None:
     """The reason to refuse a request with these headers; None: accept it.
 
     is_local: whether the door only listens on the loopback address.
     """
     host = headers.get("host", "")
-    name = host.rpartition(":")[0] if host.rpartition(":")[2].isdecimal() else host
-    name = name.strip("[]").lower()
+    name = name_in(host)
     if is_local and not is_loopback(name) and name not in CONTAINER_NAMES:
         return "This address only answers to 127.0.0.1, [::1] and localhost."
     if method in READING:
@@ -98,7 +105,23 @@ def refused(method: str, headers: dict[str, str], *, is_local: bool) -> str | No
     is_foreign = origin is not None and origin.partition("://")[2].lower() != host.lower()
     if is_foreign or headers.get("sec-fetch-site") in ("cross-site", "same-site"):
         return "A web page of another origin must not change anything here."
+    if origin is not None and not has_users and may_be_a_strangers(name):
+        return "Without a login, a web page under this name must not change anything here."
     return None
+
+
+def name_in(host: str) -> str:
+    """The header `Host` without its port."""
+    name = host.rpartition(":")[0] if host.rpartition(":")[2].isdecimal() else host
+    return name.strip("[]").lower()
+
+
+def may_be_a_strangers(name: str) -> bool:
+    """Whether somebody could have given this name to the door's address, in the public DNS."""
+    with suppress(ValueError):
+        ipaddress.ip_address(name)
+        return False
+    return "." in name and name not in CONTAINER_NAMES
 
 
 def _limited(receive: Receive) -> Receive:

@@ -10,9 +10,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from starlette.routing import Route
-
 from aegis_cluster.errors import AegisError
+from aegis_cluster.http.access import Declared, Open
 from aegis_cluster.http.answers import json_answer
 from aegis_cluster.http.recent import Recent
 from aegis_cluster.wire.descriptions import node_from_fields
@@ -41,12 +40,13 @@ class HealthRoutes:
         self._session = session
         self._node = node
 
-    def routes(self) -> list[Route]:
+    def routes(self) -> list[Declared]:
         table = ("/health", "healthy", self._against_health), ("/ready", "ready", self._against_use)
-        return [
-            Route(path, partial(self._respond, word, Recent(ask, fresh_s=FRESH_S)), methods=["GET"])
+        handlers = {
+            path: partial(self._respond, word, Recent(ask, fresh_s=FRESH_S))
             for path, word, ask in table
-        ]
+        }
+        return [Declared(path, {"GET": (Open.TO_ALL, each)}) for path, each in handlers.items()]
 
     async def _respond(self, word: str, against: Recent[list[str]], _: Request) -> Response:
         reasons = await against.get()

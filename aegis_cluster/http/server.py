@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import socket
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.server import ServerState
 
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
-from aegis_cluster.http.app import application
+from aegis_cluster.http.access import Entrance, Gate
+from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.guards import REQUESTS_MAX
 from aegis_cluster.http.own_node import OwnNode
 from aegis_cluster.http.schemas.examiner import Examiner
 from aegis_cluster.http.schemas.workers import Workers
 
 if TYPE_CHECKING:
-    import asyncio
+    from starlette.types import ASGIApp
 
     from aegis_cluster.client.gateway_start import GatewayStart
     from aegis_cluster.network.gateway_arguments import GatewayArguments
@@ -75,12 +79,23 @@ def session_of(given: GatewayArguments) -> Session:
     return session
 
 
-def configured(
-    session: Session, given: GatewayArguments, host: str, examiner: Examiner
-) -> uvicorn.Config:
-    """The application and limits of a door that listens at this host."""
+class Door:
+    """The routes of one node, which all its addresses share."""
+
+    def __init__(self, session: Session, given: GatewayArguments, examiner: Examiner) -> None:
+        self.gate = Gate(session)
+        self._has_users = given.users
+        self._routes = routes(session, OwnNode(given.node, given.shards), examiner)
+
+    def configured(self, host: str, *, is_monitor: bool = False) -> uvicorn.Config:
+        """The application and limits of an address at this host."""
+        entrance = Entrance(self.gate, self._has_users, is_monitor)
+        return _configured(application(self._routes, entrance, host=host))
+
+
+def _configured(app: ASGIApp) -> uvicorn.Config:
     config = uvicorn.Config(
-        application(session, OwnNode(given.node, given.shards), examiner, host=host),
+        app,
         http=Connection,
         ws="none",
         lifespan="off",
@@ -98,16 +113,28 @@ def configured(
 
 async def serve(start: GatewayStart) -> None:
     """Serve until SIGTERM. Raises `ConfigError`."""
-    session, workers = session_of(start.arguments), Workers()
-    host = start.listener.getsockname()[0]
-    config = configured(session, start.arguments, host, Examiner(workers.answer))
-    config.ssl = tls = start.tls_context()
-    tasks = Tasks()
-    if tls is not None:
-        tasks.start(tls.keep_renewed())
+    given, tasks = start.arguments, Tasks()
+    session, workers = session_of(given), Workers()
+    door = Door(session, given, Examiner(workers.answer))
+
+    def configured(listener: socket.socket, *, is_monitor: bool) -> uvicorn.Config:
+        config = door.configured(listener.getsockname()[0], is_monitor=is_monitor)
+        config.ssl = tls = start.tls_context(asks_clients=not is_monitor)  # probes have none
+        if tls is not None:
+            tasks.start(tls.keep_renewed())
+        return config
+
     try:
-        await uvicorn.Server(config).serve(sockets=[start.listener])
+        server = uvicorn.Server(configured(start.listener, is_monitor=given.only_metrics))
+        for other in given.others:
+            # It has limits of its own, so the network cannot use up those of the first address.
+            listener = socket.socket(fileno=other.descriptor)
+            config = configured(listener, is_monitor=True)
+            accept = partial(Connection, config, ServerState(), {})
+            await asyncio.get_running_loop().create_server(accept, sock=listener, ssl=config.ssl)
+        await server.serve(sockets=[start.listener])
     finally:
         await tasks.close()
+        await door.gate.close()
         await workers.close()
         await session.close()

@@ -43,7 +43,9 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     advertised: HostPort = HostPort("", 0)
     """The address at which clients reach it."""
     others: tuple[Listening, ...] = ()
-    """The sockets of `kafka_listeners`."""
+    """The sockets of `kafka_listeners`, or that of `http_metrics`."""
+    only_metrics: bool = False
+    """Whether `listener` is that of `http_metrics`, because the node has no `http`."""
     data: str = ""
     """The data endpoint of an embedded node; "": the nodes are in the metadata."""
     directory: str = ""

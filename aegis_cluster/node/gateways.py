@@ -60,6 +60,7 @@ class Gateway(NamedTuple):
     """Whether clients must log in."""
     others: tuple[tuple[str, HostPort, HostPort], ...] = ()
     """More listeners: the name of each, where it listens, and where it is reached."""
+    only_metrics: bool = False
 
 
 KAFKA_MODULE: Final = "aegis_cluster.kafka"
@@ -74,25 +75,34 @@ def gateways_of(config: NodeConfig) -> list[Gateway]:
         others = tuple((name, address, told[name]) for name, address, _ in config.kafka_listeners)
         reached_at, users = config.kafka_reached_at, config.kafka_users
         gateways.append(Gateway("kafka", KAFKA_MODULE, config.kafka, reached_at, users, others))
-    if config.http is not None:
-        gateways.append(Gateway("http", HTTP_MODULE, config.http))
+    if first := config.http or config.http_metrics:
+        metrics = config.http and config.http_metrics
+        others = (("http_metrics", metrics, metrics),) if metrics else ()
+        gateways.append(
+            Gateway("http", HTTP_MODULE, first, None, config.http_users, others, not config.http)
+        )
     return gateways
 
 
 def warnings_of(config: NodeConfig) -> Iterator[str]:
     """Yield what makes the node less protected than its file suggests."""
-    if config.kafka_users and not config.has_keys:
+    logins = [f"`{key}`" for key in ("kafka_users", "http_users") if getattr(config, key)]
+    if logins and not config.has_keys:
         yield (
-            "`kafka_users` makes Kafka's clients log in, but this node has no keys: whoever reaches"
-            f" its own ports at {config.listens_at} can read and write everything, and add users."
-            " Give it keys (`[node.security]`)."
+            f"With {' and '.join(logins)} clients log in, but this node has no keys: whoever"
+            f" reaches its own ports at {config.listens_at} can read and write everything, and add"
+            " users. Give it keys (`[node.security]`)."
         )
-    if config.http and (config.kafka_users or config.has_keys):
-        who = "on this machine" if is_loopback(config.http.host) else "on the network"
-        yield (
-            f"HTTP has no login and asks for no key: everybody {who} who reaches {config.http} can"
-            " read the metrics, and change and delete schemas."
-        )
+    for key, name, at, acts in (
+        ("http_users", "HTTP", config.http, "read the metrics, and change and delete schemas"),
+        ("kafka_users", "Kafka's port", config.kafka, "read and write everything"),
+    ):
+        if at and not getattr(config, key) and (logins or config.has_keys):
+            who = "on this machine" if is_loopback(at.host) else "on the network"
+            yield (
+                f"{name} has no login and asks for no key: unless rules forbid it, everybody {who}"
+                f" who reaches {at} can {acts}. Set `{key} = true`."
+            )
     with suppress(OSError):  # the gateway says that it cannot read the file
         if config.tls.key and config.tls.key.stat().st_mode & stat.S_IROTH:
             yield f"Everybody can read the TLS key {config.tls.key}. Run `chmod 600` on it."
@@ -153,6 +163,7 @@ class GatewayProcess:
             advertised=self.reached_at,
             others=others,
             users=gateway.users,
+            only_metrics=gateway.only_metrics,
         )
         self._command = [*python_command(gateway.module), own.written()]
         self._lock = threading.Lock()

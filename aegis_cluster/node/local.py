@@ -399,8 +399,8 @@ class LocalCluster:
             config = node.config
             if config.kafka is not None:
                 _wait_for_gateway(node, config.kafka, partial(serves, config, brokers), deadline)
-            if config.http is not None:
-                _wait_for_gateway(node, config.http, partial(is_served, config.http), deadline)
+            if http := config.http or config.http_metrics:
+                _wait_for_gateway(node, http, partial(is_served, http), deadline)
 
     def _wait_for_voters(self, nodes: list[LocalNode], deadline: float) -> None:
         """Return when the metadata of a new cluster has all its voters; three found it."""
@@ -475,11 +475,14 @@ def _require_neighbours(programs: Mapping[str, str]) -> None:
                 raise UnsupportedVersion(versions.skipped(name, program), node=name)
 
 
+_PORT_OPTIONS: Final = {"http": "--http-port", "http_metrics": "http_metrics"}
+
+
 def _require_gateway_ports(name: str, gateways: Iterable[tuple[str, HostPort]]) -> None:
     """Raise `Unavailable` if the port of a gateway is taken."""
     for key, served_at in gateways:
         if is_taken(*served_at):
-            option = "--http-port" if key == "http" else "aegis kafka up --port"
+            option = _PORT_OPTIONS.get(key, "aegis kafka up --port")
             raise Unavailable(
                 f"Port {served_at.port}, which {name} needs for `{key}`, is taken by another"
                 " program; `ss -ltnp` shows which. Stop that, or choose another port: with"

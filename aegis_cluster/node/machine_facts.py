@@ -65,8 +65,9 @@ def _doors(config: NodeConfig) -> list[dict[str, Any]]:
     has_tls = config.tls.certificate is not None
     doors = [("native", config.listens_at, config.base_port, config.has_keys, config.has_keys)]
     for key, (host, port) in config.gateway_addresses:
-        kind = "http" if key == "http" else "kafka"
-        doors.append((kind, host, port, kind == "kafka" and config.kafka_users, has_tls))
+        kind = key.removesuffix("_listeners")
+        has_login = {"kafka": config.kafka_users, "http": config.http_users}.get(kind, False)
+        doors.append((kind, host, port, has_login, has_tls))
     return [
         {
             "kind": kind,

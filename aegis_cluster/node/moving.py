@@ -39,9 +39,10 @@ def moves_for(nodes: Sequence[LocalNode], wanted: Wanted) -> list[Change]:
     )
     changes = []
     for index, (file, config) in enumerate(nodes):
-        if config.kafka_listeners:
+        if config.kafka_listeners or config.http_metrics:
+            key = "http_metrics" if config.http_metrics else "kafka_listeners"
             raise ConfigError(
-                f"{file} has `kafka_listeners`, whose ports this command cannot choose. Change all"
+                f"{file} has `{key}`, whose ports this command cannot choose. Change all"
                 " ports and `peers` in the node files while the cluster is down.",
                 file=str(file),
             )

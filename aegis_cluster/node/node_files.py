@@ -308,7 +308,7 @@ def _change(node: LocalNode, text: str, wanted: Wanted, nodes: Sequence[NodeConf
     for key in _CHANGEABLE:
         if getattr(wanted, key) not in (None, getattr(config, key)):
             settings[f"node.{key}"] = getattr(wanted, key)
-    with_gateway = bool(gateways or config.kafka or config.http)
+    with_gateway = bool(gateways or config.gateway_addresses)
     settings |= key_settings(config, secure=wanted.secure, with_gateway=with_gateway)
     try:
         return Change(node, gateways, settings, with_settings(text, settings))
@@ -404,7 +404,7 @@ def added_node(nodes: Sequence[LocalNode], number: int, options: Mapping[str, ob
         table.pop(key, None)
     own = {"name": name, "id": number, "base_port": base_port, "data": f"../data/{name}"}
     table = own | {"join": [str(node.config.address) for node in nodes]} | table | dict(options)
-    for key in ("kafka", "http"):
+    for key in ("kafka", "http", "http_metrics"):
         if (address := getattr(like, key)) is not None:
             table[key] = str(address._replace(port=address.port + shift))
     if like.has_keys:

@@ -10,9 +10,12 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.wire.messages.users import Credential, User
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 DIGESTS: Final = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
 """The hash function of each mechanism."""
@@ -43,6 +46,13 @@ def decoy(mechanism: str, name: str, secret: bytes) -> Credential:
     salt = hmac.digest(secret, f"{mechanism} {name}".encode(), "sha256")[:SALT_BYTES]
     nothing = bytes(hashlib.new(DIGESTS[mechanism]).digest_size)
     return Credential(mechanism, salt, ITERATIONS, nothing, nothing)
+
+
+def for_plain(credentials: Sequence[Credential], name: str, secret: bytes) -> Credential:
+    """Return that of a user's credentials by which its password is checked, or else a decoy."""
+    by_mechanism = {credential.mechanism: credential for credential in credentials}
+    usable = (by_mechanism[mechanism] for mechanism in DIGESTS if mechanism in by_mechanism)
+    return next(usable, None) or decoy(next(iter(DIGESTS)), name, secret)
 
 
 def is_password(credential: Credential, password: bytes) -> bool:

@@ -10,8 +10,9 @@ from aegis_cluster.cluster import users
 from aegis_cluster.cluster.metadata import Finalize, SetUser
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.errors import Refused, UnsupportedVersion
-from aegis_cluster.limits import USERS_MAX
+from aegis_cluster.limits import TOKENS_MAX, USERS_MAX
 from aegis_cluster.security.passwords import new_user
+from aegis_cluster.security.tokens import new_token
 from aegis_cluster.wire.messages.users import User, user_to_fields
 from aegis_cluster.wire.protocol import Api
 from tests.broker.harness import Client
@@ -58,3 +59,24 @@ def test_a_full_table_takes_no_more_users_and_fits_into_a_snapshot():
     for piece in table.slices():
         loader.add(msgpack.unpackb(msgpack.packb(piece)))
     assert loader.table.users == table.users
+
+
+def test_expired_tokens_make_room_and_the_others_outlive_a_snapshot():
+    table = MetadataTable()
+    table.apply(1, SetUser(ANN))
+    with pytest.raises(UnsupportedVersion):
+        users.add_token(table, new_token("ann", 1)[1])
+    table.apply(2, Finalize(versions.NEWEST))
+    for number in range(TOKENS_MAX):
+        _, token = new_token("ann", 1, 100 * (number < 3))
+        table.apply(3 + number, users.add_token(table, token))
+    assert users.add_token(table, token) is None, "a repeat"
+    with pytest.raises(Refused, match="Remove one first"):
+        users.add_token(table, new_token("ann", 99)[1])
+    table.apply(table.index + 1, users.add_token(table, new_token("ann", 100)[1]))
+    assert len(table.tokens) == TOKENS_MAX - 2
+
+    loader = TableLoader()
+    for piece in table.slices():
+        loader.add(msgpack.unpackb(msgpack.packb(piece)))
+    assert loader.table.tokens == table.tokens

@@ -27,8 +27,11 @@ DISK = {"bytes": 100 * GIB, "free_bytes": 50 * GIB, "is_low": False}
 WELL = {"is_clock_synchronised": True, "open_files_limit": 65_536, "cores": 2, "disk": DISK}
 
 
-def door(kind, *, login=False, encrypted=False):
-    at = {"kind": kind, "host": "0.0.0.0", "port": 1, "is_local": False}
+RULES = {"rules": "enforce"}
+
+
+def door(kind, *, login=False, encrypted=False, local=False):
+    at = {"kind": kind, "host": "0.0.0.0", "port": 1, "is_local": local}
     return {"doors": [at | {"has_login": login, "is_encrypted": encrypted}]}
 
 
@@ -48,6 +51,13 @@ def door(kind, *, login=False, encrypted=False):
         (door("kafka", encrypted=True), [("problem", "door_open")]),
         (door("kafka", login=True), [("problem", "door_plain")]),
         (door("http", encrypted=True), [("warning", "door_open")]),
+        (door("http", login=True), [("problem", "door_plain")]),
+        (door("http_metrics") | RULES, []),
+        (door("native", local=True), []),
+        (door("native", local=True) | RULES, [("warning", "door_open")]),
+        (door("native") | RULES, [("problem", "door_open")]),
+        (door("kafka", local=True) | RULES, [("warning", "door_open")]),
+        (door("http", local=True, login=True) | RULES, []),
     ],
 )
 def test_each_finding_says_what_to_do(facts, expected):

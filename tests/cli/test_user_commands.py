@@ -40,6 +40,28 @@ def test_users_are_added_replaced_and_removed_and_no_password_is_stored(user, tm
     assert user("list") == (0, "There are no users; `aegis user add NAME` adds one.\n")
 
 
+@pytest.mark.slow
+def test_tokens_are_shown_once_stored_as_hashes_and_go_with_their_user(user, tmp_path):
+    with sync.StreamingEngine.open(tmp_path):
+        pass
+    code, said = user("token", "add", "ann")
+    assert (code, "There is no user 'ann'" in said) == (1, True)
+    user("add", "ann", given=b"open sesame\n")
+    first = json.loads(user("token", "add", "ann", "--expires", "9d", "--note", "ci", "--json")[1])
+    second = user("token", "add", "ann")[1].split()[0]
+    listed = json.loads(user("token", "list", "ann", "--json")[1])
+    assert [row["expires"] for row in listed] == [first["expires"], None]
+    stored = b"".join(file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())
+    assert first["id"].encode() in stored
+    assert first["token"][-48:].encode() not in stored
+    assert user("token", "remove", second)[0] == 0
+    assert user("token", "remove", second)[0] == 1
+    assert user("token", "list")[1].count("ann") == 1
+    assert user("token", "add", "ann", "--expires", "0s")[0] == 2
+    user("remove", "ann")
+    assert "There are no tokens" in user("token", "list")[1]
+
+
 @pytest.mark.parametrize(
     ("name", "password", "wanted"),
     [

@@ -12,6 +12,7 @@ from aegis_cluster.cluster.metadata import (
     AlterTopic,
     AssignReplicas,
     ChangeRules,
+    ChangeTokens,
     Command,
     CreateTopic,
     DeleteTopic,
@@ -41,6 +42,7 @@ from aegis_cluster.wire.descriptions import (
     TopicInfo,
     TopicSettings,
 )
+from aegis_cluster.wire.messages.tokens import Token
 from aegis_cluster.wire.messages.users import Credential, User
 
 MEMBER = Member(NodeId(2), "ab" * 16)
@@ -115,6 +117,10 @@ STORED_FIELDS = [
     (GrantProducerIds(ProducerId(1), 1000), [1, "grant_producer_ids", 1, 1000]),
     (Finalize(2), [2, "finalize", 2]),
     (SetUser(User("ann", [])), [2, "set_user", ["ann", []]]),
+    (
+        ChangeTokens((Token("3f", "ann", bytes(32), 1, 2, "ci"),), ("4a",)),
+        [3, "change_tokens", [["3f", "ann", bytes(32), 1, 2, "ci"]], ["4a"]],
+    ),
     (RemoveUser("ann"), [2, "remove_user", "ann"]),
     (
         ChangeRules((Rule("User:ann", Effect.ALLOW, Operation.READ, Kind.TOPIC, "t"),), ()),

@@ -231,6 +231,8 @@ ARGUMENTS: dict[str, list[str]] = {
     "topic delete": ["t", "--yes"],
     "user add": ["ann"],
     "user remove": ["ann"],
+    "user token add": ["ann"],
+    "user token remove": ["3f9c01ab77de"],
 }
 
 

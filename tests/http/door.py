@@ -12,7 +12,8 @@ import uvicorn
 from aegis_cluster import StreamingEngine
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
-from aegis_cluster.http.app import application
+from aegis_cluster.http.access import Entrance, Gate
+from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.own_node import OwnNode
 from aegis_cluster.http.schemas.examiner import Examiner, in_this_process
 from aegis_cluster.http.schemas.model import InvalidSchema
@@ -29,7 +30,8 @@ async def served(session: Session, node: int = 1) -> AsyncIterator[str]:
     """Serve a door for this session. Returns its address."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         own = OwnNode(NodeId(node), tuple(session.cluster._bootstrap))
-        app = application(session, own, Examiner(in_this_process), host="127.0.0.1")
+        table, gate = routes(session, own, Examiner(in_this_process)), Gate(session)
+        app = application(table, Entrance(gate, has_users=False), host="127.0.0.1")
         config = uvicorn.Config(
             app, http=Connection, lifespan="off", log_config=None, timeout_graceful_shutdown=1
         )
@@ -41,6 +43,7 @@ async def served(session: Session, node: int = 1) -> AsyncIterator[str]:
         finally:
             server.should_exit = True
             await serving
+            await gate.close()
 
 
 def _no_signals():

@@ -44,6 +44,21 @@ def test_a_door_on_a_network_has_any_name():
     assert refused("POST", origin, is_local=False) is not None
 
 
+@pytest.mark.parametrize(
+    ("host", "has_users", "is_accepted"),
+    [
+        ("evil.example:8081", False, False),
+        ("registry.example:8081", True, True),
+        ("10.0.0.1:8081", False, True),
+        ("node-1:8081", False, True),
+    ],
+)
+def test_a_page_cannot_change_an_open_door_under_its_own_name(host, has_users, is_accepted):
+    page = {"host": host, "origin": f"http://{host}"}
+    assert (refused("DELETE", page, is_local=False, has_users=has_users) is None) == is_accepted
+    assert refused("DELETE", {"host": host}, is_local=False) is None, "programs name no origin"
+
+
 def answer(address: str, request: bytes) -> tuple[int, str]:
     """Send bytes, and return the status and body of the answer."""
     host, port = address.removeprefix("http://").split(":")

@@ -28,7 +28,7 @@ def table_for(old: MetadataTable, nodes: Sequence[NodeInfo], replicas: int | Non
     loader = TableLoader()
     table = loader.table
     table.nodes = {node.node: node for node in nodes}
-    table.users = dict(old.users)
+    table.users, table.tokens = dict(old.users), dict(old.tokens)
     table.next_log_id, table.next_producer_id = old.next_log_id, old.next_producer_id
     table.release = versions.NEWEST  # a new cluster has no older release to go back to
     # The size of the cluster's own topics depends on that of the others.

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.broker.metadata.requests import with_index
 from aegis_cluster.cluster import users
 from aegis_cluster.errors import NotReady
+from aegis_cluster.wire.messages.tokens import AddToken, AskTokens, RemoveToken, Tokens
 from aegis_cluster.wire.messages.users import AskUsers, RemoveUser, SetUser, Users
 
 if TYPE_CHECKING:
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.metadata.controller import Controller
     from aegis_cluster.broker.metadata.known import Metadata
     from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.cluster.metadata_table import MetadataTable
 
 
 class UserRequests:
@@ -23,7 +25,14 @@ class UserRequests:
         self._metadata = metadata
         self._controller = controller
         env.parts.register(
-            handlers={SetUser: self._set, RemoveUser: self._remove, AskUsers: self._ask}
+            handlers={
+                SetUser: self._set,
+                RemoveUser: self._remove,
+                AskUsers: self._ask,
+                AddToken: self._add_token,
+                RemoveToken: self._remove_token,
+                AskTokens: self._ask_tokens,
+            }
         )
 
     def _set(self, exchange: Exchange, request: SetUser) -> None:
@@ -37,9 +46,29 @@ class UserRequests:
             lambda table: users.remove_user(table, request.name), with_index(exchange)
         )
 
-    def _ask(self, exchange: Exchange, request: AskUsers) -> None:
+    def _add_token(self, exchange: Exchange, request: AddToken) -> None:
+        self._controller.submit(
+            lambda table: users.add_token(table, request.token), with_index(exchange)
+        )
+
+    def _remove_token(self, exchange: Exchange, request: RemoveToken) -> None:
+        self._controller.submit(
+            lambda table: users.remove_token(table, request.id), with_index(exchange)
+        )
+
+    def _ask_tokens(self, exchange: Exchange, request: AskTokens) -> None:
+        known = self._fresh_table().tokens
+        tokens = (
+            known[key] for key in (known if request.id is None else known.keys() & [request.id])
+        )
+        exchange.reply(Tokens(sorted(tokens, key=lambda token: (token.created_ms, token.id))))
+
+    def _fresh_table(self) -> MetadataTable:
         if not self._metadata.is_fresh:  # it may have users that were removed while it was down
             raise NotReady("This node has not caught up with the cluster's metadata.")
-        known = self._metadata.table().users
+        return self._metadata.table()
+
+    def _ask(self, exchange: Exchange, request: AskUsers) -> None:
+        known = self._fresh_table().users
         names = known.keys() if request.names is None else known.keys() & request.names
         exchange.reply(Users([known[name] for name in sorted(names)]))

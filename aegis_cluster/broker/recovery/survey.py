@@ -48,7 +48,7 @@ class Surveys:
         env, packed = self.env, b""
         if request.with_table:
             table = whole_table(env).copy()
-            table.users = {}
+            table.users, table.tokens = {}, {}
             packed = pack_body(list(table.slices()))
         highest: dict[LogId, int] = {}
         for partition in env.partitions.values() if request.with_positions else ():

@@ -8,6 +8,7 @@ from aegis_cluster.cli.explain.findings import counted, seconds
 from aegis_cluster.cli.tables import size
 from aegis_cluster.config import HostPort
 from aegis_cluster.limits import MIB
+from aegis_cluster.rights.doors import open_doors
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -49,7 +50,7 @@ def judge(facts: Facts, replicas: int) -> Iterator[Check]:
             "Turn it on, for example with `timedatectl set-ntp true`.",
         )
     yield from _disk(facts)
-    yield from map(_door, facts.get("doors", ()))
+    yield from _doors(facts)
 
 
 def _limits(facts: Facts, replicas: int) -> Iterator[Check]:
@@ -92,11 +93,23 @@ def _disk(facts: Facts) -> Iterator[Check]:
         )
 
 
+def _doors(facts: Facts) -> Iterator[Check]:
+    mode = facts.get("rules", "off")
+    for door in facts.get("doors", ()):
+        beside_rules = [] if mode == "off" else list(open_doors({"doors": [door]}))
+        for what, do, is_serious in beside_rules:
+            yield Check("doors", "problem" if is_serious else "warning", "door_open", what, do)
+        if not beside_rules or (mode == "audit" and not door["is_local"]):
+            yield _door(door)
+
+
 def _door(door: Facts) -> Check:
     kind, at = door["kind"], HostPort(door["host"], door["port"])
     name = {"native": "Its own protocol", "kafka": "Kafka's protocol"}.get(kind, "HTTP")
     if door["is_local"]:
         return Check("doors", "ok", "door_local", f"{name} at {at} is for this machine only.")
+    if kind == "http_metrics":
+        return Check("doors", "ok", "door_metrics", f"HTTP at {at} has only metrics and health.")
     if door["has_login"] and door["is_encrypted"]:
         return Check("doors", "ok", "door_guarded", f"{name} at {at} is encrypted and guarded.")
     if door["has_login"]:
@@ -104,7 +117,9 @@ def _door(door: Facts) -> Check:
         return Check("doors", "problem", "door_plain", what, "Set `[node.tls]` in the node's file.")
     if kind == "http":
         what = f"Whoever reaches HTTP at {at} can read the metrics, and change and delete schemas."
-        do = "Let `http` listen at 127.0.0.1, or put a firewall or a proxy with a login before it."
+        do = (
+            "Set `http_users = true` and `[node.tls]`, or offer only `http_metrics` to the network."
+        )
         return Check("doors", "warning", "door_open", what, do)
     do = "Set `kafka_users = true` and `[node.tls]`"
     if kind == "native":

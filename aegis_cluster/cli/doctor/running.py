@@ -68,13 +68,14 @@ class _Node:
         shard = await ask_shard(self._cluster, endpoint, self._deadline)
         after_ms = time.time_ns() // 1_000_000
         facts = shard and shard["identity"].get("machine")
-        if not facts:
+        if not shard or not facts:
             what = "It has not said what its machine is like."
             do = "Upgrade it, or run `aegis doctor` on its machine while it is stopped."
             self.checks.append(Check("limits", "warning", "no_facts", what, do))
             return
         troubles = [trouble for each in self.shards for trouble in each["damaged"]]
         facts["is_full"] = any(trouble.get("about") == "disk" for trouble in troubles)
+        facts["rules"] = shard["identity"].get("rules", "off")
         self.checks += judge(facts, max(len(each["replicas"]) for each in self.shards))
         wall_ms = facts["wall_ms"]
         self.checks.append(skew(wall_ms - min(max(wall_ms, before_ms), after_ms)))

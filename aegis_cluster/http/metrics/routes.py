@@ -9,13 +9,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from starlette.responses import Response
-from starlette.routing import Route
 
 from aegis_cluster.errors import AegisError
+from aegis_cluster.http.access import Declared, Open, visit_of
 from aegis_cluster.http.metrics.cluster import cluster_metrics
 from aegis_cluster.http.metrics.collector import Collector
 from aegis_cluster.http.metrics.connectors import Connectors
 from aegis_cluster.http.metrics.node import node_metrics
+from aegis_cluster.http.metrics.sight import Figures
 from aegis_cluster.http.metrics.text import MEDIA_TYPE, render
 from aegis_cluster.http.recent import Recent
 from aegis_cluster.wire.messages.records import AskView
@@ -38,27 +39,28 @@ class MetricRoutes:
     def __init__(self, session: Session, node: OwnNode) -> None:
         self._session = session
         self._node = node
-        self._cluster_text = Recent(self._ask_cluster, fresh_s=FRESH_S, share=SHARE)
+        self._figures = Recent(self._ask_cluster, fresh_s=FRESH_S, share=SHARE)
         self._node_text = Recent(self._ask_node, fresh_s=FRESH_S, share=SHARE)
         self._collector = Collector(session)
         self._connectors = Connectors()
 
-    def routes(self) -> list[Route]:
+    def routes(self) -> list[Declared]:
         return [
-            Route("/metrics", self._of_cluster, methods=["GET"]),
-            Route("/metrics/node", self._of_node, methods=["GET"]),
+            Declared("/metrics", {"GET": (Open.TO_USERS, self._of_cluster)}),
+            Declared("/metrics/node", {"GET": (Open.TO_MONITORS, self._of_node)}),
         ]
 
-    async def _of_cluster(self, _: Request) -> Response:
-        return Response(await self._cluster_text.get(), media_type=MEDIA_TYPE)
+    async def _of_cluster(self, request: Request) -> Response:
+        figures = await self._figures.get()
+        return Response(figures.text_for(visit_of(request)), media_type=MEDIA_TYPE)
 
     async def _of_node(self, _: Request) -> Response:
         return Response(await self._node_text.get(), media_type=MEDIA_TYPE)
 
-    async def _ask_cluster(self) -> str:
+    async def _ask_cluster(self) -> Figures:
         figures = await self._collector.collect()
         feeds = await self._connectors.metrics(self._session.cluster)
-        return render([*cluster_metrics(figures), *feeds])
+        return Figures([*cluster_metrics(figures), *feeds])
 
     async def _ask_node(self) -> str:
         cluster = self._session.cluster

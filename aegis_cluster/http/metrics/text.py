@@ -26,13 +26,19 @@ class Metric:
 
 def render(metrics: Iterable[Metric]) -> str:
     """The text of all metrics that have samples."""
-    lines: list[str] = []
-    for metric in metrics:
-        if metric.samples:
-            lines.append(f"# HELP {metric.name} {_escaped(metric.help)}")
-            lines.append(f"# TYPE {metric.name} {metric.kind}")
-            lines += [f"{metric.name}{_labels(labels)} {value}" for labels, value in metric.samples]
-    return "\n".join([*lines, ""])
+    return "".join(
+        head_of(metric) + "".join(line_of(metric, *sample) for sample in metric.samples)
+        for metric in metrics
+        if metric.samples
+    )
+
+
+def head_of(metric: Metric) -> str:
+    return f"# HELP {metric.name} {_escaped(metric.help)}\n# TYPE {metric.name} {metric.kind}\n"
+
+
+def line_of(metric: Metric, labels: dict[str, str], value: float) -> str:
+    return f"{metric.name}{_labels(labels)} {value}\n"
 
 
 def _labels(labels: dict[str, str]) -> str:

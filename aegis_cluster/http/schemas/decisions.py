@@ -18,6 +18,7 @@ from aegis_cluster.http.schemas.model import (
     LEVELS,
     MODES,
     PROTOBUF,
+    InUse,
     InvalidSchema,
     RegistryError,
     Schema,
@@ -107,8 +108,12 @@ def schema_of(registry: Registry, schema_id: int) -> Schema:
     """The schema with this id. Raises `RegistryError`."""
     users = registry.users_of(schema_id)
     if not users:
-        raise RegistryError(40403, f"There is no schema with the id {schema_id}.")
+        raise no_schema(schema_id)
     return users[0].schema
+
+
+def no_schema(schema_id: int) -> RegistryError:
+    return RegistryError(40403, f"There is no schema with the id {schema_id}.")
 
 
 def find(
@@ -320,14 +325,8 @@ def _check_unused(registry: Registry, versions: list[Version], *, permanent: boo
     going = set(versions)
     for version in versions:
         users = registry.references_to(version.subject, version.number, deleted=permanent)
-        if names := [
-            f"{user.subject} version {user.number}" for user in users if user not in going
-        ]:
-            raise RegistryError(
-                42206,
-                f"Version {version.number} of {version.subject!r} is used by"
-                f" {', '.join(names[:5])}. Delete these first{', for good' * permanent}.",
-            )
+        if staying := [user for user in users if user not in going]:
+            raise InUse(version, staying, permanent=permanent)
 
 
 # ---- settings

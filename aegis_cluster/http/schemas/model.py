@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 AVRO: Final = "AVRO"
 JSON: Final = "JSON"
@@ -51,6 +54,25 @@ class InvalidSchema(RegistryError):
 
     def __init__(self, message: str) -> None:
         super().__init__(42201, message)
+
+
+class InUse(RegistryError):
+    """A version cannot be deleted, because those in `users` refer to it."""
+
+    def __init__(self, version: Version, users: list[Version], *, permanent: bool) -> None:
+        self._version, self._users, self._permanent = version, users, permanent
+        super().__init__(42206, self.naming(lambda _: True))
+
+    def naming(self, sees: Callable[[str], bool]) -> str:
+        """The message, with only those subjects that the reader sees."""
+        names = [
+            f"{user.subject} version {user.number}" for user in self._users if sees(user.subject)
+        ]
+        return (
+            f"Version {self._version.number} of {self._version.subject!r} is used by"
+            f" {', '.join(names[:5]) or 'schemas of other subjects'}. Delete these"
+            f" first{', for good' * self._permanent}."
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,19 +7,29 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from starlette.responses import Response
-from starlette.routing import Route
 
 from aegis_cluster.errors import AegisError
+from aegis_cluster.http.access import Declared, Open, Right, visit_of
 from aegis_cluster.http.answers import flag, in_path, json_answer
 from aegis_cluster.http.answers import posted as posted_json
-from aegis_cluster.http.json_text import read_json
+from aegis_cluster.http.json_text import read_json, write_json
 from aegis_cluster.http.schemas import decisions
 from aegis_cluster.http.schemas.decisions import Posted, number_in
 from aegis_cluster.http.schemas.jobs import Job, source_of
-from aegis_cluster.http.schemas.model import AVRO, KINDS, PROTOBUF, RegistryError, Schema
+from aegis_cluster.http.schemas.model import (
+    AVRO,
+    KINDS,
+    PROTOBUF,
+    InUse,
+    RegistryError,
+    Schema,
+    Version,
+)
 from aegis_cluster.http.schemas.records import attached, references_from_json, references_to_json
 from aegis_cluster.http.schemas.registry import GLOBAL
+from aegis_cluster.http.schemas.sight import IMPORT, WITHHELD, Sight
 from aegis_cluster.http.schemas.store import SchemaStore
+from aegis_cluster.rights.model import Kind, Operation
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -27,14 +37,14 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
     from aegis_cluster.client.session import Session
+    from aegis_cluster.http.access import Needs
     from aegis_cluster.http.schemas.examiner import Examiner
     from aegis_cluster.http.schemas.jobs import Ask
-    from aegis_cluster.http.schemas.model import Version
     from aegis_cluster.http.schemas.registry import Registry
 
 T = TypeVar("T")
-Methods: TypeAlias = "Mapping[str, Callable[[Request], Awaitable[Any]]]"
-"""The handler of each method of a route."""
+Methods: TypeAlias = "Mapping[str, tuple[Needs, Callable[[Request], Awaitable[Any]]]]"
+"""What each method of a route needs, and its handler."""
 
 MEDIA_TYPE: Final = "application/vnd.schemaregistry.v1+json"
 ANSWER_S: Final = 15.0
@@ -44,6 +54,9 @@ KNOWN_S: Final = 0.5
 SUBJECT_CHARS_MAX: Final = 1_000
 
 _answer: Final = partial(json_answer, media_type=MEDIA_TYPE)
+_on_subject: Final = partial(Right, kind=Kind.SUBJECT, part="subject")
+_READ, _WRITE, _DELETE = map(_on_subject, (Operation.READ, Operation.WRITE, Operation.DELETE))
+_USER: Final = Open.TO_USERS
 
 
 class SchemaRoutes:
@@ -54,39 +67,48 @@ class SchemaRoutes:
         self._store = SchemaStore(session)
         self._examiner = examiner
 
-    def routes(self) -> list[Route]:
+    def routes(self) -> list[Declared]:
         """Each route with its methods."""
-        version = "/subjects/{subject}/versions/{version}"
-        table: list[tuple[str, Methods]] = [
-            ("/", {"GET": self._nothing}),
-            ("/contexts", {"GET": self._contexts}),
-            ("/schemas", {"GET": self._schemas}),
-            ("/schemas/types", {"GET": self._types}),
-            ("/schemas/ids/{id}", {"GET": self._schema}),
-            ("/schemas/ids/{id}/schema", {"GET": self._schema_text}),
-            ("/schemas/ids/{id}/subjects", {"GET": self._subjects_of_schema}),
-            ("/schemas/ids/{id}/versions", {"GET": self._versions_of_schema}),
-            ("/subjects", {"GET": self._subjects}),
-            ("/subjects/{subject}", {"POST": self._find, "DELETE": self._delete_subject}),
-            ("/subjects/{subject}/metadata", {"GET": self._latest_with_metadata}),
-            ("/subjects/{subject}/versions", {"GET": self._versions, "POST": self._register}),
-            (version, {"GET": self._version, "DELETE": self._delete_version}),
-            (f"{version}/schema", {"GET": self._version_text}),
-            (f"{version}/referencedby", {"GET": self._referenced_by}),
-            ("/compatibility/subjects/{subject}/versions", {"POST": self._compatibility}),
-            ("/compatibility/subjects/{subject}/versions/{version}", {"POST": self._compatibility}),
-        ]
-        settings: Methods = {
-            "GET": self._setting,
-            "PUT": self._set,
-            "DELETE": self._remove_setting,
+        version, check = "/subjects/{subject}/versions/{version}", (_WRITE, self._compatibility)
+        table: dict[str, Methods] = {
+            "/": {"GET": (_USER, self._nothing)},
+            "/contexts": {"GET": (_USER, self._contexts)},
+            "/schemas": {"GET": (_USER, self._schemas)},
+            "/schemas/types": {"GET": (_USER, self._types)},
+            "/schemas/ids/{id}": {"GET": (_USER, self._schema)},
+            "/schemas/ids/{id}/schema": {"GET": (_USER, self._schema_text)},
+            "/schemas/ids/{id}/subjects": {"GET": (_USER, self._subjects_of_schema)},
+            "/schemas/ids/{id}/versions": {"GET": (_USER, self._versions_of_schema)},
+            "/subjects": {"GET": (_USER, self._subjects)},
+            "/subjects/{subject}": {
+                "POST": (_READ, self._find),
+                "DELETE": (_DELETE, self._delete_subject),
+            },
+            "/subjects/{subject}/metadata": {"GET": (_READ, self._latest_with_metadata)},
+            "/subjects/{subject}/versions": {
+                "GET": (_READ, self._versions),
+                "POST": (_WRITE, self._register),
+            },
+            version: {"GET": (_READ, self._version), "DELETE": (_DELETE, self._delete_version)},
+            f"{version}/schema": {"GET": (_READ, self._version_text)},
+            f"{version}/referencedby": {"GET": (_READ, self._referenced_by)},
+            "/compatibility/subjects/{subject}/versions": {"POST": check},
+            f"/compatibility{version}": {"POST": check},
         }
-        table += [
-            (f"/{name}{suffix}", settings)
-            for name in ("config", "mode")
-            for suffix in ("", "/{subject}")
+        for name in ("config", "mode"):
+            for suffix, right in (("", Right), ("/{subject}", _on_subject)):
+                table[f"/{name}{suffix}"] = {
+                    "GET": (right(Operation.DESCRIBE_CONFIGS), self._setting),
+                    "PUT": (right(Operation.ALTER_CONFIGS), self._set),
+                    "DELETE": (right(Operation.ALTER_CONFIGS), self._remove_setting),
+                }
+        return [
+            Declared(
+                path,
+                {name: (needs, partial(_respond, work)) for name, (needs, work) in methods.items()},
+            )
+            for path, methods in table.items()
         ]
-        return [Route(path, partial(_respond, each), methods=list(each)) for path, each in table]
 
     # ---- the state
 
@@ -105,12 +127,31 @@ class SchemaRoutes:
         return await self._examiner.run(attempt)
 
     async def _change(
-        self, decide: Callable[..., decisions.Decision[Any]], *given: Any, **more: Any
+        self,
+        request: Request,
+        decide: Callable[..., decisions.Decision[Any]],
+        *given: Any,
+        **more: Any,
     ) -> Any:
         """Store what a function of `decisions` decides."""
-        return await self._store.change(
-            lambda registry: decide(registry, *given, **more), self._deadline()
-        )
+        changes: list[str] = []
+
+        def noted(registry: Registry) -> decisions.Decision[Any]:
+            decided = decide(registry, *given, **more)
+            changes[:] = [_detail(decided.answer, request)] if decided.records else []
+            return decided
+
+        try:
+            answer = await self._store.change(noted, self._deadline())
+        except InUse as error:
+            raise RegistryError(error.code, error.naming(_sight(request).sees)) from None
+        except AegisError as error:
+            for detail in changes:
+                visit_of(request).done(f"{detail}; perhaps not stored: {type(error).__name__}")
+            raise
+        for detail in changes:
+            visit_of(request).done(detail)
+        return answer
 
     # ---- the whole registry
 
@@ -123,11 +164,12 @@ class SchemaRoutes:
 
     async def _schemas(self, request: Request) -> list[dict[str, Any]]:
         registry, deleted = await self._current(), flag(request, "deleted")
-        first = -1 if flag(request, "latestOnly") else 0
+        first, sight = -1 if flag(request, "latestOnly") else 0, _sight(request)
         versions = [
             version
             for subject in _with_prefix(registry.subjects(deleted=deleted), request)
             for version in list(registry.versions(subject, deleted=deleted).values())[first:]
+            if sight.lists(version)
         ]
         return [await self._described_version(version, registry, request) for version in versions]
 
@@ -143,7 +185,7 @@ class SchemaRoutes:
                 registry = await self._store.current(self._session.cluster.deadline_in(KNOWN_S))
         else:
             registry = await self._current()
-        schema = decisions.schema_of(registry, schema_id)
+        schema = _sight(request).schema(registry, schema_id)
         return await self._described(schema, registry, request)
 
     async def _schema_text(self, request: Request) -> Any:
@@ -159,9 +201,10 @@ class SchemaRoutes:
 
     async def _users(self, request: Request) -> list[Version]:
         registry, schema_id = await self._current(), _schema_id(request)
-        decisions.schema_of(registry, schema_id)
-        deleted = flag(request, "deleted")
-        return [user for user in registry.users_of(schema_id) if deleted or not user.is_deleted]
+        sight, deleted = _sight(request), flag(request, "deleted")
+        sight.schema(registry, schema_id)
+        users = (user for user in registry.users_of(schema_id) if sight.sees(user.subject))
+        return [user for user in users if deleted or not user.is_deleted]
 
     # ---- subjects
 
@@ -170,7 +213,7 @@ class SchemaRoutes:
         subjects = registry.subjects(deleted=only or flag(request, "deleted"))
         return [
             name
-            for name in _with_prefix(subjects, request)
+            for name in filter(_sight(request).sees, _with_prefix(subjects, request))
             if not (only and registry.versions(name))
         ]
 
@@ -200,32 +243,37 @@ class SchemaRoutes:
     async def _referenced_by(self, request: Request) -> list[int]:
         registry = await self._current()
         version = decisions.version_of(registry, _subject(request), in_path(request, "version"))
-        return sorted({user.id for user in registry.references_to(version.subject, version.number)})
+        users, sight = registry.references_to(version.subject, version.number), _sight(request)
+        return sorted({user.id for user in users if sight.sees(user.subject)})
 
     async def _find(self, request: Request) -> dict[str, Any]:
         subject, posted = _subject(request), await _posted(request)
         registry, deleted = await self._current(), flag(request, "deleted")
-        version = await self._examined(
-            lambda ask: decisions.find(registry, ask, subject, posted, deleted=deleted)
-        )
+        find = _sight(request).guarding(partial(decisions.find, deleted=deleted))
+        version = await self._examined(lambda ask: find(registry, ask, subject, posted))
         return await self._described_version(version, registry, request)
 
     async def _register(self, request: Request) -> dict[str, Any]:
         subject, posted = _subject(request), await _posted(request)
+        if posted.id is not None:
+            visit_of(request).require(IMPORT)
+        register = _sight(request).guarding(decisions.register)
         version = await self._examiner.run(
-            lambda ask: self._change(decisions.register, ask, subject, posted)
+            lambda ask: self._change(request, register, ask, subject, posted)
         )
         # Clients keep a schema that stands here, also if they need it in another form.
         return {"id": version.id, "version": version.number}
 
     async def _delete_subject(self, request: Request) -> Any:
         permanent = flag(request, "permanent")
-        return await self._change(decisions.delete_subject, _subject(request), permanent=permanent)
+        return await self._change(
+            request, decisions.delete_subject, _subject(request), permanent=permanent
+        )
 
     async def _delete_version(self, request: Request) -> Any:
         wanted, permanent = in_path(request, "version"), flag(request, "permanent")
         return await self._change(
-            decisions.delete_version, _subject(request), wanted, permanent=permanent
+            request, decisions.delete_version, _subject(request), wanted, permanent=permanent
         )
 
     # ---- compatibility and settings
@@ -238,9 +286,11 @@ class SchemaRoutes:
             wanted = in_path(request, "version")
             if versions or wanted not in decisions.LATEST:  # any schema can be a subject's first
                 versions = [decisions.version_of(registry, subject, wanted)]
-        problems = await self._examined(
-            lambda ask: decisions.compatibility(registry, ask, subject, posted, versions)
-        )
+        sight = _sight(request)
+        compare = sight.guarding(partial(decisions.compatibility, versions=versions))
+        problems = await self._examined(lambda ask: compare(registry, ask, subject, posted))
+        if problems and not sight.may_hear_reasons(registry, subject):
+            problems = [WITHHELD]
         answer: dict[str, Any] = {"is_compatible": not problems}
         return answer | {"messages": problems} if flag(request, "verbose") else answer
 
@@ -255,18 +305,21 @@ class SchemaRoutes:
     async def _set(self, request: Request) -> Any:
         value, subject = await posted_json(request, _unreadable), _scope(request)
         if _setting_name(request) == "CONFIG":
-            return await self._change(decisions.set_level, subject, value)
+            return await self._change(request, decisions.set_level, subject, value)
         mode, force = str(value.get("mode")), flag(request, "force")
-        return await self._change(decisions.set_mode, subject, mode, force=force)
+        return await self._change(request, decisions.set_mode, subject, mode, force=force)
 
     async def _remove_setting(self, request: Request) -> Any:
-        return await self._change(decisions.remove_setting, _setting_name(request), _scope(request))
+        return await self._change(
+            request, decisions.remove_setting, _setting_name(request), _scope(request)
+        )
 
     # ---- answers
 
     async def _described(
         self, schema: Schema, registry: Registry, request: Request
     ) -> dict[str, Any]:
+        _sight(request).require_references(schema)
         text = schema.text
         if request.query_params.get("format") == "serialized" and schema.kind == PROTOBUF:
             job = Job("serialized", (source_of(schema, registry),))
@@ -288,8 +341,18 @@ class SchemaRoutes:
         return identity | await self._described(version.schema, registry, request)
 
 
-async def _respond(methods: Methods, request: Request) -> Response:
-    handler = methods["GET" if request.method == "HEAD" else request.method]
+def _sight(request: Request) -> Sight:
+    return Sight(visit_of(request))
+
+
+def _detail(answer: Any, request: Request) -> str:
+    """What the audit topic says of a change."""
+    if isinstance(answer, Version):
+        return f"version {answer.number} with the id {answer.id}"
+    return f"{write_json(answer):.200}{' for good' * flag(request, 'permanent')}"
+
+
+async def _respond(handler: Callable[[Request], Awaitable[Any]], request: Request) -> Response:
     value = await handler(request)
     if isinstance(value, list) and request.method == "GET":
         value = value[_count(request, "offset") :][: _count(request, "limit")]

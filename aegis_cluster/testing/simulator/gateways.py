@@ -141,8 +141,8 @@ def _http(given: GatewayArguments) -> Factory:
     from uvicorn.server import ServerState  # of the extra `http`, as is the next one
 
     from aegis_cluster.http.schemas.examiner import Examiner, in_this_process
-    from aegis_cluster.http.server import Connection, configured, session_of
+    from aegis_cluster.http.server import Connection, Door, session_of
 
     examiner, state = Examiner(in_this_process), ServerState()
-    config = configured(session_of(given), given, given.advertised.host, examiner)
+    config = Door(session_of(given), given, examiner).configured(given.advertised.host)
     return lambda: Connection(config, state, {})

@@ -1,0 +1,178 @@
+"""What each route needs, and the gate that every request passes before its handler.
+
+The rule it protects: a door has only routes that say what they need. The door reads with its own
+key and keeps what it has read for all users, so a handler shows only what its `Visit` permits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+from starlette.routing import Route
+
+from aegis_cluster.basics.seldom import Seldom
+from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.client.connection.rights import RightsCopy
+from aegis_cluster.errors import AegisError
+from aegis_cluster.http.answers import in_path
+from aegis_cluster.http.logins import Logins, unauthorized
+from aegis_cluster.rights.model import ANONYMOUS, Caller, Kind, Need, Operation, plain_host
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from starlette.requests import Request
+    from starlette.responses import Response
+
+    from aegis_cluster.client.session import Session
+    from aegis_cluster.rights.guard import Guard
+
+RULES_S: Final = 10.0
+NODE_RULES_S: Final = 1.0
+NEWEST_S: Final = 0.25
+"""How long a request waits for them. So a script can give a right, and use it at once."""
+SEE_NODES: Final = Need(Operation.DESCRIBE, Kind.CLUSTER)
+
+log = logging.getLogger(__name__)
+
+
+class Open(Enum):
+    """What a route needs that has no right of its own."""
+
+    TO_ALL = auto()
+    """Not even a login."""
+    TO_USERS = auto()
+    """A login. The answer has only what that user may see."""
+    TO_MONITORS = auto()
+    """`SEE_NODES`, but not at the address for metrics, nor while the node waits for the others."""
+
+
+class Right(NamedTuple):
+    """An operation on the resource that this part of the path names; "": on the cluster."""
+
+    operation: Operation
+    kind: Kind = Kind.CLUSTER
+    part: str = ""
+
+    def need(self, request: Request) -> Need:
+        need = Need(self.operation, self.kind)
+        return need._replace(name=in_path(request, self.part)) if self.part else need
+
+
+Needs: TypeAlias = Open | Right
+Handler: TypeAlias = "Callable[[Request], Awaitable[Response]]"
+
+
+class Declared(Route):
+    """A route. methods: for each, what it needs and its handler."""
+
+    def __init__(self, path: str, methods: Mapping[str, tuple[Needs, Handler]]) -> None:
+        super().__init__(path, self._respond, methods=list(methods))
+        self.needs = {method: needs for method, (needs, _) in methods.items()}
+        self.handlers = {method: handler for method, (_, handler) in methods.items()}
+
+    async def _respond(self, request: Request) -> Response:
+        method = "GET" if request.method == "HEAD" else request.method
+        entrance: Entrance = request.app.state.entrance
+        await entrance.admit(request, f"{method} {self.path}", self.needs[method])
+        return await self.handlers[method](request)
+
+
+class Visit(NamedTuple):
+    """One request, by its method and route, and who has sent it. need: the route's own."""
+
+    guard: Guard
+    caller: Caller
+    request: str
+    need: Need
+    is_monitor: bool
+
+    def permits(self, operation: Operation, kind: Kind, name: str) -> bool:
+        """Whether this would be served. Nothing is reported."""
+        return self.guard.permits(self.caller, Need(operation, kind, name))
+
+    def allows(self, need: Need, *instead: Need) -> bool:
+        return self.guard.allows(self.caller, self.request, need, *instead)
+
+    def require(self, need: Need) -> None:
+        """Raises `Forbidden`."""
+        self.guard.require(self.caller, self.request, need)
+
+    def done(self, detail: str) -> None:
+        """Report that the request has changed something."""
+        self.guard.done(self.caller, self.request, self.need, detail)
+
+
+def visit_of(request: Request) -> Visit:
+    visit: Visit = request.state.visit
+    return visit
+
+
+class Gate:
+    """The logins and the rules, as one door knows them."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._tasks = Tasks()
+        self._seldom = Seldom(log)
+        self.rights = RightsCopy(session.cluster)
+        self.logins = Logins(session, self._login_failed)
+
+    async def know_rules(self, seconds: float) -> None:
+        """Learn the newest changes, unless the node is slow. Raises `Unavailable` if no node has
+        told the rules at all."""
+        if self.rights.is_known:
+            await asyncio.wait([self._tasks.once("refresh", self._refresh)], timeout=NEWEST_S)
+        await self.rights.ready(self._session.cluster.deadline_in(seconds))
+        self._tasks.once("follow", self.rights.follow)
+
+    async def _refresh(self) -> None:
+        with suppress(AegisError):
+            await self.rights.refresh(self._session.cluster.deadline_in(RULES_S))
+
+    def _login_failed(self, name: str, host: str) -> None:
+        who = f"as {name!r}" if name else "with a token"
+        self._seldom.warn("login", f"A login {who} from {host} has failed.")
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        await self.logins.close()
+
+
+class Entrance(NamedTuple):
+    """One address of a door. has_users: the node has `http_users`; without that, logins are passed
+    over. is_monitor: it is the address for metrics, where a client need not log in."""
+
+    gate: Gate
+    has_users: bool
+    is_monitor: bool = False
+
+    async def admit(self, request: Request, name: str, needs: Needs) -> None:
+        """Give the request its `Visit`. Raises `Refusal`, `Forbidden`, `Unavailable`."""
+        if needs is Open.TO_ALL:
+            return
+        caller, rights = await self._caller(request), self.gate.rights
+        need = needs.need(request) if isinstance(needs, Right) else SEE_NODES
+        visit = request.state.visit = Visit(rights.guard, caller, name, need, self.is_monitor)
+        if needs is not Open.TO_MONITORS:
+            await self.gate.know_rules(RULES_S)
+        elif self.is_monitor:
+            return
+        else:
+            with suppress(AegisError):
+                await self.gate.know_rules(NODE_RULES_S)
+        if needs is not Open.TO_USERS and rights.is_known:
+            visit.require(need)
+
+    async def _caller(self, request: Request) -> Caller:
+        host = plain_host(request.client.host) if request.client else ""
+        header = request.headers.get("authorization", "")
+        if not self.has_users or (self.is_monitor and not header):
+            return Caller(ANONYMOUS, host)
+        if not header:
+            raise unauthorized("Log in with a name and a password (Basic), or a token (Bearer).")
+        return Caller(await self.gate.logins.user_of(header, host), host)

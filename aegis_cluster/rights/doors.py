@@ -1,0 +1,41 @@
+"""The doors of a node at which rules cannot tell users apart, for its log and for commands."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from aegis_cluster.config import HostPort
+from aegis_cluster.rights.model import ANONYMOUS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+
+class OpenDoor(NamedTuple):
+    """do: how to close it. is_serious: no rule holds there, and the network reaches it."""
+
+    what: str
+    do: str
+    is_serious: bool = False
+
+
+def open_doors(facts: Mapping[str, Any]) -> Iterator[OpenDoor]:
+    """facts: those of `node.machine_facts`."""
+    for door in facts.get("doors", ()):
+        kind, at = door["kind"], HostPort(door["host"], door["port"])
+        if door["has_login"] or kind == "http_metrics":
+            continue
+        if kind == "native":
+            yield OpenDoor(
+                f"The rules do not hold for the node's own protocol at {at}, which has no keys:"
+                " whoever reaches it can read and write everything, and change the rules.",
+                "Give the node keys (`[node.security]`, or `aegis cluster up --secure`).",
+                not door["is_local"],
+            )
+        else:
+            name = "HTTP" if kind == "http" else "Kafka's protocol"
+            yield OpenDoor(
+                f"{name} at {at} asks for no login: whoever reaches it is the user {ANONYMOUS},"
+                " with the rights of that user and of `*`.",
+                f"Set `{kind}_users = true` in the node's file.",
+            )

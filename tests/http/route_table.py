@@ -1,0 +1,61 @@
+"""Sends every route as users with no right, with the declared one, and with all others."""
+
+from __future__ import annotations
+
+from aegis_cluster.http.access import Open, Right
+from aegis_cluster.http.app import routes
+from aegis_cluster.rights.model import Kind, Operation
+from aegis_cluster.rights.rules import IMPLIED_BY
+from tests.http.visitors import EVERYTHING
+
+SCHEMA = {"schema": '"string"', "metadata": {"properties": {"a": "b"}}}
+BODIES = {"/config": {"compatibility": "NONE"}, "/mode": {"mode": "READWRITE"}}
+ROWS = [
+    (method, route.path, needs)
+    for route in routes(None, None, None)
+    for method, needs in route.needs.items()
+]
+
+
+def all_but(right, name):
+    """Every right that does not imply this one: other operations, other names, other kinds."""
+    enough = (right.operation, Operation.ALL, *IMPLIED_BY.get(right.operation, ()))
+    others = [f"{other} {right.kind} {name}" for other in Operation if other not in enough]
+    others += [text for text in EVERYTHING if text.split()[1] != right.kind]
+    return others + [f"all {right.kind} {name}x*"] * bool(name)
+
+
+async def check_every_route(site):
+    """Returns the number of requests that were judged."""
+    admin, judged = await site.enforce(), 0
+    none = await site.user("none")
+    for number, (method, path, needs) in enumerate(ROWS):
+        name = f"s{number}"
+        schema_id = (await admin(f"POST /subjects/{name}/versions", SCHEMA)).json["id"]
+        for setting, body in BODIES.items():
+            if path.startswith(setting):
+                await admin(f"PUT {setting}/{name}", body)
+        line = f"{method} {path.format(subject=name, version=1, id=schema_id)}"
+        body = None if method == "GET" else BODIES.get("/" + path.split("/")[1], SCHEMA)
+        expected = [(site.nobody, 200 if needs is Open.TO_ALL else 401)]
+        right, refusal = needs, 403
+        if needs is Open.TO_MONITORS:
+            right = Right(Operation.DESCRIBE)
+        elif "{id}" in path:
+            right, refusal = Right(Operation.READ, Kind.SUBJECT, "id"), 404
+        if isinstance(right, Right):
+            name *= bool(right.part)
+            exact = await site.user(f"exact{number}", f"{right.operation} {right.kind} {name}")
+            others = all_but(right, name)
+            if refusal == 404:  # all subjects have this schema
+                others = [text for text in others if "x*" not in text]
+            others = await site.user(f"others{number}", *others)
+            expected += [(none, refusal), (others, refusal), (exact, 200)]
+        else:
+            expected.append((none, 200))
+        for visitor, status in expected:
+            answer = await visitor(line, body)
+            assert answer.status == status, (line, answer.text)
+            assert status != 403 or answer.json["error_code"] == 40301
+            judged += 1
+    return judged
