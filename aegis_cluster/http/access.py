@@ -16,11 +16,13 @@ from starlette.routing import Route
 
 from aegis_cluster.basics.seldom import Seldom
 from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.client.audit import Auditor
 from aegis_cluster.client.connection.rights import RightsCopy
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.answers import in_path
 from aegis_cluster.http.logins import Logins, unauthorized
 from aegis_cluster.rights.model import ANONYMOUS, Caller, Kind, Need, Operation, plain_host
+from aegis_cluster.wire.messages import audit
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.rights.guard import Guard
 
+DOOR: Final = "http"
 RULES_S: Final = 10.0
 NODE_RULES_S: Final = 1.0
 NEWEST_S: Final = 0.25
@@ -121,6 +124,8 @@ class Gate:
         self._seldom = Seldom(log)
         self.rights = RightsCopy(session.cluster)
         self.logins = Logins(session, self._login_failed)
+        self._auditor = Auditor(session.cluster, self._tasks)
+        self._auditor.listen(self.rights.guard, DOOR)
 
     async def know_rules(self, seconds: float) -> None:
         """Learn the newest changes, unless the node is slow. Raises `Unavailable` if no node has
@@ -137,6 +142,7 @@ class Gate:
     def _login_failed(self, name: str, host: str) -> None:
         who = f"as {name!r}" if name else "with a token"
         self._seldom.warn("login", f"A login {who} from {host} has failed.")
+        self._auditor.record(audit.Event(audit.Kind.REFUSED, name, DOOR, host, "login"))
 
     async def close(self) -> None:
         await self._tasks.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 
 import pytest
@@ -10,6 +11,7 @@ from starlette.routing import Route
 from aegis_cluster.errors import InvariantBroken
 from aegis_cluster.http.access import Entrance, Open, Right
 from aegis_cluster.http.app import application
+from aegis_cluster.ids import AUDIT_TOPIC
 from aegis_cluster.rights.model import Mode
 from tests.http.route_table import ROWS, check_every_route
 from tests.http.visitors import basic, visit
@@ -136,3 +138,32 @@ def test_a_door_without_logins_goes_on_until_rules_are_enforced_and_is_then_anon
         assert (await client("GET /subjects/a/versions")).json == [1]
 
     visit(test, users=False)
+
+
+def test_refusals_failed_logins_and_changes_reach_the_audit_topic():
+    async def test(site):
+        ann = await site.user("ann", "write subject own")
+        admin = await site.enforce(Mode.AUDIT)
+        await ann("POST /subjects/own/versions", record("Own"))
+        await ann("POST /subjects/own/versions", record("Own"))  # changes nothing
+        await ann("GET /schemas/ids/1")
+        await site.enforce()
+        await ann("DELETE /subjects/own")
+        await ann._replace(login=basic("ann", "guess"))("GET /")
+        await admin("PUT /config", {"compatibility": "NONE"})
+        await asyncio.sleep(5)
+        fields, events = ("kind", "user", "request", "name", "times"), []
+        async with site.engine.subscribe(AUDIT_TOPIC, start="earliest") as reader:
+            while len(events) < 5:
+                event = json.loads((await anext(reader)).payload)
+                assert "guess" not in str(event)
+                events += [tuple(map(event.get, fields))] * (event["door"] == "http")
+        assert sorted(events) == [
+            ("act", "admin", "PUT /config", "kafka-cluster", 1),
+            ("act", "ann", "POST /subjects/{subject}/versions", "own", 1),
+            ("refused", "ann", "DELETE /subjects/{subject}", "own", 1),
+            ("refused", "ann", "login", "", 1),
+            ("would_refuse", "ann", "GET /schemas/ids/{id}", "own", 1),
+        ]
+
+    visit(test)
