@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from aegis_cluster.client.message import PartitionOffsets as PartitionOffsets
     from aegis_cluster.client.message import Receipt as Receipt
     from aegis_cluster.client.message import ReceivedMessage as ReceivedMessage
+    from aegis_cluster.client.publish.later import WaitingCount as WaitingCount
+    from aegis_cluster.client.publish.later import WaitingMessage as WaitingMessage
     from aegis_cluster.client.publish.pending import Pending as Pending
     from aegis_cluster.client.publish.producer import Producer as Producer
     from aegis_cluster.client.publish.producer import ProducerConfig as ProducerConfig
@@ -96,6 +98,7 @@ _names, _find = later(
         "backup.summary": "BackupInfo",
         "client.message": "BatchReceipt KafkaHeaders Message Offset PartitionOffsets Receipt"
         " ReceivedMessage",
+        "client.publish.later": "WaitingCount WaitingMessage",
         "client.publish.pending": "Pending",
         "client.publish.producer": "Producer ProducerConfig",
         "client.publish.transaction": "Transaction TransactionOutcome",

@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.location import Location
     from aegis_cluster.client.message import BatchReceipt, PartitionOffsets, Receipt
+    from aegis_cluster.client.publish.later import WaitingCount, WaitingMessage
     from aegis_cluster.client.publish.producer import Producer, ProducerConfig, ProducerKeywords
     from aegis_cluster.client.publish.transactional_ids import (
         TransactionDescription,
@@ -165,6 +166,7 @@ class StreamingEngine(EarlierCalls):
         """The connections and defaults, for the other parts of this package."""
         self._node: EmbeddedNode | None = None
         self._publisher: Producer | None = None
+        self._later_publisher: Producer | None = None
         self._is_dropped: Callable[[], bool] | None = None
         """Tells whether the program has dropped the blocking form of this engine."""
 
@@ -181,7 +183,7 @@ class StreamingEngine(EarlierCalls):
         """A new engine with the same arguments, for a forked process."""
         twin = copy.copy(self)
         twin.session = Session(self.settings, self.request_timeout)
-        twin._node = twin._publisher = None
+        twin._node = twin._publisher = twin._later_publisher = None
         return twin
 
     def __repr__(self) -> str:
@@ -390,11 +392,12 @@ class StreamingEngine(EarlierCalls):
         left = until - asyncio.get_running_loop().time()
         if leaving_s(kind) is not None:
             left = 0.0
-        publisher, self._publisher = self._publisher, None
+        own = (self._publisher, self._later_publisher)
+        self._publisher = self._later_publisher = None
         await _each(
             # Callers of `publish` still wait for their receipts.
             producer.close(timeout=min(left, LEAVE_S))
-            if producer is publisher
+            if producer in own
             else producer._close(left, outwaits_quota=outwaits_quota)
             for producer in self.session.producers
         )
@@ -491,8 +494,8 @@ class StreamingEngine(EarlierCalls):
         )
 
     async def delete_topic(self, name: str, *, timeout: Timeout = None) -> None:
-        """Delete a topic and all its messages. Raises `TopicNotFound`, `RequestTimeout`,
-        `OutcomeUnknown`."""
+        """Delete a topic and all its messages, also those for later. Raises `TopicNotFound`,
+        `RequestTimeout`, `OutcomeUnknown`."""
         await self.cluster.delete_topic(arguments.name(name), self.deadline(timeout))
 
     async def list_topics(self, *, timeout: Timeout = None) -> list[str]:
@@ -601,6 +604,8 @@ class StreamingEngine(EarlierCalls):
         key: str | bytes | None = None,
         headers: Mapping[str, str | bytes] | None = None,
         timestamp: datetime | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
         timeout: Timeout = None,
     ) -> Receipt:
         """Publish one message: `await engine.publish("orders", {"amount": 99.99}, key="order-1")`.
@@ -610,11 +615,21 @@ class StreamingEngine(EarlierCalls):
         Pydantic model, or None, which deletes the key in a compacted topic), or a `Message`.
         key: messages of one key always go to the same partition.
         headers, timestamp: as in `Message`.
+        delay, at: the message waits in the cluster for this time, as `"10m"` or in seconds, or
+        until this `datetime`, and is then added to the topic. The receipt can cancel it.
 
         Raises `TopicNotFound`, `MessageTooLarge`, `UnsupportedPayload`, `OutcomeUnknown`, ….
         """
-        pending = await self._own_producer().send(
-            topic, message, key=key, headers=headers, timestamp=timestamp, timeout=timeout
+        producer = self._own_producer() if delay is None and at is None else self._later_producer()
+        pending = await producer.send(
+            topic,
+            message,
+            key=key,
+            headers=headers,
+            timestamp=timestamp,
+            delay=delay,
+            at=at,
+            timeout=timeout,
         )
         return await pending.receipt()
 
@@ -626,6 +641,8 @@ class StreamingEngine(EarlierCalls):
         key: str | bytes | None = None,
         headers: Mapping[str, str | bytes] | None = None,
         timestamp: datetime | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
         timeout: Timeout = None,
     ) -> list[Receipt]:
         """Publish one message to each of several topics. Arguments are those of `publish`.
@@ -638,7 +655,7 @@ class StreamingEngine(EarlierCalls):
         hint = "give a list of topics; publish() takes one"
         names = [arguments.name(topic) for topic in arguments.many(topics, "topics", hint)]
         more: Any = {"key": key, "headers": headers, "timestamp": timestamp, "timeout": timeout}
-        calls = [self.publish(name, message, **more) for name in names]
+        calls = [self.publish(name, message, delay=delay, at=at, **more) for name in names]
         return all_or_partly(await asyncio.gather(*calls, return_exceptions=True))
 
     async def publish_many(
@@ -687,6 +704,12 @@ class StreamingEngine(EarlierCalls):
             self._publisher = self.producer()._for_engine()
         return self._publisher
 
+    def _later_producer(self) -> Producer:
+        """A receipt needs the answer of a majority for its id, whatever `acks` is configured."""
+        if self._later_publisher is None:
+            self._later_publisher = self.producer(acks="quorum")._for_engine()
+        return self._later_publisher
+
     def channel(self, topic: str, *, type: TypeOf[ModelT] = NO_TYPE) -> Channel[ModelT]:
         """The calls of this engine for one topic, without its name as the first argument.
 
@@ -696,6 +719,36 @@ class StreamingEngine(EarlierCalls):
         from aegis_cluster.client.read.typed import typed_as
 
         return Channel(self, arguments.name(topic), typed_as(type))
+
+    # ---- messages for later
+
+    async def cancel(self, id: str, *, timeout: Timeout = None) -> bool:
+        """Cancel a message for later, by the `id` of its receipt. Returns True if it never arrives,
+        and False if it is too late for that.
+
+        A repeated call gives the same answer, until a day after the message's time. Raises `Misuse`
+        for what is no id, and `OutcomeUnknown`.
+        """
+        from aegis_cluster.client.publish import later
+
+        return await later.cancel(self.cluster, id, self.deadline(timeout))
+
+    async def count_waiting(self, *, timeout: Timeout = None) -> list[WaitingCount]:
+        """The number of messages for later, for each topic that has some, sorted by topic. Raises
+        `RequestTimeout`."""
+        from aegis_cluster.client.publish import later
+
+        return (await later.count(self.cluster, self.deadline(timeout)))[0]
+
+    async def list_waiting(
+        self, topic: str, limit: int = 100, *, timeout: Timeout = None
+    ) -> list[WaitingMessage]:
+        """The next messages for later that will arrive in a topic. Raises `TopicNotFound`,
+        `RequestTimeout`."""
+        from aegis_cluster.client.publish import later
+
+        topic, limit = arguments.name(topic), arguments.whole(limit, "limit", least=1)
+        return await later.list_waiting(self.cluster, topic, limit, self.deadline(timeout))
 
     # ---- transactions
 
@@ -905,6 +958,7 @@ class Channel(Generic[PayloadT]):
 
     publish = _on_topic(StreamingEngine.publish)
     publish_many = _on_topic(StreamingEngine.publish_many)
+    list_waiting = _on_topic(StreamingEngine.list_waiting)
     offsets = _on_topic(StreamingEngine.offsets)
     alter = _on_topic(StreamingEngine.alter_topic)
     describe = _on_topic(StreamingEngine.describe_topic)

@@ -47,10 +47,13 @@ SUBSCRIPTIONS_TOPIC: Final = "__subscriptions"
 TRANSACTIONS_TOPIC: Final = "__transactions"
 """Its partitions hold the state of transactional ids."""
 
-TRANSACTIONAL_TOPICS: Final = (GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC)
+LATER_TOPIC: Final = "__later+"
+"""Its partitions hold the messages for a later time. No user's topic ever had a `+` in its name."""
+
+TRANSACTIONAL_TOPICS: Final = (GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC, LATER_TOPIC)
 """The internal topics that can take part in a transaction."""
 
-INTERNAL_TOPICS: Final = (GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC, TRANSACTIONS_TOPIC)
+INTERNAL_TOPICS: Final = (GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC, TRANSACTIONS_TOPIC, LATER_TOPIC)
 """The internal topics that the controller creates on first use."""
 
 CDC_TOPIC: Final = "aegis.cdc"
@@ -77,6 +80,11 @@ def is_leap(earlier: int, later: int) -> bool:
 def is_internal_topic(name: str) -> bool:
     """Whether this is one of the cluster's own topics."""
     return name == METADATA_TOPIC or name in INTERNAL_TOPICS
+
+
+def is_table_topic(name: str) -> bool:
+    """Whether this is an internal topic whose snapshots hold all that its frames have said."""
+    return is_internal_topic(name) and name != LATER_TOPIC
 
 
 class Member(NamedTuple):

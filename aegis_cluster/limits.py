@@ -107,6 +107,13 @@ EVENT_READ_BYTES_MAX: Final = 4 * MIB
 EVENT_READS_WAITING_MAX: Final = 1_000
 """Reads of streams that may wait in one shard until its index has the requested events."""
 
+# Messages for later
+LATER_DELAY_MS_MAX: Final = 10 * 366 * 24 * 3_600_000
+LATER_CANCELLED_KEPT_MS: Final = 24 * 3_600_000
+"""For so long after its time, it is remembered that a message was cancelled."""
+LATER_LIST_MAX: Final = 1_000
+"""Messages in one page of a list."""
+
 # Persistent subscriptions
 ACK_TIMEOUT_MS_MIN: Final = 100
 ACK_TIMEOUT_MS_MAX: Final = 12 * 3_600_000

@@ -83,6 +83,7 @@ clear reason. Each release has at least one of its own: the one that finalizes a
 GROUP_COMMANDS: Final = Format("commands in `__groups`", {1: 1})
 TRANSACTION_COMMANDS: Final = Format("commands in `__transactions`", {1: 1})
 SUBSCRIPTION_COMMANDS: Final = Format("commands in `__subscriptions`", {1: 1})
+LATER_COMMANDS: Final = Format("messages and commands in `__later+`", {1: 3})
 
 # --- other files in a node's directory ------------------------------------------------------------
 
@@ -101,6 +102,7 @@ JOURNALS: Final = Format("journals", {1: 1})
 SEGMENTS: Final = Format("segments", {1: 1})
 SPARSE_INDEXES: Final = Format("indexes of segments", {1: 1})
 STREAM_INDEX: Final = Format("`streams-N.sqlite`, which is built again when needed", {1: 1})
+TIMETABLES: Final = Format("`later-N.sqlite`, which is built again when needed", {1: 3})
 
 FORMATS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Format))
 
@@ -344,6 +346,11 @@ QUOTAS: Final = Addition(
 )
 DELAY_NOTICES: Final = Addition("replies", "notices that a quota delays an answer", 3, True)
 AUDIT: Final = Addition("the topic `__audit`, requests", "refusals and administrative acts", 3)
+LATER: Final = Addition(
+    "the topic `__later+`; annotations and snapshots of the logs that it delivers to; requests",
+    "messages for a later time",
+    3,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

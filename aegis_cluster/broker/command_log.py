@@ -265,7 +265,10 @@ class Coordinators(Generic[C]):
         number = request.partition_of(len(placed)) if placed else 0
         if number >= len(placed):
             raise NotLeader(f"This node knows no partition {number} of {self._topic}. Ask again.")
-        partition = self._env.leader(placed[number].log_id)
+        return self.leading(self._env.leader(placed[number].log_id))
+
+    def leading(self, partition: Partition) -> C:
+        """Return the coordinator of a partition that is served here."""
         coordinator = self._led.get(partition.log_id)
         if (
             coordinator is None

@@ -29,7 +29,8 @@ class ShardContext:
     join: other addresses from that file, of any nodes.
     book: the addresses that the node has stored.
     in_memory: `durability = "memory"`: users' writes are acknowledged before they are synced.
-    event_index: the file for the index of event streams. None keeps it in memory, for simulations.
+    event_index: the file for the index of event streams, beside which those of messages for later
+    are. None keeps them in memory, for simulations.
     embedded: all clients live in this process, so none can remain from an earlier run.
     finalized: the release that this node's data directory is finalized at; see `versions`.
     listeners: where Kafka's clients reach this node.

@@ -18,7 +18,7 @@ from aegis_cluster.ids import METADATA_LOG, LogId, Member, NodeId, ShardId
 from aegis_cluster.rights.guard import Guard
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from aegis_cluster.broker.context import ShardContext
     from aegis_cluster.broker.network.links import Links
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
     from aegis_cluster.wire.messages.base import Request
-    from aegis_cluster.wire.protocol import Api, Reply
+    from aegis_cluster.wire.protocol import Api, Part, Reply
 
     Done = Callable[[Reply | AegisError], None]
 
@@ -51,7 +51,7 @@ class Environment:
     partitions: Mapping[LogId, Partition]
     parts: Parts
     find_table: Callable[[], MetadataTable]
-    answer_here: Callable[[Api, list[Any], Done], None]
+    answer_here: Callable[[Api, list[Any], Done, Sequence[Part]], None]
     now_ms: int
     is_pinned: bool = False
     """Whether a backup is copying frames, so that retention and compaction wait."""
@@ -127,14 +127,22 @@ class Environment:
         if address is not None:
             self.links.ensure(key, peers_endpoint(address.host, address.base_port, key.shard))
 
-    def call(self, key: PeerKey, request: Request[Any], done: Done, *, wait_ms: int) -> None:
+    def call(
+        self,
+        key: PeerKey,
+        request: Request[Any],
+        done: Done,
+        *,
+        wait_ms: int,
+        parts: Sequence[Part] = (),
+    ) -> None:
         """Send a request to a shard, possibly this one. `done` gets the reply or the error."""
         if key == self.here:
-            self.answer_here(request.api, list(request), done)
+            self.answer_here(request.api, list(request), done, parts)
             return
         self.ensure_link(key)
         call = Call(self.now_ms + wait_ms, done)
-        self.links.call(key, request.api, list(request), now_ms=self.now_ms, call=call)
+        self.links.call(key, request.api, list(request), now_ms=self.now_ms, call=call, parts=parts)
 
     @property
     def controller(self) -> PeerKey | None:

@@ -25,6 +25,9 @@ from aegis_cluster.broker.feeds.requests import FeedRequests
 from aegis_cluster.broker.feeds.table import FeedTable
 from aegis_cluster.broker.groups.requests import GroupRequests
 from aegis_cluster.broker.groups.table import GroupFold
+from aegis_cluster.broker.later.arrivals import Arrivals
+from aegis_cluster.broker.later.clock import LaterFold
+from aegis_cluster.broker.later.requests import LaterRequests
 from aegis_cluster.broker.metadata.addresses import AddressKeeper
 from aegis_cluster.broker.metadata.controller import Controller
 from aegis_cluster.broker.metadata.finalizing import Finalizing
@@ -76,6 +79,7 @@ from aegis_cluster.broker.upkeep.settling import Settling
 from aegis_cluster.errors import AegisError, StorageFailed
 from aegis_cluster.ids import (
     GROUPS_TOPIC,
+    LATER_TOPIC,
     METADATA_LOG,
     METADATA_TOPIC,
     METADATA_VOTERS,
@@ -124,12 +128,15 @@ def state_of(name: TopicPartition) -> PartitionState:
     """Return the empty state of a new partition.
 
     A shard may open a partition before it knows the metadata, and so the kind of its topic.
-    Therefore every user partition can hold event streams and the position of a change feed. Both
-    cost nothing while they are empty.
+    Therefore every user partition can hold event streams, the position of a change feed, and the
+    arrivals of messages for later. They cost nothing while they are empty.
     """
     if name.topic in FOLDS:
         return PartitionState(FOLDS[name.topic]())
-    return PartitionState(noted={"events": EventFold(), "feed": FeedTable()})
+    if name.topic == LATER_TOPIC:
+        return PartitionState(noted={"later": LaterFold(), "arrivals": Arrivals()})
+    noted = {"events": EventFold(), "feed": FeedTable(), "arrivals": Arrivals()}
+    return PartitionState(noted=noted)
 
 
 class Shard:
@@ -171,7 +178,7 @@ class Shard:
             partitions=partitions,
             parts=Parts(now_ms),
             find_table=lambda: self.metadata.table(),
-            answer_here=lambda api, fields, done: self.peer_api.answer_here(api, fields, done),
+            answer_here=lambda *call: self.peer_api.answer_here(*call),
             now_ms=now_ms,
         )
         self.violations = ViolationLog(log, lambda: env.now_ms)
@@ -215,7 +222,8 @@ class Shard:
         self.elections = Elections(env)
         self.fetches = Fetches(env, clients, self.delays, rng)
         self.offsets = Offsets(env)
-        Produce(env, clients, self.admission.admit, self.elections)
+        self.later = LaterRequests(env, clock)
+        Produce(env, clients, self.admission.admit, self.elections, self.later.take)
         admin.register(env)
         restoring.register(env, clients)
         self.topics = MetadataRequests(

@@ -40,7 +40,7 @@ from aegis_cluster.wire.payload import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.messages.records import FoundOffsets
     from aegis_cluster.wire.records import Record, RecordColumns
@@ -276,12 +276,27 @@ class Redelivery(Protocol):
 
 
 class Receipt(NamedTuple):
-    """The position of a published message. timestamp: the time at which the leader stored it."""
+    """The position of a published message. timestamp: the time at which the leader stored it. A
+    message for later has the partition and offset -1."""
 
     topic: str
     partition: int
     offset: int
     timestamp: datetime
+
+    @property
+    def id(self) -> str:
+        """The name of a message for later, for `engine.cancel` in any process; otherwise empty."""
+        return ""
+
+    @property
+    def due(self) -> datetime:
+        """The time before which readers do not get the message."""
+        return self.timestamp
+
+    async def cancel(self, *, timeout: Timeout = None) -> bool:
+        """Cancel a message for later, as `engine.cancel` does. For any other it is too late."""
+        return False
 
 
 @dataclass(frozen=True, slots=True)

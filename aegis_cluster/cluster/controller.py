@@ -32,8 +32,9 @@ from aegis_cluster.errors import (
     TopicNotFound,
     WrongCluster,
 )
-from aegis_cluster.ids import AUDIT_TOPIC, INTERNAL_TOPICS, SCHEMAS_TOPIC
+from aegis_cluster.ids import AUDIT_TOPIC, INTERNAL_TOPICS, LATER_TOPIC, SCHEMAS_TOPIC
 from aegis_cluster.limits import (
+    BATCH_BYTES_MAX,
     FILE_NAME_BYTES_MAX,
     INTERNAL_PARTITIONS,
     PRODUCER_ID_BLOCK,
@@ -259,6 +260,11 @@ def internal_topic(table: MetadataTable, name: str, founders: int) -> CreateTopi
         raise InvalidTopic(f"{name!r} is not one of the cluster's own topics.")
     if name in table.topics:
         return None
+    settings = TopicSettings()
+    if name == LATER_TOPIC:
+        if not versions.may_write(versions.LATER, table.release):
+            raise versions.not_finalized("Messages for later", table.release)
+        settings = TopicSettings(max_message_bytes=BATCH_BYTES_MAX)  # that of their topic applies
     awaited = set(range(1, founders + 1)) - table.nodes.keys() - table.removed.keys()
     nodes = len(table.holders())
     if nodes < DEFAULT_REPLICATION:
@@ -266,7 +272,7 @@ def internal_topic(table: MetadataTable, name: str, founders: int) -> CreateTopi
     replicas = 1 if nodes <= 2 and founders < 2 else max(1, size_for(table, nodes))
     _check_registered(table, name, replicas)
     infos = new_partitions(table, 0, INTERNAL_PARTITIONS, replicas)
-    return CreateTopic(TopicInfo(name, TopicSettings(), infos))
+    return CreateTopic(TopicInfo(name, settings, infos))
 
 
 def delete_topic(table: MetadataTable, name: str) -> DeleteTopic:

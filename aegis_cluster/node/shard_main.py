@@ -131,6 +131,7 @@ def open_shard(
         store_book=(lambda _: None) if embedded else partial(write_book, store.disk, config.data),
     )
     after_workers.callback(loop.shard.events.close)
+    after_workers.callback(loop.shard.later.close)
     return loop, workers
 
 

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.sync.engine import Pending as Pending
     from aegis_cluster.sync.engine import PersistentSubscription as PersistentSubscription
     from aegis_cluster.sync.engine import Producer as Producer
+    from aegis_cluster.sync.engine import Receipt as Receipt
     from aegis_cluster.sync.engine import ReceivedMessage as ReceivedMessage
     from aegis_cluster.sync.engine import StreamingEngine as StreamingEngine
     from aegis_cluster.sync.engine import Subscriber as Subscriber
@@ -49,7 +50,7 @@ __all__, _find = later(
     {
         "changes": "CDCEngine ChangeSubscription DebeziumPublisher Mirror OutboxRouter",
         "engine": "Channel ConsumerGroup LeasedMessage Pending PersistentSubscription Producer"
-        " ReceivedMessage StreamingEngine Subscriber Transaction",
+        " Receipt ReceivedMessage StreamingEngine Subscriber Transaction",
         "events": "EventConsumer EventStore EventSubscription LeasedEvent ProjectionRunner",
         "processors": "Running StreamProcessor",
     },

@@ -50,10 +50,51 @@ T = TypeVar("T")
 Sender = TypeVar("Sender", bound=LoopPosting)
 
 
+class Receipt(message.Receipt):
+    """See `aegis_cluster.Receipt`."""
+
+    _portal: Portal
+    _inner: message.Receipt
+
+    @property
+    def id(self) -> str:
+        """See `aegis_cluster.Receipt.id`."""
+        return self._inner.id
+
+    @property
+    def due(self) -> datetime:
+        """See `aegis_cluster.Receipt.due`."""
+        return self._inner.due
+
+    def cancel(self, *, timeout: Timeout = None) -> bool:  # type: ignore[override]  # it blocks
+        """See `aegis_cluster.Receipt.cancel`."""
+        return self._portal.run(self._inner.cancel(timeout=timeout))
+
+    def __eq__(self, other: object) -> bool:
+        return self._inner == getattr(other, "_inner", other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = message.Receipt.__hash__
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self._inner.__reduce_ex__(protocol)
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+
+def _receipt(portal: Portal, inner: message.Receipt) -> Receipt:
+    receipt = Receipt(*inner)
+    receipt._portal, receipt._inner = portal.loose, inner
+    return receipt
+
+
 class Pending(Blocking[pending.Pending]):
     """A message that is being sent; see `aegis_cluster.Pending`."""
 
-    result = blocking(pending.Pending.receipt)
+    result = made(_receipt, pending.Pending.receipt)
 
     def __init__(self, portal: Portal, pending: pending.Pending) -> None:
         super().__init__(portal, pending)
@@ -359,7 +400,8 @@ class ConsumerGroup(Blocking[consumer_group.ConsumerGroup]):
 class Channel(Blocking[engine.Channel], Generic[PayloadT]):
     """See `aegis_cluster.Channel`."""
 
-    publish = blocking(engine.Channel.publish)
+    publish = made(_receipt, engine.Channel.publish)
+    list_waiting = blocking(engine.Channel.list_waiting)
     publish_many = blocking(engine.Channel.publish_many)
     offsets = blocking(engine.Channel.offsets)
     alter = blocking(engine.Channel.alter)
@@ -462,9 +504,12 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     describe_topic = blocking(engine.StreamingEngine.describe_topic)
     offsets = blocking(engine.StreamingEngine.offsets)
     stats = blocking(engine.StreamingEngine.stats)
-    publish = blocking(engine.StreamingEngine.publish)
+    publish = made(_receipt, engine.StreamingEngine.publish)
     publish_many = blocking(engine.StreamingEngine.publish_many)
-    publish_to_many = blocking(engine.StreamingEngine.publish_to_many)
+    publish_to_many = each(_receipt, engine.StreamingEngine.publish_to_many)
+    cancel = blocking(engine.StreamingEngine.cancel)
+    count_waiting = blocking(engine.StreamingEngine.count_waiting)
+    list_waiting = blocking(engine.StreamingEngine.list_waiting)
     producer = lasting(Producer, engine.StreamingEngine.producer)
     group = lasting(ConsumerGroup, engine.StreamingEngine.group)
     backup = blocking(engine.StreamingEngine.backup)

@@ -131,6 +131,11 @@ class Api(IntEnum):
     AUDIT_RECORD = 223
     QUOTA_USAGE = 224
 
+    LATER_CANCEL = 240
+    LATER_LIST = 241
+    LATER_COUNT = 242
+    LATER_SHIP = 243
+
     CLUSTER_VIEW = 40
     LEASE = 41
 

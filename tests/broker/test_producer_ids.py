@@ -28,7 +28,7 @@ class Links:
     def ensure(self, *_: Any) -> None:
         """Does nothing, because every link is up."""
 
-    def call(self, key: PeerKey, *_: Any, call: Any, now_ms: int) -> None:
+    def call(self, key: PeerKey, *_: Any, call: Any, now_ms: int, parts: Any) -> None:
         is_controller = key == self.controller
         reply = Reply(0, 0, 0, 0, [1_001, 1_000], [])
         call.done(reply if is_controller else NotLeader("It does not lead the metadata."))

@@ -49,7 +49,7 @@ def test_the_compatibility_page_has_the_current_tables() -> None:
 
 @pytest.mark.parametrize("one", versions.FORMATS, ids=lambda one: one.name)
 def test_each_release_can_read_the_version_that_is_written_for_it(one) -> None:
-    for release in range(versions.FIRST, versions.NEWEST + 1):
+    for release in range(min(one.since.values()), versions.NEWEST + 1):
         written = one.written(release)
         assert one.oldest <= written <= one.newest
         assert one.since[written] <= release

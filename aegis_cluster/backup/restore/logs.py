@@ -15,7 +15,7 @@ from aegis_cluster.backup.restore.replicas import NewReplica
 from aegis_cluster.broker.metadata.fold import MetadataFold
 from aegis_cluster.cluster.own_logs import keepers
 from aegis_cluster.errors import CorruptLog
-from aegis_cluster.ids import METADATA_LOG, TRANSACTIONS_TOPIC, is_internal_topic
+from aegis_cluster.ids import METADATA_LOG, TRANSACTIONS_TOPIC, is_internal_topic, is_table_topic
 from aegis_cluster.raft.voters import Membership
 from aegis_cluster.storage.files.manifest import ManifestEntry
 from aegis_cluster.wire.descriptions import TopicSettings
@@ -92,7 +92,7 @@ class NewCluster:
             node.begin()
         for topic, (_, log_id, members) in self._logs:
             log = saved.replay(log_id)
-            if is_internal_topic(topic.name):
+            if is_table_topic(topic.name):
                 log.run().begin_term(Membership.of(members))
                 self._endings.end(log)
                 self._write_state(log, members)

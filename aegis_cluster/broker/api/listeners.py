@@ -186,10 +186,10 @@ class PeerListener(_Listeners):
         if len(self._peers) > PEERS_MAX:
             self._peers.popitem(last=False)
 
-    def answer_here(self, api: Api, fields: list[Any], done: Done) -> None:
+    def answer_here(self, api: Api, fields: list[Any], done: Done, parts: Sequence[Part]) -> None:
         """Handle a call of this shard to itself; see `Environment.call`."""
         client = Client(Listener.PEERS, b"")
-        request = Request(api, API_VERSION, 0, 0, fields, [])
+        request = Request(api, API_VERSION, 0, 0, fields, list(parts))
         exchange = OwnExchange(request, client, self._env.transport, done)
         try:
             self._handlers[api](exchange)

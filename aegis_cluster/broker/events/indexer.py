@@ -15,13 +15,9 @@ from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.broker.events.stream_index import (
-    IndexDamaged,
-    IndexUnavailable,
-    Span,
-    StreamIndex,
-)
+from aegis_cluster.broker.events.stream_index import Span, StreamIndex
 from aegis_cluster.broker.events.table import EventFold
+from aegis_cluster.broker.index_file import IndexDamaged, IndexUnavailable
 from aegis_cluster.errors import AegisError, Corruption, NotReady, OffsetOutOfRange, Throttled
 from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import EVENT_READ_BYTES_MAX, EVENT_READS_WAITING_MAX, MIB
@@ -208,7 +204,7 @@ class Indexer:
 
     def close(self) -> None:
         """Close the index file, after the helper thread has ended."""
-        self._index.close()
+        self._index.file.close()
 
     # ---- indexing
 
@@ -275,7 +271,7 @@ class Indexer:
         log_.warning("The index of streams is damaged and is rebuilt from the logs: %s", why)
         self._done.clear()
         self._behind.update(self._partitions)
-        self._later(self._index.start_over)
+        self._later(self._index.file.delete)
 
 
 def _guarded(work: Callable[[], object]) -> object:

@@ -197,7 +197,14 @@ class Links:
     # ---- sending
 
     def call(
-        self, key: PeerKey, api: Api, fields: Sequence[Any], *, now_ms: int, call: Call
+        self,
+        key: PeerKey,
+        api: Api,
+        fields: Sequence[Any],
+        *,
+        now_ms: int,
+        call: Call,
+        parts: Sequence[Part] = (),
     ) -> None:
         """Send a request. `call.done` gets the reply or the error."""
         link = self._links.get(key)
@@ -207,7 +214,7 @@ class Links:
         self._correlation += 1
         link.calls[self._correlation] = call
         ms_left = max(0, call.deadline_ms - now_ms)
-        message = encode_request(api, fields, correlation=self._correlation, ms_left=ms_left)
+        message = encode_request(api, fields, parts, correlation=self._correlation, ms_left=ms_left)
         if not self._transport.send_peer(key, message):
             del link.calls[self._correlation]
             call.done(Unavailable(f"The link to node {key.node} is full or gone."))

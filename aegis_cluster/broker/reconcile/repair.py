@@ -334,7 +334,7 @@ class Repairs:
         store, package = self._env.store, copied.package
         body = package.body(rebuilding=False).to_values()
         # With the clock's marks, the frames that the state includes need not be read again.
-        reads_all = package.marks is None or partition.is_internal
+        reads_all = package.marks is None or partition.is_table
         try:
             ticket = store.snapshots.begin(
                 log_id, package.index if reads_all else package.folded, body

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.network.exchange import Results
 from aegis_cluster.errors import AegisError, InvalidTopic, MessageTooLarge, PeerViolation
-from aegis_cluster.ids import AUDIT_TOPIC
+from aegis_cluster.ids import AUDIT_TOPIC, LATER_TOPIC, is_internal_topic
 from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.batch import (
     BATCH_HEADER_BYTES,
@@ -36,11 +36,13 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.clients import Clients
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.records.elections import Elections
+    from aegis_cluster.broker.replica.frames import Stamp
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.wire.descriptions import TopicSettings
+    from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
 
     Go = Callable[[AegisError | None], None]
     Admit = Callable[[Partition, BatchHeader, str | None, Go, bool], None]
+    TakeLater = Callable[[Partition, bytes, BatchHeader], Stamp]
 
 FEED_KIND: Final = "cdc"
 """The kind of topics that are change feeds."""
@@ -58,6 +60,7 @@ class ProduceCall(Results):
         self.acks = Acks.QUORUM
         self.any_sequence = False
         self.joins = False
+        self.take_later: TakeLater | None = None
         self.size = sum(map(len, exchange.parts))
         self._exchange = exchange
         self._clients = clients
@@ -102,7 +105,10 @@ class ProduceCall(Results):
             time_ms = partition.time.now()
             stamp = partition.append(with_append_time(batch, time_ms), header)
         else:
-            stamp = partition.append(batch, header)
+            if partition.is_internal and self.take_later is not None:
+                stamp = self.take_later(partition, batch, header)
+            else:
+                stamp = partition.append(batch, header)
             time_ms = stamp.time_ms
         settle = partial(self.settle, slot, [0, stamp.base_offset, time_ms])
         if self.acks is Acks.QUORUM:
@@ -122,10 +128,17 @@ class Produce:
     """Handles the produce requests of one shard."""
 
     def __init__(
-        self, env: Environment, clients: Clients, admit: Admit, elections: Elections
+        self,
+        env: Environment,
+        clients: Clients,
+        admit: Admit,
+        elections: Elections,
+        take_later: TakeLater,
     ) -> None:
-        """admit: checks with the transaction's coordinator whether a batch may be appended."""
+        """admit: checks with the transaction's coordinator whether a batch may be appended.
+        take_later: checks and appends a batch of messages for later."""
         self._env = env
+        self._take_later = take_later
         self._clients = clients
         self._admit = admit
         self._elections = elections
@@ -141,6 +154,7 @@ class Produce:
             call.acks = request.acks
         call.any_sequence = request.any_sequence is True
         call.joins = request.joins
+        call.take_later = self._take_later
         for slot, item in enumerate(request.batches):
             try:
                 partition = self._env.replica(item.log_id)
@@ -183,22 +197,36 @@ class Produce:
 
     def _settings(self, partition: Partition) -> TopicSettings:
         """Return the topic's settings. Raises `InvalidTopic` if clients can't publish to it."""
-        topic = partition.name.topic
-        if partition.is_internal:
-            raise InvalidTopic(
-                f"{topic} belongs to the cluster itself; clients cannot write to it."
-            )
+        if partition.is_internal and partition.name.topic != LATER_TOPIC:
+            raise _belongs_to_cluster(partition.name.topic)
         settings = self._env.settings_of(partition.log_id)
-        if topic == AUDIT_TOPIC and is_audit_topic(self._env.table.topics[topic]):
-            raise InvalidTopic(f"Only the cluster itself writes to {topic}.")
-        if settings.kind == FEED_KIND:
-            raise InvalidTopic("This topic is a change feed; only its connector writes to it.")
-        if settings.holds_events:
-            raise InvalidTopic(
-                "This topic is an event store: append to its streams with"
-                " aegis_cluster.event.EventStore instead of publishing."
-            )
+        _check_kind(settings)
+        if partition.name.topic == AUDIT_TOPIC:
+            check_takes_messages(self._env.table.topics[AUDIT_TOPIC])
         return settings
+
+
+def check_takes_messages(topic: TopicInfo) -> None:
+    """Raise `InvalidTopic` if clients can't publish to a topic."""
+    if is_internal_topic(topic.name):
+        raise _belongs_to_cluster(topic.name)
+    if is_audit_topic(topic):
+        raise InvalidTopic(f"Only the cluster itself writes to {topic.name}.")
+    _check_kind(topic.settings)
+
+
+def _belongs_to_cluster(topic: str) -> InvalidTopic:
+    return InvalidTopic(f"{topic} belongs to the cluster itself; clients cannot write to it.")
+
+
+def _check_kind(settings: TopicSettings) -> None:
+    if settings.kind == FEED_KIND:
+        raise InvalidTopic("This topic is a change feed; only its connector writes to it.")
+    if settings.holds_events:
+        raise InvalidTopic(
+            "This topic is an event store: append to its streams with"
+            " aegis_cluster.event.EventStore instead of publishing."
+        )
 
 
 def check_batch(batch: bytes, max_message_bytes: int) -> BatchHeader:

@@ -52,6 +52,7 @@ from aegis_cluster.ids import (
     Term,
     TopicPartition,
     is_internal_topic,
+    is_table_topic,
 )
 from aegis_cluster.limits import RAFT_APPEND_BYTES_MAX, RECOVERY_SKIP_MAX
 from aegis_cluster.raft.codec import membership_to_fields
@@ -150,6 +151,8 @@ class Partition:
         self.name = name
         self.is_internal = is_internal_topic(name.topic)
         """Whether this is one of the cluster's own logs. They accept writes on a full disk."""
+        self.is_table = is_table_topic(name.topic)
+        """Whether its frames are unnecessary once a snapshot has their state."""
         self.others_are_full = False
         """Whether the followers with room on their disks make no majority; see `disks`."""
         self.replica = replica
@@ -157,7 +160,7 @@ class Partition:
         self.state = state
         self.time = LogTime(clock)
         self.applier = Applier(log, state, self.time)
-        self.snapshot = LastSnapshot(is_internal=self.is_internal)
+        self.snapshot = LastSnapshot(is_internal=self.is_table)
         self.rounds_done = 0
         """The newest round on disk that has writes of this replica."""
         self.damage: str | None = None

@@ -91,7 +91,9 @@ class Retention:
     def _look_at(self, partition: Partition) -> None:
         topic = self._env.topic_of(partition.log_id)
         if partition.is_internal:
-            if partition.serving:
+            if not partition.is_table:  # its scheduler moves its start
+                partition.log.roll_bytes = compaction.SEGMENT_BYTES
+            elif partition.serving:
                 self._cut_to_snapshot(partition)
         elif topic is not None and topic.name != SCHEMAS_TOPIC:
             settings = topic.settings
@@ -195,7 +197,7 @@ class Retention:
     def _carry_out(self, partition: Partition, start: RecordOffset) -> None:
         """Delete the segments below a start that is committed."""
         below = [s for s in partition.log.segments if s.header.before.offset <= start]
-        if len(below) > 1 and (partition.is_internal or not self._waits_for_backup()):
+        if len(below) > 1 and (partition.is_table or not self._waits_for_backup()):
             partition.drop_before(below[-1].base_index)
 
     def _waits_for_backup(self) -> bool:

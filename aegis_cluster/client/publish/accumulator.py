@@ -121,6 +121,18 @@ class Accumulator:
             deadline = await self.wait_for_room(deadline)
         return batch.outcome, batch.count - 1
 
+    async def add_by_key(
+        self, info: TopicInfo, partition: int, row: Row, deadline: float
+    ) -> tuple[BatchOutcome, int]:
+        """Like `add`, but only records with the same key share a batch."""
+        while True:
+            target = self._target(info, partition)
+            if target.open is not None and target.open.rows[-1][1] != row[1]:
+                self._close_full(target)
+            if (batch := self._add_row(info, partition, row, deadline, False)) is not None:
+                return batch.outcome, batch.count - 1
+            await self.wait_for_room(deadline)
+
     def _put_row(self, info: TopicInfo, row: Row, deadline: float) -> None:
         self._add_row(info, self.partition_of(info, row[1]), row, deadline, True)
 

@@ -29,6 +29,7 @@ from aegis_cluster.basics.options import (
 )
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.client.message import BatchReceipt, now_ms, to_row
+from aegis_cluster.client.publish import later
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import ProducerOptions
 from aegis_cluster.client.publish.losses import LossLog
@@ -224,6 +225,8 @@ class Producer(LoopPosting, EarlierCalls):
         key: str | bytes | None = None,
         headers: Mapping[str, str | bytes] | None = None,
         timestamp: datetime | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
         timeout: Timeout = None,
     ) -> Pending:
         """Send one message, with the arguments of `engine.publish`. Waits only while the buffer is
@@ -232,6 +235,15 @@ class Producer(LoopPosting, EarlierCalls):
         timeout: seconds in which the message must be stored. Raises `TopicNotFound`,
         `MessageTooLarge`, `UnsupportedPayload`, and `RequestTimeout` if the buffer stays full.
         """
+        if delay is not None or at is not None:
+            if not self._options.idempotent:
+                raise Misuse("delay= and at= need a producer that is idempotent, as by default.")
+            when, row = (
+                later.When.of(delay, at),
+                to_row(message, later.UNDATED, key, headers, timestamp),
+            )
+            batches, deadline = self._accumulator_now(), self._deadline(timeout)
+            return await later.send(self._session, batches, topic, row, when, deadline)
         accumulator = self._accumulator
         is_bare = key is None and headers is None and timestamp is None and type(message) is bytes
         if is_bare and timeout is None and type(topic) is str and accumulator is not None:

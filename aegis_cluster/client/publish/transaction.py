@@ -23,7 +23,7 @@ from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.basics.waiting import held
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.message import now_ms, to_row
-from aegis_cluster.client.publish import transaction_calls
+from aegis_cluster.client.publish import later, transaction_calls
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import InTransaction
 from aegis_cluster.client.publish.many import Publication, partition_in
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from datetime import datetime
     from typing import Self
 
-    from aegis_cluster.basics.quantities import Timeout
+    from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.publish.batches import ProducerOptions
     from aegis_cluster.client.publish.columns import Columns
@@ -252,6 +252,8 @@ class Transaction(LoopPosting, EarlierCalls):
         key: str | bytes | None = None,
         headers: Mapping[str, str | bytes] | None = None,
         timestamp: datetime | None = None,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
         timeout: Timeout = None,
     ) -> Pending:
         """Add one message, with the arguments of `engine.publish`. Returns once it is buffered; the
@@ -265,8 +267,15 @@ class Transaction(LoopPosting, EarlierCalls):
         is_first = not self._has_messages
         if is_first:
             self._join_ahead()
-        row = to_row(message, now_ms(), key, headers, timestamp)
-        pending = await accumulator.send(topic, row, deadline)
+        if delay is None and at is None:
+            row = to_row(message, now_ms(), key, headers, timestamp)
+            pending = await accumulator.send(topic, row, deadline)
+        else:
+            when, row = (
+                later.When.of(delay, at),
+                to_row(message, later.UNDATED, key, headers, timestamp),
+            )
+            pending = await later.send(self._owner.session, accumulator, topic, row, when, deadline)
         if is_first:  # not earlier, because messages of other tasks would overtake this one
             await asyncio.sleep(0)  # sends the request of `_join_ahead`
         return pending

@@ -149,7 +149,7 @@ def test_every_replica_has_the_stream_index_and_rebuilds_a_lost_one() -> None:
     for number in range(20):
         store.append([f"s{number % 3}", ANY, ids(number)])
     index = store.client.host.alive.events._indexer._index
-    index.close()  # the index was in memory
+    index.file.close()  # the index was in memory
     assert store.read("s0")[0] == 6
     store.cluster.kill(store.client.host)
     store.client = store.of(store.cluster.elect(store.log_id))
@@ -197,7 +197,7 @@ def test_an_index_survives_a_restart_from_a_snapshot(
     store.client = store.of(store.cluster.elect(store.log_id))
     assert store.read("a") == (29, [b"%d" % number for number in range(30)], None)
     assert not forgotten
-    host.alive.events._indexer._index.close()
+    host.alive.events._indexer._index.file.close()
 
 
 @pytest.mark.parametrize("old", [0, 1, 3, 150, 297, 300])
@@ -266,7 +266,7 @@ def test_a_damaged_index_is_detected_and_rebuilt(
         store.append(["a", number - 1, ids(number)])
     store.read("a")
     index = store.client.host.alive.events._indexer._index
-    with index._guarded() as connection:
+    with index.file.opened() as connection:
         connection.execute(damage)
     assert store.read("a") == (5, [b"0", b"1", b"2", b"3", b"4", b"5"], None)
     assert "is rebuilt" in caplog.text
@@ -282,7 +282,7 @@ def test_events_that_were_being_indexed_when_the_index_was_dropped_are_indexed_a
     store.append([SETTINGS_PREFIX + "a", ANY, ids(99), {MAX_AGE_MS: 3_600_000}])
     assert store.read("a", backwards=True)[1] == [b"4", b"3", b"2", b"1", b"0"]
     indexing = store.client.host.alive.events._indexer
-    with indexing._index._guarded() as connection:
+    with indexing._index.file.opened() as connection:
         connection.execute("UPDATE spans SET frame = frame - 1")
     jobs: deque[Any] = deque()
     monkeypatch.setattr(indexing, "_read_later", lambda *job: jobs.append(job))
@@ -343,7 +343,7 @@ def test_reads_are_refused_when_too_many_wait_for_a_damaged_index(
     store = Store(nodes=1)
     store.append(["a", NO_STREAM, ids(1)])
     store.read("a")
-    with store.client.host.alive.events._indexer._index._guarded() as connection:
+    with store.client.host.alive.events._indexer._index.file.opened() as connection:
         connection.execute("DELETE FROM spans")
     monkeypatch.setattr(indexer, "EVENT_READS_WAITING_MAX", 1)
     fields = [store.log_id, "a", None, None, False, 1 << 20]

@@ -1,0 +1,90 @@
+"""A SQLite file that only repeats what logs contain, so that it can be built again.
+
+Only the shard's helper thread uses one, because its calls block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sqlite3
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_TROUBLE: Final = ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_READONLY")
+"""Errors that come from the disk, and not from the contents of the file."""
+
+
+class IndexDamaged(Exception):
+    """The file is damaged, or it does not match the log."""
+
+
+class IndexUnavailable(Exception):
+    """The disk refuses an operation; it may work later."""
+
+
+class IndexFile:
+    """path: None keeps it in memory, for tests and simulations. pragmas: run at each opening.
+    tables: creates those of an empty file, which then has this version."""
+
+    def __init__(self, path: str | None, *, pragmas: str, tables: str, version: int) -> None:
+        self._path = path
+        self._pragmas, self._tables, self._version = pragmas, tables, version
+        self._connection: sqlite3.Connection | None = None
+
+    @contextlib.contextmanager
+    def opened(self) -> Iterator[sqlite3.Connection]:
+        """Turn SQLite's errors into `IndexDamaged` or `IndexUnavailable`."""
+        try:
+            if self._connection is None:
+                self._connection = self._open()
+            yield self._connection
+        except OSError as error:
+            raise IndexUnavailable(str(error)) from error
+        except sqlite3.Error as error:
+            name = getattr(error, "sqlite_errorname", None) or ""
+            if name.startswith(_TROUBLE):
+                raise IndexUnavailable(str(error)) from error
+            raise IndexDamaged(str(error)) from error
+
+    def delete(self) -> None:
+        """Delete the file. Raises `IndexUnavailable` if that fails."""
+        self.close()
+        for suffix in ("", "-wal", "-shm", "-journal") if self._path else ():
+            try:
+                os.unlink(f"{self._path}{suffix}")
+            except FileNotFoundError:
+                continue
+            except OSError as error:
+                raise IndexUnavailable(str(error)) from error
+
+    def close(self) -> None:
+        """Close the file. The next call opens it again."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            with contextlib.suppress(sqlite3.Error):
+                connection.close()
+
+    def _open(self) -> sqlite3.Connection:
+        if self._path is not None:
+            os.makedirs(os.path.dirname(self._path), exist_ok=True)
+        # Only one thread uses it at a time, but another one may close it.
+        connection = sqlite3.connect(
+            self._path or ":memory:", check_same_thread=False, isolation_level=None
+        )
+        try:
+            connection.executescript(self._pragmas)
+            (version,) = connection.execute("PRAGMA user_version").fetchone()
+            if version == 0:
+                create = f"BEGIN; {self._tables} PRAGMA user_version = {self._version}; COMMIT"
+                connection.executescript(create)
+            elif version != self._version:
+                raise IndexDamaged(
+                    f"it has format {version}, and this program writes {self._version}"
+                )
+        except BaseException:
+            connection.close()
+            raise
+        return connection

@@ -1,0 +1,8 @@
+"""Messages for a later time; see docs/design/later.md.
+
+    client ──▶ a partition of `__later+` ──index──▶ timetable ──due──▶ shipment ──▶ the topic
+
+`commands` has what these logs hold, and `clock` the time by which messages wait. Every replica
+keeps a `timetable` on disk. The leader's `scheduler` carries out what `planning` decides, and the
+leader of the topic's partition takes each shipment once (`arrivals`). `requests` connects them.
+"""

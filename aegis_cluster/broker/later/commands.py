@@ -1,0 +1,100 @@
+"""What the logs of `__later+` hold beside the clients' `Schedule` records and transaction markers.
+
+A message is named by the offset of its `Schedule`. Its *target* is the first log of its topic,
+which no other topic ever has, not even one of the same name.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from aegis_cluster import versions
+from aegis_cluster.ids import LogId
+from aegis_cluster.wire.commands import Command, CommandCodec
+
+if TYPE_CHECKING:
+    from aegis_cluster.wire.layout import Bytes
+
+
+class Moment(NamedTuple):
+    """lived_ms: see `clock`. wall_ms: the leader's time of day. is_kept: NTP keeps that."""
+
+    lived_ms: int = 0
+    wall_ms: int = 0
+    is_kept: bool = False
+
+
+class Note(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The annotation of a frame, or the payload of one that only notes the time.
+
+    target, topic: of the `Schedule` records in the frame; without them it has the commands below.
+    dropped: the number of messages that it cancels because their topic is gone.
+    arrived: the source, term and index of a shipment; see `arrivals`.
+    """
+
+    moment: Moment | None = None
+    target: LogId | None = None
+    topic: str = ""
+    dropped: int = 0
+    arrived: tuple[LogId, int, int] | None = None
+
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+
+_NOTES: Final = msgspec.msgpack.Decoder(Note)
+
+
+def decode_note(data: Bytes) -> Note:
+    """The annotations of event stores and feeds give an empty note."""
+    return _NOTES.decode(data)
+
+
+class Send(Command, frozen=True, tag="send"):
+    """Make a shipment of these messages for a log. From now on they cannot be cancelled."""
+
+    log: LogId
+    messages: list[int]
+
+
+class Sent(Command, frozen=True, tag="sent"):
+    """The shipment for this log is committed there."""
+
+    log: LogId
+
+
+class Cancel(Command, frozen=True, tag="cancel"):
+    messages: list[int]
+
+
+class Entry(NamedTuple):
+    """A message as the timetable has it.
+
+    state: see `timetable`. spread: its partition is this, modulo the number of partitions.
+    schedule: its `Schedule`; empty once it is cancelled. log, term, frame: of its shipment.
+    """
+
+    id: int
+    stored_ms: int
+    target: LogId
+    topic: str
+    due_ms: int
+    spread: int
+    state: int
+    schedule: bytes
+    log: LogId | None = None
+    term: int = 0
+    frame: int = 0
+
+
+class Keep(Command, frozen=True, tag="keep"):
+    """A copy of a message, so that the log before this frame can be deleted."""
+
+    entry: Entry
+
+
+Decision = Send | Sent | Cancel | Keep
+
+CODEC: Final = CommandCodec(Decision, versions.LATER_COMMANDS)

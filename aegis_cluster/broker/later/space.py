@@ -1,0 +1,47 @@
+"""Decides when a log of `__later+` gives its old segments back.
+
+The idea: segments go as soon as no message needs them. If a few messages for next year keep a log
+at more than twice the size of what waits, they are copied to its end first (`Keep`). So each byte
+is copied about once for each byte that is freed.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from aegis_cluster.errors import Refused
+from aegis_cluster.ids import RecordOffset
+from aegis_cluster.limits import KIB
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.replica.partition import Partition
+
+SLACK_BYTES = 256 * KIB
+"""So much of a log may be unnecessary in any case."""
+
+
+class Space:
+    """The log of one leader."""
+
+    def __init__(self, partition: Partition) -> None:
+        self._partition = partition
+        self.horizon = 0
+        """The messages before this offset are to be copied."""
+
+    def look(self, needed_from: int, needed_bytes: int) -> None:
+        """Move the start of the log or the horizon. needed_from: see `Timetable.needed_from`."""
+        partition = self._partition
+        start = max([partition.log_start_offset, *(at for _, at in partition.log.log_starts)])
+        segments = partition.log.segments
+        begins = [segment.header.before.offset for segment in segments]
+        first = max(0, sum(begin <= start for begin in begins) - 1)
+        frees_segment = any(begin <= needed_from for begin in begins[first + 1 :])
+        if needed_from > start and (frees_segment or start < self.horizon <= needed_from):
+            with suppress(Refused):  # the next look tries again
+                partition.set_log_start(RecordOffset(needed_from))
+        elif self.horizon <= start:
+            size = sum(segment.end for segment in segments[first:])
+            if size > 2 * needed_bytes + SLACK_BYTES:
+                # A start within the last segment ends that segment, so the next look frees it.
+                self.horizon = begins[-1] if begins[-1] > start else partition.high_watermark

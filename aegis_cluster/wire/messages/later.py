@@ -1,0 +1,134 @@
+"""Messages for a later time: the record that holds one, and the requests about them."""
+
+from typing import Annotated, ClassVar, Final
+
+from msgspec import Meta
+
+from aegis_cluster import versions
+from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.limits import LATER_DELAY_MS_MAX, LATER_LIST_MAX
+from aegis_cluster.wire.commands import Command, CommandCodec
+from aegis_cluster.wire.messages.base import (
+    ListRequest,
+    Log,
+    Message,
+    Nothing,
+    Number,
+    R,
+    Request,
+    ToCoordinator,
+    TopicName,
+)
+from aegis_cluster.wire.protocol import Api
+
+Time = Annotated[int, Meta(ge=0, le=2**62)]
+"""Milliseconds since 1970."""
+
+
+class Schedule(Command, frozen=True, tag="at"):
+    """One message for later. It is the value of a record in `__later+` whose key is the name of the
+    message's topic. All records of a batch are for the same topic.
+
+    log: the first log of that topic, as the client knows it; so that a node that
+    does not know the topic yet can tell.
+    delay_ms: the least time that it waits. at_ms: the time of day that was asked for, from which
+    the client has computed the delay. timestamp_ms: None: the time at which it arrives.
+    """
+
+    log: Log
+    delay_ms: Annotated[int, Meta(ge=0, le=LATER_DELAY_MS_MAX)]
+    at_ms: Time | None
+    timestamp_ms: Time | None
+    key: bytes | None
+    value: bytes | None
+    headers: list[tuple[str, bytes | None]]
+
+
+SCHEDULE: Final = CommandCodec(Schedule, versions.LATER_COMMANDS)
+
+
+class AboutLater(ToCoordinator[R]):
+    """A request about the messages that wait for one topic."""
+
+    home: ClassVar = LATER_TOPIC
+    topic: TopicName
+
+    @property
+    def key(self) -> str:
+        return self.topic
+
+
+class Cancelled(Message):
+    """in_time: the message never arrives."""
+
+    in_time: bool
+
+
+class CancelLater(AboutLater[Cancelled]):
+    """offset, stored_ms: where and when the message was stored in `__later+`. The time tells it
+    from one that got the same offset after a restore."""
+
+    api = Api.LATER_CANCEL
+    offset: Number
+    stored_ms: Number
+
+
+class Waiting(Message):
+    """One message. due_ms: on the clock of its log."""
+
+    offset: Number
+    stored_ms: Number
+    due_ms: Number
+    schedule: bytes
+
+
+class WaitingPage(Message):
+    """now_ms, wall_ms: the same moment on the clock of the log, and as the time of day."""
+
+    messages: list[Waiting]
+    now_ms: Number
+    wall_ms: Number
+
+
+class ListLater(AboutLater[WaitingPage]):
+    """The next messages to arrive, behind the one with this time and offset. A page may have fewer
+    than `count`; the last one is empty."""
+
+    api = Api.LATER_LIST
+    is_read = True
+    count: Annotated[int, Meta(ge=1, le=LATER_LIST_MAX)]
+    after: tuple[Number, Number] | None = None
+
+
+class TopicCount(Message):
+    """next_ms: the time until the first one is due; negative if it is overdue."""
+
+    topic: TopicName
+    messages: Number
+    size: Number
+    next_ms: int
+
+
+class Counts(Message):
+    """dropped: the messages whose topic was deleted while they waited, since the log began."""
+
+    topics: list[TopicCount]
+    dropped: Number
+
+
+class CountLater(ListRequest[Counts]):
+    api = Api.LATER_COUNT
+    home = LATER_TOPIC
+
+
+class Ship(Request[Nothing]):
+    """Between shards: append the batch in the raw part to `log`, unless it is there already.
+
+    source, term, index: the frame that has decided it. Those of one source rise.
+    """
+
+    api = Api.LATER_SHIP
+    log: Log
+    source: Log
+    term: Number
+    index: Number
