@@ -103,6 +103,8 @@ COMMANDS: Final = {
         "user_commands:user",
         "Add, remove and list users and their tokens, for Kafka's clients and HTTP.",
     ),
+    "acl": ("acl.commands:acl", "Say what each user may do, and see what was refused."),
+    "quota": ("quota_commands:quota", "Limit the bytes that users write and read."),
     "backup": ("backup_commands:backup", "Take, check and restore backups."),
     "log": ("log_commands:log", "Inspect a node's files, and save damaged ones."),
     "bench": ("bench:bench", "Measure a cluster of three nodes on this machine."),

@@ -30,6 +30,7 @@ from aegis_cluster.cluster.metadata import (
     SetMode,
     SetMoveRate,
     SetNodeState,
+    SetQuotas,
     SetRebalancing,
     SetUser,
 )
@@ -42,6 +43,7 @@ from aegis_cluster.wire.descriptions import (
     TopicInfo,
     TopicSettings,
 )
+from aegis_cluster.wire.messages.quotas import Entity, Quota
 from aegis_cluster.wire.messages.tokens import Token
 from aegis_cluster.wire.messages.users import Credential, User
 
@@ -126,6 +128,7 @@ STORED_FIELDS = [
         ChangeRules((Rule("User:ann", Effect.ALLOW, Operation.READ, Kind.TOPIC, "t"),), ()),
         [3, "change_rules", [["User:ann", "allow", "read", "topic", "t", "literal", "*"]], []],
     ),
+    (SetQuotas((Quota(Entity("ann"), 5),)), [3, "set_quotas", [[["ann", None], 5, None]]]),
     (SetMode(Mode.AUDIT), [3, "set_mode", "audit"]),
     (
         RegisterNode(replace(NODE, listeners=(), rack="a")),

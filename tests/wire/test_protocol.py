@@ -221,6 +221,8 @@ def test_api_numbers_never_change() -> None:
     later |= {"MEMBERS_READ": 50, "MEMBERS_KEEP": 51, "HOSTED_COMMIT": 52}
     later |= {"RESTORE_BATCHES": 190}
     later |= {"RULES_CHANGE": 200, "RULES_MODE": 201, "RULES_LIST": 202}
+    quotas = "QUOTA_CHANGE QUOTA_LIST QUOTA_BOOK AUDIT_RECORD QUOTA_USAGE"
+    later |= {name: 220 + at for at, name in enumerate(quotas.split())}
     later |= {"TOKEN_ADD": 230, "TOKEN_REMOVE": 231, "TOKEN_LIST": 232}
     later |= {"FEED_FENCE": 60, "FEED_APPEND": 61, "FEED_READ": 62}
     later |= {"EVENT_APPEND": 70, "EVENT_READ": 71}

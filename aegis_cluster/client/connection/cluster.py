@@ -158,6 +158,10 @@ class ClusterClient:
             )
         return self._loop.time() + seconds
 
+    @property
+    def has_keys(self) -> bool:
+        return self._keys is not None
+
     def now(self) -> float:
         return self._loop.time()
 

@@ -16,6 +16,7 @@ from aegis_cluster.http.metrics.cluster import cluster_metrics
 from aegis_cluster.http.metrics.collector import Collector
 from aegis_cluster.http.metrics.connectors import Connectors
 from aegis_cluster.http.metrics.node import node_metrics
+from aegis_cluster.http.metrics.quotas import quota_metrics
 from aegis_cluster.http.metrics.sight import Figures
 from aegis_cluster.http.metrics.text import MEDIA_TYPE, render
 from aegis_cluster.http.recent import Recent
@@ -60,7 +61,8 @@ class MetricRoutes:
     async def _ask_cluster(self) -> Figures:
         figures = await self._collector.collect()
         feeds = await self._connectors.metrics(self._session.cluster)
-        return Figures([*cluster_metrics(figures), *feeds])
+        quotas = await quota_metrics(self._session.cluster)
+        return Figures([*cluster_metrics(figures), *feeds, *quotas])
 
     async def _ask_node(self) -> str:
         cluster = self._session.cluster

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.http.metrics.text import Metric
 
 NAMES: Final = {"topic": Kind.TOPIC, "feed": Kind.TOPIC, "consumergroup": Kind.GROUP}
+SEE_QUOTAS: Final = Need(Operation.DESCRIBE_CONFIGS, Kind.CLUSTER)
 PLAIN: Final = frozenset({"partition", "node", "id", "address", "reason", "state"})
 """The labels that name nothing which has rights."""
 
@@ -64,6 +65,8 @@ class Figures:
 
 
 def _needs(labels: dict[str, str]) -> tuple[Need, ...]:
+    if "user" in labels:
+        return (SEE_QUOTAS,)
     needs = tuple(
         Need(Operation.DESCRIBE, NAMES[label], name) if label in NAMES else ADMINISTER
         for label, name in labels.items()

@@ -1,0 +1,1 @@
+"""`aegis acl`: rules, ready-made sets of them, their mode, and the audit topic."""

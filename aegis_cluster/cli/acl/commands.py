@@ -1,0 +1,272 @@
+"""`aegis acl add | remove | list | test | enable | disable`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from aegis_cluster.cli import tables
+from aegis_cluster.cli.acl import options, trail
+from aegis_cluster.cli.app import FAILED, CommandFailed
+from aegis_cluster.cli.connection import Output, json_option, on_cluster
+from aegis_cluster.cli.terminal import note, say, write_json
+from aegis_cluster.client.connection.rights import change_rules, read_rights, set_mode
+from aegis_cluster.rights.model import (
+    ANY,
+    EVERYBODY,
+    Caller,
+    Effect,
+    Kind,
+    Mode,
+    Need,
+    Operation,
+    Pattern,
+    Rule,
+    name_and_pattern,
+    principal_of,
+    user_of,
+)
+from aegis_cluster.rights.rules import decide
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from aegis_cluster import StreamingEngine
+    from aegis_cluster.cli.acl.options import Resources
+    from aegis_cluster.rights.rules import RuleSet
+
+MODES = {
+    Mode.OFF: "The rules are off, so everybody may do everything; see `aegis acl enable --help`.",
+    Mode.AUDIT: "The rules are only audited; `aegis acl refusals` shows what they would refuse.",
+    Mode.ENFORCE: "The rules are enforced.",
+}
+
+
+@click.group()
+def acl() -> None:
+    """Say what each user may do, and see what was refused."""
+
+
+@acl.command()
+@options.rule_options
+@on_cluster()
+async def add(engine: StreamingEngine, user: str, rules: list[Rule]) -> Output:
+    """Add rules, one by one or as a ready-made set.
+
+    Options for resources may be repeated.
+
+    \b
+    Examples:
+      aegis acl add --user billing --allow read --topic 'orders*'
+      aegis acl add --user ops --allow all --cluster
+      aegis acl add --user shop --producer --topic orders
+      aegis acl add --user billing --consumer --topic orders --group billing
+    """
+    await change_rules(engine.cluster, rules, (), engine.deadline(None))
+    rights = await read_rights(engine.cluster, engine.deadline(None))
+
+    def show() -> None:
+        _show(rules)
+        _note_others(rights.rules, user, rules, Effect.DENY)
+        if rights.mode is Mode.OFF:
+            note(MODES[rights.mode])
+
+    return {"added": list(map(_plain, rules))}, show
+
+
+@acl.command()
+@options.rule_options
+@click.option("--all", "everything", is_flag=True, help="All rules of this user.")
+@on_cluster()
+async def remove(engine: StreamingEngine, user: str, rules: list[Rule], everything: bool) -> Output:
+    """Remove the rules that `add` makes of the same options.
+
+    \b
+    Examples:
+      aegis acl remove --user billing --allow read --topic 'orders*'
+      aegis acl remove --user billing --all
+    """
+    if everything and rules:
+        raise click.UsageError("Give either --all, or the rules to remove.")
+    known = (await read_rights(engine.cluster, engine.deadline(None))).rules
+    if everything:
+        rules = [rule for rule in known if rule.principal == principal_of(user)]
+    gone = [rule for rule in rules if rule in known]
+    if not gone:
+        raise CommandFailed(f"There is no such rule. `aegis acl list` shows those of {user!r}.")
+    await change_rules(engine.cluster, (), gone, engine.deadline(None))
+    known.change((), gone)
+
+    def show() -> None:
+        _show(gone)
+        _note_others(known, user, gone, Effect.ALLOW)
+
+    return {"removed": list(map(_plain, gone))}, show
+
+
+def _note_others(known: RuleSet, user: str, changed: list[Rule], effect: Effect) -> None:
+    """Name the rules of this effect by which a change of allowing rules makes no difference."""
+    deciding: dict[Rule, None] = {}
+    for rule in changed:
+        name = rule.name + "\ud800" * (rule.pattern is Pattern.PREFIXED)  # what no other rule names
+        need = Need(rule.operation, rule.kind, name)
+        other = decide(known, Caller(user, rule.host), need).rule
+        if rule.effect is Effect.ALLOW and other is not None and other.effect is effect:
+            deciding[other] = None
+    for other in deciding:
+        note(f"Another rule still {'allows' if effect is Effect.ALLOW else 'denies'} it: {other}.")
+
+
+@acl.command("list")
+@click.option(
+    "--user", callback=options.user_name, metavar="NAME", help="Only those for this user."
+)
+@options.resource_options
+@on_cluster()
+async def list_command(engine: StreamingEngine, user: str | None, resources: Resources) -> Output:
+    """List the rules, and say whether they are enforced.
+
+    With a user or a resource, it lists all that apply, also by a prefix or `*`.
+
+    \b
+    Examples:
+      aegis acl list
+      aegis acl list --topic orders --json
+    """
+    rights = await read_rights(engine.cluster, engine.deadline(None))
+    rules = sorted(
+        rule
+        for rule in rights.rules
+        if user is None or rule.principal in (principal_of(user), EVERYBODY)
+        if not resources or any(_overlaps(rule, name) for name in resources.get(rule.kind, ()))
+    )
+
+    def show() -> None:
+        _show(rules)
+        note(("" if rules else "There are no such rules. ") + MODES[rights.mode])
+
+    return {"mode": rights.mode, "rules": list(map(_plain, rules))}, show
+
+
+def _overlaps(rule: Rule, text: str) -> bool:
+    name, pattern = name_and_pattern(text)
+    return (
+        name == ANY
+        or rule.name == name
+        or (rule.name, rule.pattern) == (ANY, Pattern.LITERAL)
+        or (rule.pattern is Pattern.PREFIXED and name.startswith(rule.name))
+        or (pattern is Pattern.PREFIXED and rule.name.startswith(name))
+    )
+
+
+@acl.command()
+@click.option("--user", required=True, callback=options.user_name, metavar="NAME", help="Who asks.")
+@click.option(
+    "--operation",
+    "--allow",
+    "wanted",
+    required=True,
+    multiple=True,
+    callback=options.operations,
+    metavar="LIST",
+    help="What for, such as read or write.",
+)
+@options.resource_options
+@click.option("--host", callback=options.address, metavar="ADDRESS", help="From this IP address.")
+@json_option
+@on_cluster(with_json=False)
+async def test(
+    engine: StreamingEngine,
+    user: str,
+    wanted: list[Operation],
+    resources: Resources,
+    host: str | None,
+    as_json: bool,
+) -> None:
+    """Say whether the rules allow something, and which one decides.
+
+    The exit code is 1 if they do not.
+
+    \b
+    Example:
+      aegis acl test --user billing --operation read --topic orders
+    """
+    needs = options.needs_of(wanted, resources)
+    if any(need.name.endswith(ANY) for need in needs):
+        raise click.UsageError("Name one resource, not a prefix: rules may differ within it.")
+    rights = await read_rights(engine.cluster, engine.deadline(None))
+    decisions = {need: decide(rights.rules, Caller(user, host or ""), need) for need in needs}
+    is_allowed = all(decision.is_allowed for decision in decisions.values())
+    rows = [
+        {"operation": need.operation, "resource": need.kind, "name": need.name, "allowed": allowed}
+        | {"rule": rule and _plain(rule)}
+        for need, (allowed, rule) in decisions.items()
+    ]
+    if as_json:
+        write_json({"allowed": is_allowed, "mode": rights.mode, "decisions": rows})
+    else:
+        for need, (allowed, rule) in decisions.items():
+            why = "no rule allows it" if rule is None else f"by the rule: {rule}"
+            say(f"{'allowed' if allowed else 'refused'}: {need}, {why}")
+        if rights.mode is not Mode.ENFORCE:
+            note(MODES[rights.mode])
+    if not is_allowed:
+        raise click.exceptions.Exit(FAILED)
+
+
+@acl.command()
+@click.option("--audit", is_flag=True, help="Only record what the rules would refuse.")
+@click.option(
+    "--without-keys", is_flag=True, help="Accept that the rules hold only for Kafka and HTTP."
+)
+@on_cluster()
+async def enable(engine: StreamingEngine, audit: bool, without_keys: bool) -> Output:
+    """Enforce the rules, or first only audit them.
+
+    It is refused unless a user could still change the rules afterwards.
+
+    \b
+    Examples:
+      aegis acl enable --audit
+      aegis acl enable
+    """
+    mode = Mode.AUDIT if audit else Mode.ENFORCE
+    await set_mode(engine.cluster, mode, engine.deadline(None), without_keys=without_keys)
+    return {"mode": mode}, MODES[mode]
+
+
+@acl.command()
+@on_cluster()
+async def disable(engine: StreamingEngine) -> Output:
+    """Let everybody do everything again. The rules are kept.
+
+    \b
+    Example:
+      aegis acl disable
+    """
+    await set_mode(engine.cluster, Mode.OFF, engine.deadline(None))
+    return {"mode": Mode.OFF}, MODES[Mode.OFF]
+
+
+acl.add_command(trail.refusals)
+acl.add_command(trail.log)
+
+
+def _plain(rule: Rule) -> dict[str, Any]:
+    fields = rule._asdict()
+    return {"user": user_of(rule.principal), "resource": fields.pop("kind"), **fields}
+
+
+def _show(rules: Iterable[Rule]) -> None:
+    """Print a row for all operations on the same resource."""
+    rows: dict[tuple[Any, ...], list[Operation]] = {}
+    for rule in rules:
+        name = rule.name + ANY * (rule.pattern is Pattern.PREFIXED)
+        where = (rule.kind, None if rule.kind is Kind.CLUSTER else name, rule.host)
+        key = (user_of(rule.principal) or rule.principal, rule.effect, *where)
+        rows.setdefault(key, []).append(rule.operation)
+    tables.show(
+        ["user", "effect", "operations", "resource", "name", "host"],
+        [[*key[:2], tuple(operations), *key[2:]] for key, operations in rows.items()],
+    )
