@@ -81,6 +81,7 @@ TOPIC_CHANGES_MAX: Final = 250
 INTERNAL_PARTITIONS: Final = 8
 """Partitions of each internal topic except `__cluster`. The number never changes."""
 GROUP_NAME_CHARS_MAX: Final = 255
+GROUP_CONFIGS_MAX: Final = 32
 GROUP_MEMBERS_MAX: Final = 1_000
 GROUP_TOPICS_MAX: Final = 1_000
 """Names and patterns to which one member subscribes."""
@@ -347,6 +348,10 @@ KAFKA_NAME_BYTES_MAX: Final = 32_767
 """Of a group, a member or a transactional id: the longest text in Kafka's protocol."""
 KAFKA_PARTITIONS_DEFAULT: Final = 4
 """Of a topic that a client creates without giving a number."""
+KAFKA_SHARE_SESSIONS_MAX: Final = 2_000
+"""Share sessions at one gateway. A member of a share group has one at each node."""
+KAFKA_SHARE_PARTITIONS_MAX: Final = 20_000
+"""Partitions in one share session."""
 KAFKA_GROUPS_MAX: Final = 10_000
 """Groups with members that one gateway coordinates."""
 KAFKA_GROUP_BYTES_MAX: Final = 30 * MIB

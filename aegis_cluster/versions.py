@@ -351,6 +351,11 @@ LATER: Final = Addition(
     "messages for a later time",
     3,
 )
+SHARE_GROUPS: Final = Addition(
+    "`__groups`, `__subscriptions`, their snapshots and requests",
+    "Kafka's share groups and the configs of groups; polls and resets of only some partitions",
+    3,
+)
 
 ADDITIONS: Final = tuple(value for value in list(globals().values()) if isinstance(value, Addition))
 

@@ -28,9 +28,10 @@ if TYPE_CHECKING:
 
 FEATURES: Final = {
     "group.version": (1, versions.KAFKA_GROUPS),
+    "share.version": (1, versions.SHARE_GROUPS),
     "transaction.version": (2, versions.RAISED_EPOCHS),
 }
-"""The level of each feature (KIP-848, KIP-890), and what it needs; until then it is at 0."""
+"""The level of each feature (KIP-848, 932 and 890), and what it needs; until then it is at 0."""
 LIBRDKAFKA: Final = ("rdkafka", "confluent-kafka-")
 """The libraries that are built on it have one of these in their name or version."""
 LEVEL_0_SINCE: Final = 4

@@ -136,9 +136,9 @@ def items_of(text: str) -> list[str]:
     return [word for word in dict.fromkeys(map(str.strip, text.split(","))) if word]
 
 
-def checked(name: str, text: str) -> str:
+def checked(name: str, text: str, configs: dict[str, Config] = CONFIGS) -> str:
     """Return a value as it is stored and described. Raises `ConfigError`."""
-    config = CONFIGS.get(name)
+    config = configs.get(name)
     if config is None:
         raise ConfigError(f"Topics have no config {name[:300]!r}.")
     text, most = text.strip(), LIST_CHARS_MAX if config.type is Type.LIST else TEXT_CHARS_MAX

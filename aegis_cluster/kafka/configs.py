@@ -1,4 +1,4 @@
-"""Describes and changes the configs of topics, and describes those of brokers."""
+"""Describes and changes the configs of topics and groups, and describes those of brokers."""
 
 from __future__ import annotations
 
@@ -37,6 +37,8 @@ from aegis_cluster.kafka.messages.topics import (
 from aegis_cluster.kafka.named_topics import NamedTopics
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC
 from aegis_cluster.kafka.reassignments import THROTTLES, throttle
+from aegis_cluster.kafka.share import configs as group_configs
+from aegis_cluster.kafka.share import settings as group_settings
 from aegis_cluster.kafka.topic_settings import DEFAULTS, changes_for, configs_of
 from aegis_cluster.kafka.topics import (
     DEFAULT_REPLICAS,
@@ -55,6 +57,7 @@ if TYPE_CHECKING:
 TOPIC: Final = 2
 BROKER: Final = 4
 LOGGERS: Final = 8
+GROUP: Final = 32
 """Kafka's types of resources. A broker has no loggers that clients could see."""
 SET, DELETE, APPEND, SUBTRACT = range(4)
 FROM_FILE: Final = 4
@@ -88,7 +91,7 @@ async def describe_configs(
         keys = set(asked.configuration_keys or ())
         wanted = [entry for entry in configs if not keys or entry.name in keys]
         for config in wanted:
-            config.config_type = type_of(config.name, config.value or "")
+            config.config_type = config.config_type or type_of(config.name, config.value or "")
             if request.include_documentation:
                 config.documentation = _documentation(config)
             if request.include_synonyms:
@@ -106,7 +109,8 @@ def _documentation(config: DescribeConfigsResourceResult) -> str:
         return "This describes the broker. Its settings are in its node's file."
     if config.name == BATCH_BYTES:
         return f"No batch has more than {limits.BATCH_BYTES_MAX} bytes here."
-    return "This is stored, and has no effect here." if config.name in WITHOUT_EFFECT else ""
+    is_idle = config.name in WITHOUT_EFFECT or config.name in group_settings.WITHOUT_EFFECT
+    return "This is stored, and has no effect here." if is_idle else ""
 
 
 async def _configs(
@@ -118,8 +122,10 @@ async def _configs(
             DescribeConfigsResourceResult(config, value, False, source)
             for config, value, source in sourced_configs(info.settings, info.replication_factor)
         ]
+    if kind == GROUP:
+        return await group_configs.described(gateway, name)
     if kind not in (BROKER, LOGGERS):
-        raise Refusal(ErrorCode.INVALID_REQUEST, "Only topics and brokers have configs here.")
+        raise Refusal(ErrorCode.INVALID_REQUEST, "Only topics, groups and brokers have configs.")
     if kind != BROKER or not name:
         return []
     await gateway.state(Leaders).topics([])  # tells the number of nodes
@@ -179,7 +185,8 @@ async def alter_configs(
     wanted = []
     for resource in request.resources:
         given = [new for new in resource.configs if new.value is not None]
-        left_out = sorted(CONFIGS.keys() - {new.name for new in given})
+        known = group_settings.CONFIGS if resource.resource_type == GROUP else CONFIGS
+        left_out = sorted(known.keys() - {new.name for new in given})
         steps = [IncrementalAlterableConfig(name, DELETE) for name in left_out]
         steps += [IncrementalAlterableConfig(new.name, SET, new.value) for new in given]
         wanted.append(_Wanted(resource.resource_type, resource.resource_name, steps))
@@ -216,13 +223,19 @@ async def _alter(
             values = {s.name: None if s.config_operation == DELETE else s.value for s in steps}
             await throttle(gateway, values, dry=dry)
             return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)
-        if kind != TOPIC:
-            why = "Only topics can be changed here. A broker's settings are in its node's file."
+        if kind not in (TOPIC, GROUP):
+            why = "Only topics and groups can be changed. A broker's settings are in its file."
             raise Refusal(ErrorCode.INVALID_REQUEST, why)
         if len({step.name for step in steps}) < len(steps):
             raise Refusal(ErrorCode.INVALID_REQUEST, "The request names a config twice.")
         if any(step.value is None and step.config_operation != DELETE for step in steps):
             raise Refusal(ErrorCode.INVALID_REQUEST, "Only a deletion can be without a value.")
+        if kind == GROUP:
+            if any(step.config_operation not in (SET, DELETE) for step in steps):
+                raise ConfigError("The configs of a group can only be set or deleted.")
+            values = {s.name: None if s.config_operation == DELETE else s.value for s in steps}
+            await group_configs.alter(gateway, name, values, dry=dry)
+            return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)
         if name == OFFSETS_TOPIC and steps and all(map(_is_throttle, steps)):
             return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)  # so it can move
         topics.require_once(name)

@@ -26,6 +26,9 @@ from aegis_cluster.kafka.groups import membership
 from aegis_cluster.kafka.groups import offsets as group_offsets
 from aegis_cluster.kafka.groups import queries as group_queries
 from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest
+from aegis_cluster.kafka.share import fetch as share_fetch
+from aegis_cluster.kafka.share import membership as share_membership
+from aegis_cluster.kafka.share import offsets as share_offsets
 from aegis_cluster.kafka.transactions import partitions, producers, queries, steps
 
 if TYPE_CHECKING:
@@ -45,6 +48,9 @@ _OTHERS: Final[Handlers] = {
     **membership.HANDLERS,
     **group_offsets.HANDLERS,
     **group_queries.HANDLERS,
+    **share_membership.HANDLERS,
+    **share_fetch.HANDLERS,
+    **share_offsets.HANDLERS,
     **producers.HANDLERS,
     **steps.HANDLERS,
     **queries.HANDLERS,

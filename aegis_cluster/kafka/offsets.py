@@ -85,7 +85,7 @@ class Search:
         offset = _raised((await self._ask(sub, time_ms))[0]).at_time
         while offset is not None and offset < end:
             first, offset = offset, None
-            for batch in await self._read(route, first, _STEP_BYTES):
+            for batch in await self.read(route, first, _STEP_BYTES):
                 header = batch_header(batch)
                 offset = header.base_offset + header.last_offset_delta + 1
                 if header.is_control or header.max_timestamp < time_ms:
@@ -100,7 +100,7 @@ class Search:
 
         That is usually the time of the last batch, so the search begins there, with growing steps.
         """
-        last = await self._read(route, end - 1, 1) if start < end else []
+        last = await self.read(route, end - 1, 1) if start < end else []
         guess = max(0, batch_header(last[0]).max_timestamp) if last else 0
         best, too_late, step = await self.at(route, guess, end), NUMBER_MAX + 1, 1
         if best.offset < 0 and guess:
@@ -112,7 +112,8 @@ class Search:
             step *= _GROWTH
         return best
 
-    async def _read(self, route: Route, offset: int, most: int) -> list[memoryview]:
+    async def read(self, route: Route, offset: int, most: int) -> list[memoryview]:
+        """Return the batches from an offset on: up to `most` bytes, but at least one."""
         sub = SubRequest(route.endpoint, {0: route})
         fetch = Fetch(0, [FetchItem(route.log, RecordOffset(offset), most)], Isolation.UNCOMMITTED)
         link = await self._leaders.link(sub.endpoint, self._peer)

@@ -138,6 +138,9 @@ class Client(asyncio.Protocol):
         self._forget()
         self._may_write = True
         self._advance()  # a producer without acknowledgements does not wait before it closes
+        self._peer.is_closed = True
+        while self._peer.on_close:
+            self._peer.on_close.popitem()[1]()
 
     def data_received(self, data: bytes) -> None:
         self._connection.receive(data)

@@ -12,6 +12,7 @@ from aegis_cluster.kafka.messages import (
     moves,
     records,
     security,
+    share,
     topics,
     transactions,
 )
@@ -20,7 +21,7 @@ from aegis_cluster.kafka.messages.base import Fixed, Part, Request, versions
 if TYPE_CHECKING:
     from random import Random
 
-MODULES = (cluster, records, groups, transactions, topics, security, moves)
+MODULES = (cluster, records, groups, transactions, topics, security, moves, share)
 REQUESTS = sorted(
     (
         kind

@@ -35,7 +35,7 @@ _CONFIGURE = r"(set|append|subtract|replace all by|create \S+ with \S+ partition
 NOT_OFFERED: Final = (
     "ACLs and quotas. Calls about ACLs answer `SECURITY_DISABLED`. Users are changed by"
     " `aegis user`, not by Kafka's tools.",
-    "Share groups, Kafka Streams' `group.protocol=streams`, configs of groups, and"
+    "Kafka Streams' `group.protocol=streams`, configs of groups other than share groups, and"
     " reading from followers.",
     "Unclean elections, moves between a broker's directories, and changing a broker's configs apart"
     " from the throttle of [moves](nodes.md#kafkas-tools).",

@@ -104,6 +104,8 @@ SHAPES: dict[Api, list[Any]] = {
     Api.GROUP_LIST: [0],
     Api.GROUP_DELETE: ["g"],
     Api.MEMBERS_READ: ["k"],
+    Api.GROUP_CONFIGS: ["k"],
+    Api.GROUP_CONFIGURE: ["k", {"name": "value", "other": None}],
     Api.MEMBERS_KEEP: ["k", "h", "", 0, [[1, True, b""], [["m", 1, 1_000, "here", False]], ["n"]]],
     Api.HOSTED_COMMIT: ["k", "", "", 0, 1, [["t", 0, 1, 1, 1, "note"]]],
     Api.DESCRIBE_PRODUCERS: [1],

@@ -54,7 +54,8 @@ def test_a_message_is_read_as_it_was_written(kind):
 
 @every_message
 def test_the_encoding_is_that_of_kafka(kind):
-    """The checksums were taken when kafka-python read the same values from the same bytes."""
+    """The checksums were taken when kafka-python read the same values from the same bytes;
+    for share groups, Apache Kafka."""
     whole = b"".join(written(message, version) for version, message in samples(kind))
     assert zlib.crc32(whole) == ENCODINGS[kind.__name__]
 

@@ -138,8 +138,8 @@ def test_configs_are_the_settings_of_our_own_client(broker, wire):
         5,
     )
     assert (found["retention.bytes"].config_type, found["cleanup.policy"].config_type) == (5, 7)
-    of_group = messages.DescribeConfigsRequest([messages.DescribeConfigsResource(32, "g", None)])
-    assert wire.ask(of_group).results[0].error_code == ErrorCode.INVALID_REQUEST
+    metrics = messages.DescribeConfigsRequest([messages.DescribeConfigsResource(16, "m", None)])
+    assert wire.ask(metrics).results[0].error_code == ErrorCode.INVALID_REQUEST
     of_broker = described(wire, "1", BROKER)
     assert of_broker["delete.topic.enable"].value == "true"
     assert of_broker["advertised.listeners"].value.endswith(f"://{broker.bootstrap_servers}")

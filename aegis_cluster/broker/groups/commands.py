@@ -163,8 +163,15 @@ class NoteUnused(Command, frozen=True, tag="note_unused"):
     group: str
 
 
+class Configure(Command, frozen=True, tag="configure"):
+    """Set the configs of a group's name, or remove them with None."""
+
+    group: str
+    changes: dict[str, str | None]
+
+
 GroupChange = PutMember | DropMember | SetTarget | ChangeMembers | ForgetTopics
-GroupCommand = GroupChange | CommitOffsets | PendOffsets | DropGroup | NoteUnused
+GroupCommand = GroupChange | CommitOffsets | PendOffsets | DropGroup | NoteUnused | Configure
 
 
 def _typed(_: type[Partitions], by_topic: Any) -> Partitions:

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster import versions
 from aegis_cluster.basics.changes import Follower
 from aegis_cluster.broker.command_log import Coordinators
-from aegis_cluster.broker.groups.commands import NO_NOTE
+from aegis_cluster.broker.groups.commands import NO_NOTE, Configure
 from aegis_cluster.broker.groups.coordinator import GroupCoordinator
 from aegis_cluster.broker.groups.decisions import Topic, Topics
-from aegis_cluster.errors import GroupNotFound, NotReady
+from aegis_cluster.errors import ConfigError, GroupNotFound, NotReady
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition, is_internal_topic
+from aegis_cluster.limits import GROUP_CONFIGS_MAX
 from aegis_cluster.wire.messages import groups as messages
 from aegis_cluster.wire.messages import hosted
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING, NO_POSITION
@@ -49,6 +50,8 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 messages.ListGroups: self.answers(self._list),
                 hosted.AskMembers: self.answers(self._members),
                 hosted.KeepMembers: self._keep_members,
+                hosted.AskConfigs: self.answers(_configs),
+                hosted.ChangeConfigs: self._configure,
                 hosted.CommitHosted: self.passes(GroupCoordinator.commit_hosted),
             },
             on_metadata=self.metadata_changed,
@@ -103,6 +106,16 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         if request.is_packed is True:
             request.change = hosted.Change.unpacked(take_part(exchange.parts, 0, "change"))
         coordinator.keep_members(exchange, request, self._node)
+
+    def _configure(self, exchange: Exchange, request: hosted.ChangeConfigs) -> None:
+        coordinator, group = self.of(request), request.group
+        if not versions.may_write(versions.SHARE_GROUPS, self._env.table.release):
+            raise NotReady("This node does not know yet that the cluster is finalized.")
+        added = (name for name, value in request.changes.items() if value is not None)
+        if len({*coordinator.fold.table.configs.get(group, ()), *added}) > GROUP_CONFIGS_MAX:
+            raise ConfigError(f"A group has at most {GROUP_CONFIGS_MAX} configs.")
+        index = coordinator.append(group, [Configure(group, request.changes)])
+        coordinator.answer_at(index, exchange, [])
 
     def _members(
         self, coordinator: GroupCoordinator, request: hosted.AskMembers
@@ -225,6 +238,10 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             member.session_timeout_ms,
             0 if session is None else session.unacknowledged,
         )
+
+
+def _configs(coordinator: GroupCoordinator, request: hosted.AskConfigs) -> hosted.Configs:
+    return hosted.Configs(coordinator.fold.table.configs.get(request.group, {}))
 
 
 def _hosted_member(member: hosted.HostedMember, left_ms: int) -> messages.MemberState:

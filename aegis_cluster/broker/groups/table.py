@@ -8,7 +8,7 @@ apart until its marker is in this log. Until then, no member starts to read ther
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from itertools import repeat
+from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.broker.command_log import FoldAhead
@@ -17,6 +17,7 @@ from aegis_cluster.broker.groups.commands import (
     NO_NOTE,
     ChangeMembers,
     CommitOffsets,
+    Configure,
     DropGroup,
     DropMember,
     ForgetTopics,
@@ -48,6 +49,7 @@ T = TypeVar("T")
 GROUPS: Final = "groups"
 POSITIONS: Final = "positions"
 PENDING: Final = "pending"
+CONFIGS: Final = "configs"
 SLICE_GROUPS = 50
 SLICE_POSITIONS = 1_000
 SLICE_BYTES: Final = 64 * KIB
@@ -165,6 +167,8 @@ class GroupTable:
         self.groups: dict[str, Group] = {}
         self._positions: dict[str, Positions] = {}
         self.pending: dict[ProducerId, Pending] = {}
+        self.configs: dict[str, dict[str, str]] = {}
+        """By the names of groups, which need not exist. A change replaces all of a group's."""
 
     def get(self, name: str) -> Group:
         """Return the group without its offsets, or an empty one."""
@@ -172,7 +176,7 @@ class GroupTable:
 
     def after(self, state: Group, commands: Sequence[GroupCommand], time_ms: int) -> Group:
         """Return the group after these commands, without offsets, which no decision needs."""
-        others = (CommitOffsets, PendOffsets, NoteUnused)
+        others = (CommitOffsets, PendOffsets, NoteUnused, Configure)
         changes = [each for each in commands if not isinstance(each, others)]
         if changes:
             state = state.copy()
@@ -198,6 +202,10 @@ class GroupTable:
                 self._forget(command)
             case NoteUnused(name):
                 self.get(name).unused_ms = time_ms
+            case Configure(name, changes):
+                merged = self.configs.pop(name, {}) | changes
+                if configs := {key: text for key, text in merged.items() if text is not None}:
+                    self.configs[name] = configs
             case PutMember() | DropMember() | SetTarget() | ChangeMembers():
                 self.group(command.group).apply(command)
 
@@ -298,7 +306,8 @@ class GroupTable:
             (producer, offsets.epoch, sorted(offsets.positions.items()))
             for producer, offsets in sorted(self.pending.items())
         ]
-        return _slices(groups, positions, pending)
+        configs = _cut(sorted(self.configs.items()), SLICE_GROUPS, lambda row: len(row[0]))
+        return chain(_slices(groups, positions, pending), ([CONFIGS, dict(c)] for c in configs))
 
     def add(self, piece: list[Any]) -> None:
         """Add one piece from `slices`."""
@@ -307,6 +316,9 @@ class GroupTable:
             for fields in values[0]:
                 group = _group_from_fields(fields)
                 self.groups[group.name] = group
+            return
+        if kind == CONFIGS:
+            self.configs |= values[0]
             return
         if kind == PENDING:
             producer, epoch, rows = values

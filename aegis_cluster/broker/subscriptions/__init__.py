@@ -8,7 +8,7 @@ acknowledge them. The coordinator decides which consumer may handle which messag
   replica. `ranges`, `parking`: parts of that state.
 - `queues`: the order in which messages are delivered. `dispatcher`: the current locks and their
   deadlines, which each coordinator keeps in memory. `settling`: handles acknowledgements.
-- `losses`: counts what retention has removed too early.
+- `losses`: counts what retention has removed too early. `offers`: the polls of gateways.
 - `coordinator`: turns requests and timeouts into commands. `requests`: handles the clients'
   requests.
 

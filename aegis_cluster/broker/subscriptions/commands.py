@@ -118,11 +118,14 @@ class Reset(Command, frozen=True, tag="reset"):
     """Restart at other offsets, and forget all deliveries, acknowledgements and parked messages.
 
     token: the subscription's new token, so that nothing delivered before can be acknowledged.
+    keeps_others: the logs without a start stay as they are.
     """
 
     key: Key
     token: str
     starts: tuple[tuple[LogId, int], ...]
+    keeps_others: bool = False
+    omits_empty_end = True
 
 
 class Drop(Command, frozen=True, tag="drop"):

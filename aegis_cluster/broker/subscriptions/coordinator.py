@@ -18,6 +18,7 @@ import msgspec
 
 from aegis_cluster import versions
 from aegis_cluster.broker.command_log import Coordinator
+from aegis_cluster.broker.subscriptions import offers
 from aegis_cluster.broker.subscriptions.commands import (
     REPLAYED,
     Configure,
@@ -122,6 +123,11 @@ class Consumer:
             self.exchange.refuse(error)
             self.exchange = None
 
+    @property
+    def is_gateway(self) -> bool:
+        """Whether it stands for one of Kafka's clients; see `offers`."""
+        return isinstance(self.poll.offers, tuple)
+
     def is_attentive(self, now_ms: int) -> bool:
         if self.gone_ms is not None:
             return False
@@ -143,6 +149,7 @@ class Live:
     index: LogIndex = NO_INDEX
     consumers: dict[str, Consumer] = field(default_factory=dict)
     readers: Readers = field(default_factory=Readers)
+    batches: offers.Batches = field(default_factory=offers.Batches)
 
     @property
     def has_room(self) -> bool:
@@ -268,7 +275,8 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         if live.consumers:
             self.refuse_at(live.index, exchange, _in_use(live))
             return
-        self._append(live, [Reset(key, request.token, pairs(request.starts))])
+        keeps_others = request.keeps_others is True
+        self._append(live, [Reset(key, request.token, pairs(request.starts), keeps_others)])
         self._restart_dispatch(live)
         self.answer_at(live.index, exchange, [])
 
@@ -306,6 +314,54 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         if (poll.at_once or not poll.want) and consumer.exchange is not None:
             self._reply_poll(live, consumer, [], [])
 
+    def poll_logs(
+        self, exchange: Exchange, poll: messages.PollSubscription, offered: Sequence[messages.Offer]
+    ) -> None:
+        """Answer the poll of a gateway at once; see `offers`. Raises `ConfigError`, `NotReady`."""
+        live = self._known(key_of(poll), poll.token)
+        dispatcher, logs = live.dispatcher, {offer.log for offer in offered}
+        queue, known = offers.run_queue_of(dispatcher), live.consumers.get(poll.consumer)
+        if not logs <= self._logs_of(poll.topic).keys():
+            raise NotReady(f"This node does not know all partitions of {poll.topic} (yet).")
+        if known is not None and poll.number < known.poll.number:
+            raise NotReady("A newer poll has taken this one's place.")
+        consumer = self._heard(live, poll, exchange.client.key)
+        if poll.number != consumer.poll.number or consumer.last is None:
+            consumer.poll, consumer.last = poll, None
+            self._take_offers(live, offered, queue.logs_with_new())
+            handed: list[DeliveredRun] = []
+            if runs := offers.take(dispatcher, live.batches, logs, poll.want, whole=poll.whole):
+                self._append(live, [HandOut(live.state.key, tuple(runs))])
+                handed = dispatcher.hold_all(consumer.name, runs, self._now_ms)
+            stocked = queue.logs_with_new()
+            scans = [[dispatcher.scan_from(row.log), row.log not in stocked] for row in offered]
+            rules = list(live.state.rules)
+            consumer.last = [[], [list(run) for run in handed], [], "", rules, [], 0, scans]
+        self.answer_at(live.index, exchange, consumer.last, own=False)
+        self._serve(live)
+
+    def _take_offers(
+        self, live: Live, offered: Sequence[messages.Offer], stocked: set[LogId]
+    ) -> None:
+        """stocked: the logs that need no more messages."""
+        for offer in offered:
+            log, first, end = offer.log, offer.first, offer.end
+            if end <= first or log in stocked or first != live.dispatcher.scan_from(log):
+                continue
+            if offer.may_abort and not all(c.is_gateway for c in live.consumers.values()):
+                continue  # our own consumers get only what is committed, and report that
+            live.batches.forget_below(log, first)
+            live.batches.add(offer)
+            gaps = live.dispatcher.reported(log, first, end, offer.runs, None)
+            self._skip(live, gaps, are_lost=offer.lost)
+
+    def _skip(self, live: Live, gaps: Sequence[Run], *, are_lost: bool) -> None:
+        """Settle offsets without a message."""
+        if gaps:
+            skipped = gaps if are_lost else ()
+            lost = sum(live.state.of(log).unsettled_in(first, end) for log, first, end in skipped)
+            self._append(live, [Settle(live.state.key, done=tuple(gaps), lost=lost)])
+
     def report(
         self,
         exchange: Exchange,
@@ -340,15 +396,12 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
 
     def _take_report(self, live: Live, report: Report) -> None:
         exchange, request, keys, partition, _ = report
-        key, log = live.state.key, request.log
+        log = request.log
         # A report from before a change of the rules may lack the keys; the reply asks for them.
         fits_rules = (keys is not None) == live.state.rules.keyed
         if request.end > request.first and live.has_room and fits_rules:
             gaps = live.dispatcher.reported(log, request.first, request.end, request.runs, keys)
-            if gaps:
-                skipped = gaps if request.lost else ()
-                lost = sum(live.state.of(log).unsettled_in(gap.first, gap.end) for gap in skipped)
-                self._append(live, [Settle(key, done=tuple(gaps), lost=lost)])
+            self._skip(live, gaps, are_lost=request.lost)
             self._answer_polls(live)
         is_reader = live.readers.reader_of(partition) == request.consumer
         scan_from = live.dispatcher.scan_from(log)
@@ -672,7 +725,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
 
     def _restart_dispatch(self, live: Live) -> None:
         live.dispatcher = self._dispatcher_for(live.state, forgot_ms=self._now_ms)
-        live.era = self._next_era()
+        live.era, live.batches = self._next_era(), offers.Batches()
         self._consumers_changed(live)
 
     def _find(self, key: Key) -> Live | None:
@@ -735,9 +788,10 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
 
     def _consumers_changed(self, live: Live) -> None:
         """Share the messages, and the reading ahead, among the present consumers."""
-        live.dispatcher.consumers_are(live.consumers)
-        heard = [c.name for c in live.consumers.values() if c.is_attentive(self._now_ms)]
-        live.readers.choose(tuple(heard or live.consumers), self._logs_of(live.state.key.topic))
+        own = {name: c for name, c in live.consumers.items() if not c.is_gateway}
+        live.dispatcher.consumers_are(own)
+        heard = [c.name for c in own.values() if c.is_attentive(self._now_ms)]
+        live.readers.choose(tuple(heard or own), self._logs_of(live.state.key.topic))
 
     def _serve(self, live: Live) -> None:
         """Answer the polls that can be answered, and then the reports for which there is room."""

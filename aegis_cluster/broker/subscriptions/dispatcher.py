@@ -30,7 +30,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.subscriptions.commands import Failure, Handed, Later, Park, Run
-from aegis_cluster.broker.subscriptions.queues import queue_for
+from aegis_cluster.broker.subscriptions.queues import ReadyQueue, queue_for
 from aegis_cluster.limits import (
     SUBSCRIPTION_DEAD_LETTERS_MAX,
     SUBSCRIPTION_PARKED_MAX,
@@ -147,6 +147,10 @@ class Dispatcher:
         return self._scanned.setdefault(log, self.state.of(log).position)
 
     @property
+    def queue(self) -> ReadyQueue:
+        return self._ready
+
+    @property
     def ready(self) -> int:
         return len(self._ready)
 
@@ -237,6 +241,10 @@ class Dispatcher:
         """Take up to `count` messages for a consumer. `HandOut` and `hold` must follow."""
         return self._ready.take(consumer, min(count, self.room))
 
+    def is_last_try(self, log: LogId, offset: int) -> bool:
+        """Whether the next delivery of an open message is its last one; see `DeliveredRun`."""
+        return 1 < self.state.rules.max_deliveries <= self.state.of(log).open[offset].tries + 1
+
     def hold(
         self, consumer: str, runs: Iterable[Handed], asked: int, now_ms: int
     ) -> list[DeliveredRun]:
@@ -260,6 +268,14 @@ class Dispatcher:
             if middle < delivery.end:
                 self._lock(delivery.log, range(middle, delivery.end), unseen)
                 handed.append(delivery._replace(first=middle))
+        return handed
+
+    def hold_all(self, consumer: str, runs: Iterable[Handed], now_ms: int) -> list[DeliveredRun]:
+        """Do as `hold`, for a consumer that reads nothing ahead."""
+        lock = Lock(consumer, now_ms + self.state.rules.ack_timeout_ms)
+        handed = [part._replace(unseen=False) for run in runs for part in self._split(run)]
+        for part in handed:
+            self._lock(part.log, range(part.first, part.end), lock)
         return handed
 
     def _split(self, run: Handed) -> Iterator[DeliveredRun]:

@@ -15,14 +15,14 @@ import hashlib
 from bisect import insort
 from collections import deque
 from dataclasses import dataclass, field
-from heapq import heapify, heappop, heapreplace
+from heapq import heapify, heappop, heapreplace, nsmallest
 from typing import TYPE_CHECKING, Final, Protocol
 
 from aegis_cluster.broker.subscriptions.commands import PINNED, Handed
 from aegis_cluster.ids import LogId
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Collection, Iterable, Sequence
 
     from aegis_cluster.broker.subscriptions.commands import Rules
 
@@ -104,6 +104,42 @@ class RunQueue:
 
     def consumers_are(self, names: Iterable[str]) -> None:
         """Does nothing: every consumer can get every message."""
+
+    # ---- for consumers that read only some logs
+
+    def logs_with_new(self) -> set[LogId]:
+        """Return the logs with messages that were never delivered."""
+        return {run.log for run in self._runs}
+
+    def again_in(self, logs: Collection[LogId], count: int) -> list[tuple[LogId, int]]:
+        """Return the first messages of these logs that are ready again."""
+        return nsmallest(count, (message for message in self._again if message[0] in logs))
+
+    def take_again(self, messages: Sequence[tuple[LogId, int]]) -> list[Handed]:
+        """Take messages that `again_in` has returned."""
+        taken: list[Handed] = []
+        for log, offset in messages:
+            _extend(taken, log, offset)
+        if chosen := set(messages):
+            self._again = deque(message for message in self._again if message not in chosen)
+            self._waiting -= len(chosen)
+        return taken
+
+    def take_new(self, logs: Collection[LogId], count: int) -> list[Handed]:
+        """Take up to `count` messages of these logs that were never delivered."""
+        taken: list[Handed] = []
+        left: list[Handed] = []
+        while count and self._runs:
+            log, first, end, _ = self._runs.popleft()
+            stop = min(end, first + count) if log in logs else first
+            if stop > first:
+                taken.append(Handed(log, first, stop))
+            if stop < end:
+                left.append(Handed(log, stop, end))
+            count -= stop - first
+            self._waiting -= stop - first
+        self._runs.extendleft(reversed(left))
+        return taken
 
 
 _Waiting = tuple[LogId, int, int | None]

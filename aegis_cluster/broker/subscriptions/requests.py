@@ -6,11 +6,12 @@ import struct
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster import versions
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.subscriptions.commands import STRATEGIES, Create, Rules, key_of
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator, pairs
 from aegis_cluster.broker.subscriptions.table import Progress
-from aegis_cluster.errors import PeerViolation
+from aegis_cluster.errors import NotReady, PeerViolation
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, LogId
 from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX, SUBSCRIPTION_REPORT_OFFSETS_MAX
 from aegis_cluster.wire.messages import subscriptions as messages
@@ -40,7 +41,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             jobs=[(LOGS_KEPT_MS, self._logs.clear)],
             handlers={
                 messages.OpenSubscription: self._open,
-                messages.PollSubscription: self.passes(SubscriptionCoordinator.poll),
+                messages.PollSubscription: self._poll,
                 messages.ReportMessages: self._report,
                 messages.SettleMessages: self._settle,
                 messages.SettleDeadLetters: self.passes(SubscriptionCoordinator.settle_on_commit),
@@ -50,7 +51,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 messages.ListParked: self.answers(self._parked),
                 messages.ReplayParked: self.passes(SubscriptionCoordinator.replay),
                 messages.ReplayLetters: self.passes(SubscriptionCoordinator.replay_letters),
-                messages.ResetSubscription: self.passes(SubscriptionCoordinator.reset),
+                messages.ResetSubscription: self._reset,
                 messages.DeleteSubscription: self.passes(SubscriptionCoordinator.drop),
             },
         )
@@ -99,15 +100,23 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             case _:
                 raise PeerViolation(f"To {request.mode} a subscription takes its rules.")
 
+    def _poll(self, exchange: Exchange, poll: messages.PollSubscription) -> None:
+        coordinator = self.of(poll)
+        if isinstance(poll.offers, tuple):
+            for offer in poll.offers:
+                _messages_in(offer)
+            coordinator.poll_logs(exchange, poll, poll.offers)
+        else:
+            coordinator.poll(exchange, poll)
+
+    def _reset(self, exchange: Exchange, request: messages.ResetSubscription) -> None:
+        coordinator, release = self.of(request), self._env.table.release
+        if request.keeps_others is True and not versions.may_write(versions.SHARE_GROUPS, release):
+            raise NotReady("This node does not know yet that the cluster is finalized.")
+        coordinator.reset(exchange, request)
+
     def _report(self, exchange: Exchange, request: messages.ReportMessages) -> None:
-        coordinator = self.of(request)
-        position, count = request.first, 0
-        for first, end in request.runs:
-            if not position <= first < end <= request.end:
-                raise PeerViolation("The runs of a report overlap, or lie outside of it.")
-            position, count = end, count + end - first
-        if count > SUBSCRIPTION_REPORT_OFFSETS_MAX:
-            raise PeerViolation("A report has too many messages.", have=count)
+        coordinator, count = self.of(request), _messages_in(request)
         keys = None if request.keys is None else _keys_from(request.keys, count)
         coordinator.report(exchange, request, keys)
 
@@ -164,6 +173,18 @@ def _list(coordinator: SubscriptionCoordinator, _: messages.ListSubscriptions) -
         if not coordinator.is_orphan(subscription)
     ]
     return [rows]
+
+
+def _messages_in(report: messages.ReportMessages | messages.Offer) -> int:
+    """Raises `PeerViolation`."""
+    position, count = report.first, 0
+    for first, end in report.runs:
+        if not position <= first < end <= report.end:
+            raise PeerViolation("The runs of a report overlap, or lie outside of it.")
+        position, count = end, count + end - first
+    if count > SUBSCRIPTION_REPORT_OFFSETS_MAX:
+        raise PeerViolation("A report has too many messages.", have=count)
+    return count
 
 
 def _keys_from(data: bytes, count: int) -> list[int | None]:

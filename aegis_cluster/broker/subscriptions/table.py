@@ -276,7 +276,7 @@ class Subscription:
             case Configure():
                 self.rules = command.rules
             case Reset():
-                self._reset(command.token, command.starts)
+                self._reset(command)
             case HandOut():
                 for run in command.runs:
                     self.of(run.log).hand_out(run)
@@ -324,14 +324,16 @@ class Subscription:
             while len(self.settled) > SUBSCRIPTION_SESSIONS_KEPT:
                 del self.settled[next(iter(self.settled))]
 
-    def _reset(self, token: str, starts: tuple[tuple[LogId, int], ...]) -> None:
-        self.token = token
-        self.skipped = self.parked = 0
+    def _reset(self, command: Reset) -> None:
+        self.token = command.token
         self.transactions.clear()
         self.settled.clear()
-        self.progress.clear()
-        for log, offset in starts:
-            self.of(log).position = offset
+        if not command.keeps_others:
+            self.skipped = 0
+            self.progress.clear()
+        for log, offset in command.starts:
+            self.progress[log] = Progress(offset)
+        self.parked = sum(len(progress.parked) for progress in self.progress.values())
 
     def _settle_on_commit(
         self, producer: ProducerId, epoch: int, letters: tuple[Letter, ...]

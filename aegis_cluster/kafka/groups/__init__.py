@@ -4,8 +4,8 @@ The gateway of the coordinator's node runs a group's protocol. Before it answers
 members in the group's log (`wire.messages.hosted`), where commits are checked against them. So
 another gateway can go on with the same members and generation.
 
-- `classic`, `consumer`: the two protocols, as plain objects. `protocol`: what they share.
-  `patterns`: regular expressions in subscriptions.
+- `classic`, `consumer`: the two protocols, as plain objects. `protocol`: what they have in common.
+  `share`: the second one for share groups. `patterns`: regular expressions in subscriptions.
 - `host`: runs such an object, and stores its changes. `topics`: the topics that groups can follow.
 - `membership`, `offsets`, `queries`: answer the requests.
 

@@ -355,12 +355,7 @@ class ConsumerGroup(Group[ConsumerMember]):
         wanted = {
             member.name: frozenset(followed[member.topics, member.regex]) for member in ordered
         }
-        if self._assignor() == RANGE:
-            targets = _ranges(wanted, counts)
-        else:
-            targets = assign(
-                wanted, counts, {member.name: partitions_from(member.target) for member in members}
-            )
+        targets = self._targets(wanted, counts)
         moved = [
             replace(member, target=target)
             for member in members
@@ -371,6 +366,15 @@ class ConsumerGroup(Group[ConsumerMember]):
             self.epoch += 1
         self.members |= {member.name: member for member in moved}
         self._topics = topics
+
+    def _targets(
+        self, wanted: Mapping[str, frozenset[str]], counts: Mapping[str, int]
+    ) -> Mapping[str, frozenset[TopicPartition]]:
+        """wanted: the topics of each member. counts: their numbers of partitions."""
+        if self._assignor() == RANGE:
+            return _ranges(wanted, counts)
+        before = {name: partitions_from(member.target) for name, member in self.members.items()}
+        return assign(wanted, counts, before)
 
 
 def _followed(names: Iterable[str], regex: str, topics: Topics) -> dict[str, int]:

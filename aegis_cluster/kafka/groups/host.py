@@ -27,7 +27,8 @@ from aegis_cluster.ids import NodeId
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.classic import ClassicGroup
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup
-from aegis_cluster.kafka.groups.protocol import CONSUMER, Group, Summary
+from aegis_cluster.kafka.groups.protocol import CONSUMER, SHARE, Group, Summary
+from aegis_cluster.kafka.groups.share import ShareGroup
 from aegis_cluster.kafka.release import can_store
 from aegis_cluster.limits import (
     GROUP_NAME_CHARS_MAX,
@@ -56,6 +57,8 @@ RENEW_SHARE: Final = 3
 """The coordinator hears from a host at least so often within a session timeout."""
 PACKS_FROM: Final = 16 * KIB
 """A change of this size is compressed."""
+
+_KINDS: Final[dict[str, type[Group[Any]]]] = {CONSUMER: ConsumerGroup, SHARE: ShareGroup}
 
 
 class _Request(NamedTuple):
@@ -153,15 +156,19 @@ class Host:
         return int(self._gateway.cluster.now() * 1000)
 
     def speaking(self, kind: type[G], otherwise: ErrorCode) -> G:
-        """Return the group. Raises `Refusal` with this code if it has members of another kind."""
-        if self._natives or (self.group.members and not isinstance(self.group, kind)):
+        """Return the group. Raises `Refusal` with this code if it has members of another kind, or
+        if it exists and only one of the two kinds is a share group."""
+        if self._exists and (kind.kind == SHARE) != (self.group.kind == SHARE):
+            what = "a share group" if self.group.kind == SHARE else "a consumer group"
+            raise Refusal(otherwise, f"The group is {what}. Delete it, or use another name.")
+        if self._natives or (self.group.members and self.group.kind != kind.kind):
             others = "Aegis clients" if self._natives else f"of the {self.group.kind} protocol"
             raise Refusal(otherwise, f"The group's members are {others}. Stop them first.")
-        if not isinstance(self.group, kind):
+        if self.group.kind != kind.kind:
             answers = self.group.answers
             self.group = kind(self.group.heading(), (), self.now_ms)
             self.group.answers = answers
-        return self.group
+        return cast("G", self.group)
 
     def take(self, request: _Request) -> None:
         self._arrived.append(request)
@@ -223,9 +230,8 @@ class Host:
             cluster, AskMembers(self.name), cluster.now() + COORDINATOR_S
         )
         await self._check_is_ours(stored.coordinator)
-        kind = (
-            ConsumerGroup if Summary.read(stored.heading.state).kind == CONSUMER else ClassicGroup
-        )
+        kind = _KINDS.get(Summary.read(stored.heading.state).kind, ClassicGroup)
+        self._exists = stored.exists
         self.group = kind(stored.heading, stored.members, self.now_ms)
         self._natives, self._heading = stored.natives, stored.heading
         self._last_host, self._revision = stored.host, stored.revision
@@ -245,13 +251,15 @@ class Host:
         dropped = tuple(name for name in stored if name not in group.members)
         heading = group.heading()
         is_same = heading == self._heading and self._last_host == self.token
-        if not (put or dropped) and (is_same or not group.members):
+        if not group.members:  # only the topics of a share group change without members
+            is_same = group.kind != SHARE or not group.epoch or heading == self._heading
+        if is_same and not (put or dropped):
             return None
         for name in dropped:
             del stored[name]
         for row in put:
             stored[row.name] = group.members[row.name], len(msgspec.msgpack.encode(row))
-        self._heading = heading
+        self._heading, self._exists = heading, True
         return Change(heading, put, dropped)
 
     async def _pack(self, change: Change) -> list[bytes]:

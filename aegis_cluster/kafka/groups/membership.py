@@ -165,7 +165,7 @@ def _check_size(data: Iterable[bytes]) -> None:
 
 
 def _member_of(caller: Caller, request: JoinGroupRequest) -> ClassicMember:
-    client, instance = _client_of(caller), request.group_instance_id or None
+    client, instance = client_of(caller), request.group_instance_id or None
     rebalance_ms = request.rebalance_timeout_ms if caller.version else request.session_timeout_ms
     return ClassicMember(
         request.member_id or f"{(instance or client.name)[:CLIENT_CHARS_MAX]}-{uuid.uuid4()}",
@@ -178,7 +178,7 @@ def _member_of(caller: Caller, request: JoinGroupRequest) -> ClassicMember:
     )
 
 
-def _client_of(caller: Caller) -> Client:
+def client_of(caller: Caller) -> Client:
     return Client(caller.client_id[:CLIENT_CHARS_MAX], caller.host)
 
 
@@ -195,7 +195,7 @@ async def consumer_group_heartbeat(
     def beat(host: Host, _: object) -> ConsumerGroupHeartbeatResponse:
         otherwise = ErrorCode.GROUP_ID_NOT_FOUND if joins else ErrorCode.UNKNOWN_MEMBER_ID
         group = host.speaking(ConsumerGroup, otherwise)
-        return group.heartbeat(request, _client_of(caller), topics.known, host.now_ms)
+        return group.heartbeat(request, client_of(caller), topics.known, host.now_ms)
 
     try:
         check_heartbeat(request)

@@ -1,4 +1,4 @@
-"""What Kafka's two group protocols share: members with deadlines, and their stored rows."""
+"""What Kafka's group protocols share: members with deadlines, and their stored rows."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ STABLE: Final = "Stable"
 CONSUMER: Final = "consumer"
 """The protocol type of consumers, and the type of groups that follow KIP-848."""
 CLASSIC: Final = "classic"
+SHARE: Final = "share"
 
 
 class Client(NamedTuple):

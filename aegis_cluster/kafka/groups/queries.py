@@ -21,6 +21,7 @@ from aegis_cluster.kafka.groups.protocol import (
     CLASSIC,
     CONSUMER,
     EMPTY,
+    SHARE,
     STABLE,
     Summary,
     check_name,
@@ -44,6 +45,7 @@ from aegis_cluster.kafka.messages.groups import (
     ListGroupsResponse,
 )
 from aegis_cluster.kafka.rights import ON_GROUPS
+from aegis_cluster.kafka.share.queues import delete_queues_of
 from aegis_cluster.wire.messages import groups as native
 from aegis_cluster.wire.messages.hosted import AskMembers
 
@@ -118,6 +120,8 @@ async def _describe(gateway: Gateway, name: str, deadline: float) -> DescribedGr
         state = await coordinators.describe_group(gateway.cluster, name, deadline)
         phase, members = STABLE if state.settled else PREPARING, list(map(_native, state.members))
         return DescribedGroup(0, name, phase, CONSUMER, UNIFORM, members)
+    if summary.kind == SHARE:
+        return DescribedGroup(0, name, DEAD)
     if not stored.members:
         return DescribedGroup(0, name, EMPTY if stored.exists else DEAD, summary.protocol_type)
     if summary.kind == CONSUMER:  # for tools that know no other form
@@ -195,13 +199,13 @@ def _consumer(member: ConsumerMember) -> ConsumerGroupMember:
         *member.client.described,
         member.topics,
         member.regex or "",
-        _assignment(member.assigned),
-        _assignment(member.target),
+        described(member.assigned),
+        described(member.target),
         CONSUMER_MEMBER,
     )
 
 
-def _assignment(partitions: native.NumbersByTopic) -> DescribedAssignment:
+def described(partitions: native.NumbersByTopic) -> DescribedAssignment:
     rows = [DescribedPartitions(id_in(key), name_in(key), at) for key, at in partitions.items()]
     return DescribedAssignment(rows)
 
@@ -227,6 +231,7 @@ async def delete_groups(
 async def _delete(gateway: Gateway, name: str) -> ErrorCode:
     try:
         check_name(name, may_be_empty=True)
+        await delete_queues_of(gateway, name)
         await coordinators.delete_group(
             gateway.cluster, name, gateway.cluster.now() + COORDINATOR_S
         )

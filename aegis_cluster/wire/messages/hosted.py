@@ -11,6 +11,7 @@ from msgspec import UNSET, Meta, UnsetType, field
 from aegis_cluster.errors import CorruptRecord, PeerViolation
 from aegis_cluster.limits import (
     GROUP_COMMIT_POSITIONS_MAX,
+    GROUP_CONFIGS_MAX,
     GROUP_MEMBERS_MAX,
     SESSION_TIMEOUT_MS_MAX,
 )
@@ -159,3 +160,21 @@ class CommitHosted(GroupRequest[Nothing]):
     producer_id: Number | UnsetType = UNSET
     producer_epoch: ProducerEpoch | UnsetType = UNSET
     serial: Serial = 0
+
+
+class Configs(Message):
+    """The configs that Kafka's clients have set for the name of a group."""
+
+    configs: dict[Token, Token]
+
+
+class AskConfigs(GroupRequest[Configs]):
+    api = Api.GROUP_CONFIGS
+    is_read = True
+
+
+class ChangeConfigs(GroupRequest[Nothing]):
+    """Set configs, or remove them with None. They neither create a group nor end with it."""
+
+    api = Api.GROUP_CONFIGURE
+    changes: Annotated[dict[Token, Token | None], Meta(max_length=GROUP_CONFIGS_MAX)]

@@ -2,7 +2,7 @@
 
 from typing import Annotated, ClassVar, Final, Literal, TypeVar
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC
 from aegis_cluster.limits import (
@@ -12,6 +12,7 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_DEAD_LETTERS_MAX,
     SUBSCRIPTION_IN_FLIGHT_MAX,
     SUBSCRIPTION_REASON_CHARS_MAX,
+    SUBSCRIPTION_REPORT_OFFSETS_MAX,
     SUBSCRIPTION_TRACE_CHARS_MAX,
 )
 from aegis_cluster.wire.messages.base import (
@@ -148,6 +149,7 @@ class Polled(Message):
     reading: partitions that this consumer reads ahead for all consumers. era: changes when the
     coordinator or the rules change. limits: the names of those that hold messages back.
     digest: stands for `reading`, which is left empty if the poll had this digest; 0: there is none.
+    scans: for each offer of the poll, where the next one begins, and whether it is needed now.
     """
 
     reading: tuple[Number, ...]
@@ -157,6 +159,25 @@ class Polled(Message):
     rules: Rules
     limits: tuple[Token, ...] = ()
     digest: Number = 0
+    scans: tuple[tuple[Number, bool], ...] = ()
+
+
+class Offer(Message):
+    """A log that a gateway reads, and what it has found there; see `ReportMessages`.
+
+    batches: those with several messages. may_abort: some messages belong to a transaction that may
+    not be committed.
+    """
+
+    log: Log
+    first: Number = 0
+    end: Number = 0
+    runs: tuple[tuple[Number, Number], ...] = ()
+    batches: Annotated[
+        tuple[tuple[Number, Number], ...], Meta(max_length=SUBSCRIPTION_REPORT_OFFSETS_MAX)
+    ] = ()
+    lost: bool = False
+    may_abort: bool = False
 
 
 class PollSubscription(SubscriptionRequest[Polled]):
@@ -164,7 +185,8 @@ class PollSubscription(SubscriptionRequest[Polled]):
 
     number: a repeated request has the same number. asked: how many of the messages the program is
     waiting for. at_once: reply even if there are no messages. digest: that of the last reply, in
-    the place of `reading`.
+    the place of `reading`. offers: a gateway gets messages of these logs only, and at once.
+    whole: it may get more than `want`, up to the end of a batch.
     """
 
     api = Api.SUBSCRIPTION_POLL
@@ -178,6 +200,8 @@ class PollSubscription(SubscriptionRequest[Polled]):
     asked: Annotated[int, Meta(ge=-1)] = -1
     at_once: bool = False
     digest: Number = 0
+    offers: tuple[Offer, ...] | UnsetType = UNSET
+    whole: bool = False
 
     def __post_init__(self) -> None:
         if self.asked < 0:  # clients of release 0.1 do not send it
@@ -427,9 +451,12 @@ class ReplayLetters(SubscriptionRequest[FreshLetters]):
 
 
 class ResetSubscription(SubscriptionRequest[Nothing]):
+    """keeps_others: logs without a start stay as they are; see `versions.SHARE_GROUPS`."""
+
     api = Api.SUBSCRIPTION_RESET
     token: Token
     starts: tuple[Start, ...]
+    keeps_others: bool | UnsetType = UNSET
 
 
 class DeleteSubscription(SubscriptionRequest[Nothing]):

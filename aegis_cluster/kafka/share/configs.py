@@ -1,0 +1,70 @@
+"""Describes and changes the configs of groups."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics.tasks import together
+from aegis_cluster.errors import ConfigError, SubscriptionNotFound, TopicNotFound
+from aegis_cluster.kafka.config_values import checked
+from aegis_cluster.kafka.messages.topics import DescribeConfigsResourceResult
+from aegis_cluster.kafka.share import queues
+from aegis_cluster.kafka.share.settings import CONFIGS, DEFAULTS, DELIVERIES, LOCK_MS
+from aegis_cluster.kafka.topics import FROM_DEFAULT
+from aegis_cluster.wire.messages.hosted import ChangeConfigs
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from aegis_cluster.kafka.gateway import Gateway
+
+FROM_GROUP: Final = 8
+VALUE_CHARS_MAX: Final = 64
+
+
+async def described(gateway: Gateway, group: str) -> list[DescribeConfigsResourceResult]:
+    """Raises `AegisError`, `Refusal`."""
+    await queues.check_group(gateway, group)
+    own = await queues.configs_of(gateway, group)
+    return [
+        DescribeConfigsResourceResult(
+            name,
+            own.get(name, default),
+            config_source=FROM_GROUP if name in own else FROM_DEFAULT,
+            config_type=CONFIGS[name].type,
+        )
+        for name, default in DEFAULTS.items()
+    ]
+
+
+async def alter(
+    gateway: Gateway, group: str, values: Mapping[str, str | None], *, dry: bool
+) -> None:
+    """Set configs, or remove them with None. Raises `AegisError`, `Refusal`."""
+    changes = {name: _checked(name, text) for name, text in values.items()}
+    await queues.check_group(gateway, group)
+    if dry:
+        return
+    before = await queues.configs_of(gateway, group)
+    await queues.ask(gateway, ChangeConfigs(group, changes))
+    rules: dict[str, str] = {
+        name: changes[name] or DEFAULTS[name]
+        for name in (LOCK_MS, DELIVERIES)
+        if name in changes and (changes[name] or name in before)
+    }
+
+    async def apply(topic: str) -> None:
+        with contextlib.suppress(SubscriptionNotFound, TopicNotFound):
+            await queues.configured(gateway, topic, group, rules)
+
+    if rules:
+        await together(apply, await queues.topics_of(gateway, group))
+
+
+def _checked(name: str, text: str | None) -> str | None:
+    if name not in CONFIGS:
+        raise ConfigError(f"Groups have no config {name[:300]!r} here: {', '.join(DEFAULTS)}.")
+    if text is not None and len(text) > VALUE_CHARS_MAX:
+        raise ConfigError(f"{name} has more than {VALUE_CHARS_MAX} characters.")
+    return None if text is None else checked(name, text, CONFIGS)

@@ -1,0 +1,94 @@
+"""Answers the heartbeats of share groups, and describes their members."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics.tasks import together
+from aegis_cluster.errors import AegisError
+from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, refusal_of
+from aegis_cluster.kafka.groups.consumer import JOINS, LEAVES, ConsumerMember
+from aegis_cluster.kafka.groups.host import COORDINATOR_S, Host, Hosts
+from aegis_cluster.kafka.groups.membership import client_of
+from aegis_cluster.kafka.groups.protocol import EMPTY, STABLE
+from aegis_cluster.kafka.groups.queries import described
+from aegis_cluster.kafka.groups.share import ASSIGNOR, ShareGroup
+from aegis_cluster.kafka.groups.topics import Topics
+from aegis_cluster.kafka.messages.share import (
+    DescribedShareGroup,
+    ShareGroupDescribeRequest,
+    ShareGroupDescribeResponse,
+    ShareGroupHeartbeatRequest,
+    ShareGroupHeartbeatResponse,
+    ShareGroupMember,
+)
+from aegis_cluster.kafka.names import fits
+from aegis_cluster.kafka.rights import ON_GROUPS
+from aegis_cluster.kafka.share.queues import check_group, stored_group
+from aegis_cluster.limits import KAFKA_GROUP_TOPICS_MAX
+
+if TYPE_CHECKING:
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
+
+
+async def heartbeat(
+    gateway: Gateway, caller: Caller, request: ShareGroupHeartbeatRequest
+) -> ShareGroupHeartbeatResponse:
+    topics, joins = gateway.state(Topics), request.member_epoch == JOINS
+
+    def beat(host: Host, _: object) -> ShareGroupHeartbeatResponse:
+        group = host.speaking(ShareGroup, ErrorCode.GROUP_ID_NOT_FOUND)
+        return group.beat(request, client_of(caller), topics.known, host.now_ms)
+
+    try:
+        _check(request)
+        await check_group(gateway, request.group_id)
+        await topics.renew(gateway.cluster.now() + COORDINATOR_S, now=joins)
+        return await gateway.state(Hosts).ask(request.group_id, beat)
+    except (Refusal, AegisError) as error:
+        code = error.code if isinstance(error, Refusal) else ErrorCode.NOT_COORDINATOR
+        return ShareGroupHeartbeatResponse(error_code=code, error_message=str(error) or None)
+
+
+def _check(request: ShareGroupHeartbeatRequest) -> None:
+    epoch, topics = request.member_epoch, request.subscribed_topic_names or ()
+    names = request.group_id, request.member_id, request.rack_id
+    why = ""
+    if "" in names or not all(map(fits, names)):
+        why = "The id of a group, member or rack is empty or too long."
+    elif epoch < LEAVES:
+        why = f"A member cannot have the epoch {epoch}."
+    elif len(topics) > KAFKA_GROUP_TOPICS_MAX or (epoch == JOINS and not topics):
+        why = f"A member joins with 1 to {KAFKA_GROUP_TOPICS_MAX} topics."
+    if why:
+        raise Refusal(ErrorCode.INVALID_REQUEST, why)
+
+
+async def describe(
+    gateway: Gateway, _: Caller, request: ShareGroupDescribeRequest
+) -> ShareGroupDescribeResponse:
+    async def of_group(name: str) -> DescribedShareGroup:
+        try:
+            stored, _topics = await stored_group(gateway, name)
+        except (Refusal, AegisError) as error:
+            return DescribedShareGroup(coordinator_code_of(error), refusal_of(error)[1], name)
+        members = [_member(ConsumerMember.read(row)) for row in stored.members]
+        state, epoch = STABLE if members else EMPTY, stored.heading.epoch
+        group = DescribedShareGroup(0, None, name, state, epoch, epoch, ASSIGNOR, members)
+        if request.include_authorized_operations:
+            group.authorized_operations = ON_GROUPS
+        return group
+
+    groups = await together(of_group, dict.fromkeys(request.group_ids))
+    return ShareGroupDescribeResponse(groups=groups)
+
+
+def _member(member: ConsumerMember) -> ShareGroupMember:
+    about = member.name, member.rack, member.epoch, *member.client.described
+    return ShareGroupMember(*about, member.topics, described(member.assigned))
+
+
+HANDLERS: Final[Handlers] = {
+    ShareGroupHeartbeatRequest: heartbeat,
+    ShareGroupDescribeRequest: describe,
+}

@@ -1,0 +1,192 @@
+"""Describes, moves and deletes the positions of a share group's queues."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics.tasks import together
+from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.errors import AegisError, SubscriptionInUse, SubscriptionNotFound, TopicNotFound
+from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, refusal_of
+from aegis_cluster.kafka.groups.host import COORDINATOR_S, Host, Hosts
+from aegis_cluster.kafka.groups.share import ShareGroup
+from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.messages.base import NO_ID
+from aegis_cluster.kafka.messages.share import (
+    AlteredSharePartition,
+    AlteredShareTopic,
+    AlterShareGroupOffsetsRequest,
+    AlterShareGroupOffsetsResponse,
+    DeletedShareTopic,
+    DeleteShareGroupOffsetsRequest,
+    DeleteShareGroupOffsetsResponse,
+    DescribeShareGroupOffsetsRequest,
+    DescribeShareGroupOffsetsResponse,
+    ShareOffset,
+    ShareOffsetsOfGroup,
+    ShareOffsetsOfTopic,
+)
+from aegis_cluster.kafka.share import queues
+from aegis_cluster.kafka.topic_ids import topic_id
+from aegis_cluster.wire.messages.subscriptions import ResetSubscription, Start
+from aegis_cluster.wire.protocol import NUMBER_MAX
+from aegis_cluster.wire.topic_rules import is_topic_name
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
+    from aegis_cluster.kafka.messages.share import AskedShareGroup, ShareStartsOfTopic
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+
+async def _existing(gateway: Gateway, names: Iterable[str]) -> dict[str, TopicInfo]:
+    valid = {name for name in names if is_topic_name(name) and not is_internal_topic(name)}
+    return {info.name: info for info in await gateway.state(Leaders).topics(sorted(valid))}
+
+
+async def _change_topics(
+    gateway: Gateway, group: str, added: Iterable[str] = (), removed: Iterable[str] = ()
+) -> None:
+    def change(host: Host, _: object) -> bool:
+        return host.speaking(ShareGroup, ErrorCode.GROUP_ID_NOT_FOUND).change_topics(added, removed)
+
+    await gateway.state(Hosts).ask(group, change)
+
+
+# ---- describing
+
+
+async def describe(
+    gateway: Gateway, _: Caller, request: DescribeShareGroupOffsetsRequest
+) -> DescribeShareGroupOffsetsResponse:
+    async def of_group(asked: AskedShareGroup) -> ShareOffsetsOfGroup:
+        try:
+            return ShareOffsetsOfGroup(asked.group_id, await _described(gateway, asked))
+        except (AegisError, Refusal) as error:
+            code = coordinator_code_of(error)
+            return ShareOffsetsOfGroup(asked.group_id, (), code, refusal_of(error)[1])
+
+    return DescribeShareGroupOffsetsResponse(groups=await together(of_group, request.groups))
+
+
+async def _described(gateway: Gateway, asked: AskedShareGroup) -> list[ShareOffsetsOfTopic]:
+    group = asked.group_id
+    await queues.check_group(gateway, group)
+    own = set(await queues.topics_of(gateway, group))
+    infos = await _existing(gateway, own.union(row.topic_name for row in asked.topics or ()))
+    wanted: list[tuple[str, Sequence[int]]] = (
+        [(name, range(len(info.partitions))) for name, info in infos.items()]
+        if asked.topics is None
+        else [(row.topic_name, row.partitions) for row in asked.topics]
+    )
+    names = sorted({name for name, _ in wanted if name in own and name in infos})
+    rows = await together(lambda name: _offsets(gateway, name, group), names)
+    offsets = dict(zip(names, rows, strict=True))
+    return [
+        ShareOffsetsOfTopic(
+            name,
+            topic_id(infos[name]) if name in infos else NO_ID,
+            [offsets.get(name, {}).get(number) or ShareOffset(number) for number in numbers],
+        )
+        for name, numbers in wanted
+    ]
+
+
+async def _offsets(gateway: Gateway, topic: str, group: str) -> dict[int, ShareOffset]:
+    state = await queues.state_of(gateway, topic, group)
+    if state is None:
+        return {}
+    ends = await list_offsets(gateway.cluster, topic, gateway.cluster.now() + COORDINATOR_S)
+    offsets = {}
+    for row in (row for row in state.progress if row.partition in ends):
+        start = max(row.position, ends[row.partition].log_start)
+        lag = max(0, ends[row.partition].high_watermark - start - row.ahead)
+        offsets[row.partition] = ShareOffset(row.partition, start, lag=lag)
+    return offsets
+
+
+# ---- moving
+
+
+async def alter(
+    gateway: Gateway, _: Caller, request: AlterShareGroupOffsetsRequest
+) -> AlterShareGroupOffsetsResponse:
+    group, responses = request.group_id, []
+    try:
+        await queues.check_group(gateway, group)
+        infos = await _existing(gateway, (row.topic_name for row in request.topics))
+        await _change_topics(gateway, group, added=infos)
+        for row in request.topics:
+            responses.append(await _move(gateway, group, infos.get(row.topic_name), row))  # noqa: PERF401
+    except (AegisError, Refusal) as error:
+        is_used = isinstance(error, SubscriptionInUse)
+        code = ErrorCode.NON_EMPTY_GROUP if is_used else coordinator_code_of(error)
+        return AlterShareGroupOffsetsResponse(error_code=code, error_message=refusal_of(error)[1])
+    return AlterShareGroupOffsetsResponse(responses=responses)
+
+
+async def _move(
+    gateway: Gateway, group: str, info: TopicInfo | None, asked: ShareStartsOfTopic
+) -> AlteredShareTopic:
+    partitions, rows, starts = () if info is None else info.partitions, [], {}
+    for number, offset in ((row.partition_index, row.start_offset) for row in asked.partitions):
+        code = ErrorCode.NONE
+        if not 0 <= number < len(partitions):
+            code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        elif not 0 <= offset <= NUMBER_MAX:
+            code = ErrorCode.INVALID_REQUEST
+        else:
+            starts[number] = Start(partitions[number].log_id, offset)
+        rows.append(AlteredSharePartition(number, code))
+    if info is None:
+        return AlteredShareTopic(asked.topic_name, NO_ID, rows)
+    if starts:
+        configs = await queues.configs_of(gateway, group)
+        try:
+            opened = await queues.configured(gateway, info.name, group, configs)
+        except (SubscriptionNotFound, TopicNotFound):
+            opened = await queues.create(gateway, info, group, configs)
+        token = queues.new_token()
+        if not opened.token.startswith(queues.OURS):
+            token = token.removeprefix(queues.OURS)
+        reset = ResetSubscription(info.name, group, token, (*starts.values(),), keeps_others=True)
+        await queues.ask(gateway, reset)
+    return AlteredShareTopic(info.name, topic_id(info), rows)
+
+
+# ---- deleting
+
+
+async def delete(
+    gateway: Gateway, _: Caller, request: DeleteShareGroupOffsetsRequest
+) -> DeleteShareGroupOffsetsResponse:
+    group, names = request.group_id, [row.topic_name for row in request.topics]
+    try:
+        await queues.check_group(gateway, group)
+        own = set((await queues.stored_group(gateway, group))[1])
+        await _change_topics(gateway, group)  # refuses a group with members
+        infos = await _existing(gateway, names)
+        gone = sorted(own.intersection(infos))
+        await queues.delete(gateway, gone, group)
+        await _change_topics(gateway, group, removed=gone)
+    except (AegisError, Refusal) as error:
+        code = coordinator_code_of(error)
+        return DeleteShareGroupOffsetsResponse(error_code=code, error_message=refusal_of(error)[1])
+    unknown = NO_ID, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "The group has no offsets there."
+    return DeleteShareGroupOffsetsResponse(
+        responses=[
+            DeletedShareTopic(name, topic_id(infos[name]))
+            if name in own and name in infos
+            else DeletedShareTopic(name, *unknown)
+            for name in names
+        ]
+    )
+
+
+HANDLERS: Final[Handlers] = {
+    DescribeShareGroupOffsetsRequest: describe,
+    AlterShareGroupOffsetsRequest: alter,
+    DeleteShareGroupOffsetsRequest: delete,
+}

@@ -1,0 +1,174 @@
+"""Finds, creates and deletes the queues of share groups. All calls raise `AegisError`."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import uuid
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from aegis_cluster import versions
+from aegis_cluster.basics.tasks import together
+from aegis_cluster.client.connection import coordinators
+from aegis_cluster.client.read.moments import offsets_at
+from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
+from aegis_cluster.errors import SubscriptionNotFound, TopicNotFound, Unavailable
+from aegis_cluster.kafka.errors import ErrorCode, Refusal
+from aegis_cluster.kafka.groups.host import COORDINATOR_S
+from aegis_cluster.kafka.groups.protocol import SHARE
+from aegis_cluster.kafka.groups.share import ShareSummary
+from aegis_cluster.kafka.release import can_store
+from aegis_cluster.kafka.share.settings import ISOLATION, START, rules_with, start_age_ms
+from aegis_cluster.limits import GROUP_NAME_CHARS_MAX
+from aegis_cluster.wire.messages.base import Message
+from aegis_cluster.wire.messages.hosted import AskConfigs, AskMembers
+from aegis_cluster.wire.messages.subscriptions import (
+    DeleteSubscription,
+    DescribeSubscription,
+    OpenSubscription,
+    Start,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from aegis_cluster.kafka.gateway import Gateway
+    from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.messages.base import ToCoordinator
+    from aegis_cluster.wire.messages.hosted import MembersState
+    from aegis_cluster.wire.messages.subscriptions import Opened, SubscriptionState
+
+R = TypeVar("R", bound=Message)
+
+OURS: Final = "kafka/"
+"""Begins the names of a gateway's consumers, and the tokens of the queues that one has created."""
+
+
+async def ask(gateway: Gateway, request: ToCoordinator[R], seconds: float = COORDINATOR_S) -> R:
+    cluster = gateway.cluster
+    return await coordinators.ask_coordinator(cluster, request, cluster.now() + seconds)
+
+
+def new_token() -> str:
+    return OURS + uuid.uuid4().hex
+
+
+# ---- groups
+
+
+async def are_possible(gateway: Gateway) -> bool:
+    cluster = gateway.cluster
+    return await can_store(cluster, versions.SHARE_GROUPS, cluster.now() + COORDINATOR_S)
+
+
+async def check_group(gateway: Gateway, group: str) -> None:
+    """Raise `Refusal` unless there can be a share group of this name."""
+    if not 0 < len(group) <= GROUP_NAME_CHARS_MAX:
+        why = f"The id of a share group has 1 to {GROUP_NAME_CHARS_MAX} characters."
+        raise Refusal(ErrorCode.INVALID_GROUP_ID, why)
+    if not await are_possible(gateway):
+        why = "Share groups need a finalized cluster. Run `aegis cluster finalize`."
+        raise Refusal(ErrorCode.UNSUPPORTED_VERSION, why)
+
+
+async def configs_of(gateway: Gateway, group: str) -> dict[str, str]:
+    return (await ask(gateway, AskConfigs(group))).configs
+
+
+async def stored_group(gateway: Gateway, group: str) -> tuple[MembersState, Sequence[str]]:
+    """Return the members and the topics of a share group. Raises `Refusal` if there is none."""
+    if len(group) <= GROUP_NAME_CHARS_MAX:
+        stored = await ask(gateway, AskMembers(group))
+        summary = ShareSummary.read(stored.heading.state)
+        if summary.kind == SHARE and not stored.natives:
+            return stored, summary.topics
+    raise Refusal(ErrorCode.GROUP_ID_NOT_FOUND, f"There is no share group {group:.300}.")
+
+
+async def topics_of(gateway: Gateway, group: str) -> Sequence[str]:
+    """Return the topics of a group; none unless it is a share group."""
+    try:
+        return (await stored_group(gateway, group))[1]
+    except Refusal:
+        return ()
+
+
+# ---- queues
+
+
+async def configured(
+    gateway: Gateway, topic: str, group: str, configs: Mapping[str, str]
+) -> Opened:
+    """Return a queue that exists, after it has got the rules that these configs set."""
+    opened = await ask(gateway, OpenSubscription(topic, group, "look", "", None, (), given=False))
+    rules = rules_with(configs, opened.rules)
+    if rules == opened.rules:
+        return opened
+    return await ask(gateway, OpenSubscription(topic, group, "update", "", rules, (), given=False))
+
+
+async def create(
+    gateway: Gateway, info: TopicInfo, group: str, configs: Mapping[str, str]
+) -> Opened:
+    """Create a queue where the configs say, unless it exists."""
+    cluster, age_ms = gateway.cluster, start_age_ms(configs)
+    time_ms = None if age_ms is None else max(0, round(time.time() * 1000) - age_ms)
+    by_number = await offsets_at(cluster, info.name, cluster.now() + COORDINATOR_S, time_ms=time_ms)
+    now = cluster.metadata.topic(info.name)
+    if now.partitions[0].log_id != info.partitions[0].log_id:
+        raise Unavailable(f"Topic {info.name!r} has just been created again.")
+    starts = []
+    for partition in now.partitions[: len(by_number)]:
+        ends = by_number[partition.partition]
+        start = ends.last_stable_offset if is_committed(OURS, configs) else ends.high_watermark
+        if configs.get(START) == "earliest":
+            start = ends.log_start
+        elif ends.at_time is not None:
+            start = max(ends.log_start, ends.at_time)
+        starts.append(Start(partition.log_id, start))
+    wanted = new_token(), rules_with(configs), tuple(starts)
+    return await ask(gateway, OpenSubscription(info.name, group, "have", *wanted, given=False))
+
+
+def is_committed(token: str, configs: Mapping[str, str]) -> bool:
+    """Whether a queue has only committed records, as all have that our own clients create."""
+    return configs.get(ISOLATION) == "read_committed" or not token.startswith(OURS)
+
+
+async def state_of(gateway: Gateway, topic: str, group: str) -> SubscriptionState | None:
+    """Describe a queue; None if there is none."""
+    calls = SubscriptionCalls(gateway.cluster, topic, group)
+    with contextlib.suppress(SubscriptionNotFound, TopicNotFound):
+        deadline = gateway.cluster.now() + COORDINATOR_S
+        return await calls.ask(DescribeSubscription(topic, group), deadline)
+    return None
+
+
+async def delete(gateway: Gateway, topics: Sequence[str], group: str) -> None:
+    """Delete queues. Raises `Refusal` while our own clients consume one."""
+
+    async def check(topic: str) -> None:
+        state = await state_of(gateway, topic, group)
+        if state and not all(consumer.name.startswith(OURS) for consumer in state.consumers):
+            why = f"Aegis clients consume the group's queue of {topic}. Stop them first."
+            raise Refusal(ErrorCode.NON_EMPTY_GROUP, why)
+
+    async def drop(topic: str) -> None:
+        with contextlib.suppress(SubscriptionNotFound), coordinators.deletion(SubscriptionNotFound):
+            await ask(gateway, DeleteSubscription(topic, group))
+
+    await together(check, topics)
+    await together(drop, topics)
+
+
+async def delete_queues_of(gateway: Gateway, group: str) -> None:
+    """Delete the queues of a group, if it is a share group without members. Raises `Refusal`."""
+    if not versions.may_write(versions.SHARE_GROUPS, gateway.cluster.metadata.release):
+        return
+    try:
+        stored, topics = await stored_group(gateway, group)
+    except Refusal:
+        return
+    if stored.members:
+        raise Refusal(ErrorCode.NON_EMPTY_GROUP)
+    await delete(gateway, topics, group)

@@ -1,0 +1,170 @@
+"""Share sessions: the partitions that one member reads at this gateway, and what it holds there.
+
+A session ends when its member closes it or its connection. Others then get its records at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
+
+from aegis_cluster.errors import AegisError, SubscriptionNotFound, TopicNotFound
+from aegis_cluster.kafka.errors import ErrorCode, Refusal, fetch_code_of
+from aegis_cluster.kafka.groups.membership import client_of
+from aegis_cluster.kafka.leaders import Leaders
+from aegis_cluster.kafka.reading import Reading
+from aegis_cluster.kafka.share import queues
+from aegis_cluster.kafka.share.holder import Holder, Queue
+from aegis_cluster.kafka.share.settings import rules_with
+from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
+from aegis_cluster.limits import KAFKA_SHARE_SESSIONS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from aegis_cluster.kafka.gateway import Caller, Gateway
+    from aegis_cluster.kafka.leaders import Route
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+Partition = tuple[bytes, int]
+"""The id of a topic, and a number."""
+
+OPENS: Final = 0
+CLOSES: Final = -1
+EPOCH_MAX: Final = 2**31 - 1
+CONFIGS_S: Final = 2.0
+"""A session uses its group's configs for this time."""
+
+
+class Session:
+    """epoch: that of the next request. requests: counts them. busy: held by one at a time.
+
+    partitions: each with the code that the member was told last; None: it was told nothing yet.
+    """
+
+    def __init__(self, gateway: Gateway, group: str, member: str, caller: Caller) -> None:
+        self.gateway, self.group, self.member, self.caller = gateway, group, member, caller
+        self.epoch = OPENS
+        self.requests = 0
+        self.busy = asyncio.Lock()
+        self.partitions: dict[Partition, ErrorCode | None] = {}
+        self.holders: dict[bytes, Holder] = {}
+        self.reading = Reading(gateway, caller.connection, 0)
+        self.configs: dict[str, str] = {}
+        self._configs_until = 0.0
+
+    @property
+    def lock_ms(self) -> int:
+        """The shortest lock of its queues."""
+        rules = [holder.queue.opened.rules for holder in self.holders.values()]
+        return min(each.ack_timeout_ms for each in rules or [rules_with(self.configs)])
+
+    def renew_configs(self) -> None:
+        now = self.gateway.cluster.now()
+        if self.holders and now >= self._configs_until:
+            self._configs_until = now + CONFIGS_S
+            self.gateway.tasks.once(self, self._renew_aside)
+
+    async def _renew_aside(self) -> None:
+        with contextlib.suppress(AegisError):
+            self.configs = await queues.configs_of(self.gateway, self.group)
+
+    async def routes(self, partitions: Sequence[Partition]) -> dict[Partition, Route | ErrorCode]:
+        """Return where each partition is read, or else its code."""
+        ids = list(dict.fromkeys(topic for topic, _ in partitions))
+        try:
+            names = await self.gateway.state(TopicNames).of(self.caller.connection, ids)
+        except AegisError as error:
+            return dict.fromkeys(partitions, fetch_code_of(error))
+        known = [(topic, number) for topic, number in partitions if topic in names]
+        routes = await self.gateway.state(Leaders).routes([(names[t], at) for t, at in known])
+        answers: dict[Partition, Route | ErrorCode] = {}
+        for partition, route in zip(known, routes, strict=True):
+            if isinstance(route, AegisError):
+                answers[partition] = fetch_code_of(route)
+            elif topic_id(route.topic) == partition[0]:
+                answers[partition] = route
+        return {key: answers.get(key, ErrorCode.UNKNOWN_TOPIC_ID) for key in partitions}
+
+    async def holder_of(self, info: TopicInfo) -> Holder:
+        """Return the consumer of a topic's queue, which is created if the group follows the topic.
+        Raises `AegisError`, `Refusal`."""
+        holder = self.holders.get(topic_id(info))
+        if holder is not None:
+            return holder
+        gateway, group = self.gateway, self.group
+        self.configs = await queues.configs_of(gateway, group)
+        try:
+            opened = await queues.configured(gateway, info.name, group, self.configs)
+        except (SubscriptionNotFound, TopicNotFound):
+            if info.name not in await queues.topics_of(gateway, group):
+                raise Refusal(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "Join the group.") from None
+            opened = await queues.create(gateway, info, group, self.configs)
+        known = gateway.state(Sessions).queues
+        queue = known.setdefault((info.name, group, opened.token), Queue(info.name, group, opened))
+        holder = Holder(gateway, queue, self.member, str(client_of(self.caller)))
+        return self.holders.setdefault(topic_id(info), holder)
+
+    async def end(self) -> None:
+        async with self.busy:
+            self.reading.close()
+            for holder in self.holders.values():
+                await holder.leave()
+
+
+class Sessions:
+    """The sessions of a gateway.
+
+    lines: sessions that wait for the same partitions take turns, so that a new record wakes one.
+    """
+
+    def __init__(self, gateway: Gateway) -> None:
+        self.queues: WeakValueDictionary[tuple[str, str, str], Queue] = WeakValueDictionary()
+        self.lines: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
+        self._gateway = gateway
+        self._sessions: dict[tuple[str, str], Session] = {}
+
+    def open(self, group: str, member: str, caller: Caller) -> Session:
+        """Begin a session. A member keeps what it holds in its last one. Raises `Refusal`."""
+        session = self._sessions.get((group, member))
+        if caller.connection.is_closed:
+            raise Refusal(ErrorCode.SHARE_SESSION_NOT_FOUND)
+        if session is None:
+            if len(self._sessions) >= KAFKA_SHARE_SESSIONS_MAX:
+                why = f"This node has {KAFKA_SHARE_SESSIONS_MAX} share sessions, the limit."
+                raise Refusal(ErrorCode.SHARE_SESSION_LIMIT_REACHED, why)
+            session = self._sessions[group, member] = Session(self._gateway, group, member, caller)
+        session.caller.connection.on_close.pop(session, None)
+        caller.connection.on_close[session] = partial(self._lose, session)
+        session.caller, session.epoch, session.partitions = caller, OPENS, {}
+        return self._advanced(session)
+
+    def go_on(self, group: str, member: str, epoch: int) -> Session:
+        """Return the session of a later request. After `CLOSES`, `Session.end` must follow. Raises
+        `Refusal`."""
+        session = self._sessions.get((group, member))
+        if epoch != OPENS and session is None:
+            raise Refusal(ErrorCode.SHARE_SESSION_NOT_FOUND, "Open another session.")
+        if session is None or epoch not in (CLOSES, session.epoch):
+            raise Refusal(ErrorCode.INVALID_SHARE_SESSION_EPOCH, "Open another session.")
+        if epoch == CLOSES:
+            self._remove(session)
+        return self._advanced(session)
+
+    def _advanced(self, session: Session) -> Session:
+        session.epoch = session.epoch % EPOCH_MAX + 1
+        session.requests += 1
+        return session
+
+    def _remove(self, session: Session) -> None:
+        del self._sessions[session.group, session.member]
+        session.caller.connection.on_close.pop(session, None)
+        session.partitions = {}
+        session.requests += 1
+
+    def _lose(self, session: Session) -> None:
+        self._remove(session)
+        self._gateway.tasks.start(session.end())
