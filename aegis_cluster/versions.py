@@ -261,6 +261,12 @@ DEPARTING: Final = Addition(
 RIGHTS: Final = Addition(
     "`__cluster` and its snapshots, requests", "rules, their mode, and the keys of gateways", 3
 )
+READERS: Final = Addition(
+    "members in `__groups`; replies with metadata",
+    "the user of a member that follows patterns; the topics that are hidden from a client",
+    3,
+    True,
+)
 NAMED_CALLERS: Final = Addition("greetings", "the user for whom a gateway acts", 3, True)
 RECOVERIES: Final = Addition(
     "`__cluster` and its snapshots, the terms of logs, requests",

@@ -84,6 +84,7 @@ CORES = (
     "basics/assignor.py",
     "basics/handover.py",
     "broker/groups/hosted.py",
+    "broker/groups/readers.py",
     "broker/subscriptions/dispatcher.py",
     "broker/subscriptions/queues.py",
     "broker/subscriptions/ranges.py",

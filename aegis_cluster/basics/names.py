@@ -25,3 +25,8 @@ def made(beginning: str, ending: str = "", *, bytes_max: int) -> str:
     kept = bytes_max - len(f"-{digest}{ending}".encode())
     invariant(kept > 0, "a name's ending leaves room for its beginning", ending=ending)
     return f"{beginning.encode()[:kept].decode(errors='ignore')}-{digest}{ending}"
+
+
+def is_pattern(text: str) -> bool:
+    """Whether an entry in a subscriber's topics is a pattern, and not a name."""
+    return "*" in text or "?" in text or "[" in text

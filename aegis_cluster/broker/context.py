@@ -56,6 +56,10 @@ class ShardContext:
     """Measures what `node.machine_facts` describes."""
     join: tuple[NodeAddress, ...] = ()
     book: AddressBook | None = None
+    gateway_key: str = ""
+    """The public key of this node's gateways."""
+    client_keys: Callable[[], dict[str, str]] = dict
+    """See `Sockets.client_keys`."""
 
     def first_book(self) -> AddressBook:
         """Where the nodes are, as far as this one knows at its start."""
@@ -89,4 +93,5 @@ class ShardContext:
             self.boot_id,
             self.listeners,
             self.rack,
+            self.gateway_key,
         )

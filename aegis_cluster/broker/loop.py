@@ -180,7 +180,7 @@ class ShardLoop:
             if listener is Listener.PEERS:
                 self.shard.peer_api.handle(origin, message)
             else:
-                self.shard.client_api.handle(listener, origin, message)
+                self.shard.client_api.handle(listener, origin, message, self._sockets.proof)
             size, taken = size + sum(map(len, message)), taken + 1
             if size >= SHARD_DRAIN_BYTES or taken >= SHARD_DRAIN_MESSAGES:
                 return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from aegis_cluster.errors import invariant
 from aegis_cluster.wire.messages.base import read
@@ -13,12 +13,24 @@ from aegis_cluster.wire.protocol import Api
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from aegis_cluster.broker.network.clients import Client
     from aegis_cluster.broker.network.exchange import Exchange, Handler
+    from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.base import Request
 
     Methods = Mapping[Any, Callable[..., None]]
-    """By type of request, a method that gets the exchange and the decoded request. By `Api`, one
-    that gets only the exchange."""
+    """By type of request, a method that gets the exchange and the decoded request. For peers
+    also by `Api`, one that gets only the exchange."""
+
+
+class Gatekeeper(Protocol):
+    """See `broker.rights.gate`."""
+
+    def identify(self, client: Client) -> None: ...
+
+    def admit(self, exchange: Exchange, request: Request[Any]) -> bool: ...
+
+    def check_read(self, client: Client, log_id: LogId) -> None: ...
 
 
 @dataclass(slots=True)
@@ -37,6 +49,9 @@ class Parts:
         self._reports: list[Callable[[], list[dict[str, Any]]]] = []
         self.handlers: dict[Api, Handler] = {}
         self.peer_handlers: dict[Api, Handler] = {}
+        self.gate: Gatekeeper | None = None
+        self.kinds: dict[Api, type[Request[Any]]] = {}
+        """The type of each request that clients can send."""
         self.on_metadata: list[Callable[[], None]] = []
         self.on_client_gone: list[Callable[..., None]] = []
 
@@ -53,7 +68,10 @@ class Parts:
     ) -> None:
         """tick: runs at every tick. jobs: each with its interval in ms. report: returns problems
         for a status answer. on_client_gone: see `Coordinators.client_gone`."""
-        _add(self.handlers, handlers or {})
+        for kind, method in (handlers or {}).items():
+            invariant(kind.api not in self.handlers, "one part handles a request", api=kind.api)
+            self.kinds[kind.api] = kind
+            self.handlers[kind.api] = partial(self._admit, kind, method)
         _add(self.peer_handlers, peer_handlers or {})
         if tick is not None:
             self._jobs.append(_Job(0, tick, self._started_ms))
@@ -64,6 +82,11 @@ class Parts:
             self.on_metadata.append(on_metadata)
         if on_client_gone is not None:
             self.on_client_gone.append(on_client_gone)
+
+    def _admit(self, kind: Any, method: Callable[..., None], exchange: Exchange) -> None:
+        request = read(kind, exchange.fields)
+        if self.gate is None or self.gate.admit(exchange, request):
+            method(exchange, request)
 
     def tick(self, now_ms: int) -> None:
         """Run the jobs that are due."""

@@ -63,6 +63,7 @@ from aegis_cluster.broker.replica.campaigns import Campaigns
 from aegis_cluster.broker.replica.replicas import ReplicaManager
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.broker.rights.doors import DoorWarnings
+from aegis_cluster.broker.rights.gate import Gate
 from aegis_cluster.broker.rights.requests import RightsRequests
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
 from aegis_cluster.broker.subscriptions.table import SubscriptionFold
@@ -213,6 +214,7 @@ class Shard:
         self.backend = ReplicaReconciler(env, self.manager, copies)
         self.repairs = Repairs(env, self.manager, copies, clients)
         self.metadata = metadata = Metadata(env, copies, self.metadata_changed)
+        Gate(env, metadata, clients)
         self.removal = Removal(env, metadata)
         self.addresses = AddressKeeper(env, metadata, store_book)
         self.controller = controller = Controller(env)

@@ -75,6 +75,8 @@ def register_node(
         raise was_removed(table.removed[info.node])
     if not versions.may_write(versions.RACKS, max(table.release, noted)):
         info = replace(info, rack="")
+    if not versions.may_write(versions.RIGHTS, max(table.release, noted)):
+        info = replace(info, gateway_key="")
     if not versions.may_write(versions.BROKER_ADDRESSES, max(table.release, noted)):
         info = replace(info, listeners=None)
     known = table.nodes.get(info.node)

@@ -128,9 +128,9 @@ class MetadataTable:
         was_moving = self.is_moving
         match command:
             case RegisterNode(info):
-                self.nodes[info.node] = info
+                self._put_node(info)
             case ReplaceMember(info, old):
-                self.nodes[info.node] = info
+                self._put_node(info)
                 self._replace(old, info.member)
             case CreateTopic(info):
                 self._add_topic(info)
@@ -162,6 +162,13 @@ class MetadataTable:
                 self._apply_to_moves(command)
         if was_moving and not self.is_moving:
             self.move_rate = 0
+
+    def _put_node(self, info: NodeInfo) -> None:
+        known = self.nodes.get(info.node)
+        self.nodes[info.node] = info
+        is_new_key = info.gateway_key != (known.gateway_key if known else "")
+        if is_new_key and self.rights.mode is not Mode.OFF:
+            self.rights.change(self.index, self.rights.mode)  # its gateways see all from now on
 
     def _apply_to_rights(self, command: Command) -> None:
         match command:

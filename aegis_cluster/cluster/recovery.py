@@ -25,6 +25,7 @@ from aegis_cluster.ids import (
     is_internal_topic,
     is_leap,
 )
+from aegis_cluster.rights.table import Rights
 from aegis_cluster.wire.messages.recovery import Choice
 
 if TYPE_CHECKING:
@@ -112,6 +113,8 @@ def new_start(
                 orphans.append(Choice(log_id, me, term, RecordOffset(0), may_lose=True))
     apply(Recover((), tuple(moved)))
     apply(recover(table, orphans, now_ms))
+    # A gateway may have a copy with changes that are lost, which a later version replaces.
+    table.rights = Rights(table.rights.mode, table.rights.rules, table.index)
     return table
 
 

@@ -10,6 +10,7 @@ from aegis_cluster.config import host_of
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import KIB, LINKS_PER_CLIENT_MAX
 from aegis_cluster.network import tcp_info
+from aegis_cluster.security.key_owner import CLIENTS_DOMAIN
 
 if TYPE_CHECKING:
     from aegis_cluster.security.keys import NodeKeys
@@ -86,7 +87,8 @@ def listen(
     """
     socket = new_socket(context, zmq.ROUTER, endpoint, part_bytes_max, heartbeat_ms)
     socket.set(zmq.ROUTER_MANDATORY, 1)
-    socket.set(zmq.ROUTER_HANDOVER, 1)
+    # A client that took the name of another's connection would get its replies.
+    socket.set(zmq.ROUTER_HANDOVER, int(keys is None or domain != CLIENTS_DOMAIN))
     socket.set(zmq.TCP_MAXRT, stall_ms)
     if keys is not None:
         socket.set(zmq.CURVE_SERVER, 1)

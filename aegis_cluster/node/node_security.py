@@ -43,6 +43,13 @@ def node_keys(config: NodeConfig, operator: PublicKey | None = None) -> NodeKeys
     return NodeKeys(own, peers=peers, clients=clients, operator=operator)
 
 
+def gateway_key(config: NodeConfig) -> str:
+    """Return the public key of the node's gateways; "" if it runs none, or has no keys. Raises
+    `ConfigError`."""
+    file = config.security.gateway
+    return load_pair(file).public if file is not None and config.gateway_addresses else ""
+
+
 def new_operator(config: NodeConfig) -> PublicKey | None:
     """Create and store the operator key for this start. Returns its public key, or None for a node
     without keys.

@@ -43,7 +43,7 @@ from aegis_cluster.node.address_file import read_book, write_book
 from aegis_cluster.node.compaction_child import ChildCompactor
 from aegis_cluster.node.identity import identified, load_identity, note_release
 from aegis_cluster.node.machine_facts import facts_of
-from aegis_cluster.node.node_security import listening_host, node_keys
+from aegis_cluster.node.node_security import gateway_key, listening_host, node_keys
 from aegis_cluster.node.removal import note_removed
 from aegis_cluster.node.supervision import (
     EXIT_CONFIG,
@@ -110,6 +110,8 @@ def open_shard(
         rack=config.rack or "",
         group_retention_ms=config.group_retention_ms,
         machine=partial(facts_of, config),
+        gateway_key=gateway_key(config),
+        client_keys=sockets.client_keys,
     )
     stack.callback(sockets.close)
     limits = StoreLimits(page_cache_bytes=config.page_cache_bytes)

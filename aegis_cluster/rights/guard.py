@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import shlex
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.errors import Forbidden
-from aegis_cluster.rights.model import Mode, Need, Operation
-from aegis_cluster.rights.rules import Decision, decide, decide_for_any
+from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.rights.model import Kind, Mode, Need, Operation
+from aegis_cluster.rights.rules import decide, decide_for_any
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from aegis_cluster.rights.model import Caller, Kind, Rule
+    from aegis_cluster.rights.model import Caller, Rule
     from aegis_cluster.rights.table import Rights
+
+NAME_SHOWN_CHARS_MAX: Final = 512
 
 
 class Outcome(StrEnum):
@@ -54,6 +58,10 @@ class Guard:
         """Whether a resource may appear in what the caller is told."""
         return self.permits(caller, Need(Operation.DESCRIBE, kind, name))
 
+    def sees_topic(self, caller: Caller, name: str) -> bool:
+        """As `sees`, for native clients, which all have to find the coordinators' partitions."""
+        return is_internal_topic(name) or self.sees(caller, Kind.TOPIC, name)
+
     def allows(self, caller: Caller, request: str, need: Need, *instead: Need) -> bool:
         """Whether to serve a request. A refusal is reported. instead: each of them will do, too."""
         rights = self.rights()
@@ -62,7 +70,7 @@ class Guard:
         decision = decide(rights.rules, caller, need)
         if decision.is_allowed or any(decide(rights.rules, caller, n).is_allowed for n in instead):
             return True
-        return self._refuse(caller, request, need, decision)
+        return self.refuse(caller, request, need, decision.rule)
 
     def allows_any(self, caller: Caller, request: str, need: Need, *instead: Need) -> bool:
         """As `allows`, if it is enough that `need` holds for some resource of its kind."""
@@ -72,7 +80,7 @@ class Guard:
         if any(decide(rights.rules, caller, other).is_allowed for other in instead):
             return True
         decision = decide_for_any(rights.rules, caller, need.operation, need.kind)
-        return decision.is_allowed or self._refuse(caller, request, need, decision)
+        return decision.is_allowed or self.refuse(caller, request, need, decision.rule)
 
     def require(self, caller: Caller, request: str, need: Need, *instead: Need) -> None:
         """As `allows`, but raise `Forbidden`, which names the resource."""
@@ -88,10 +96,11 @@ class Guard:
         for listener in self.listeners:
             listener(act)
 
-    def _refuse(self, caller: Caller, request: str, need: Need, decision: Decision) -> bool:
+    def refuse(self, caller: Caller, request: str, need: Need, rule: Rule | None = None) -> bool:
+        """Report that a need is not met. Returns whether to serve the request all the same."""
         is_served = self.rights().mode is Mode.AUDIT
         outcome = Outcome.WOULD_REFUSE if is_served else Outcome.REFUSED
-        self.report(Act(caller, request, need, outcome, decision.rule))
+        self.report(Act(caller, request, need, outcome, rule))
         return is_served
 
 
@@ -101,9 +110,12 @@ def forbidden(caller: Caller, need: Need, *, is_named: bool = True) -> Forbidden
     is_named: False if the caller has not named the resource, and may not learn its name.
     """
     what = str(need) if is_named else f"{need.operation} on this {need.kind}"
+    resource = f"--{need.kind}".replace("_", "-")
+    if need.kind is not Kind.CLUSTER:
+        resource += f" {shlex.quote(need.name[:NAME_SHOWN_CHARS_MAX]) if is_named else 'NAME'}"
     return Forbidden(
-        f"User {caller.user!r} lacks the right {what}. An administrator can give it with"
-        " `aegis acl add`.",
+        f"User {caller.user!r} lacks the right {what}. An administrator gives it with `aegis acl"
+        f" add --user {shlex.quote(caller.user)} --allow {need.operation} {resource}`.",
         user=caller.user,
         operation=need.operation.value,
         kind=need.kind.value,

@@ -9,10 +9,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from aegis_cluster.ids import AUDIT_TOPIC, CDC_TOPIC, INTERNAL_TOPICS, METADATA_TOPIC, SCHEMAS_TOPIC
 from aegis_cluster.rights.model import (
+    ADMINISTER,
     ANY,
     EVERYBODY,
     Effect,
+    Kind,
     Need,
     Operation,
     Pattern,
@@ -23,13 +26,18 @@ from aegis_cluster.rights.model import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from aegis_cluster.rights.model import Caller, Kind, Rule
+    from aegis_cluster.rights.model import Caller, Rule
 
 IMPLIED_BY: Final = {
     Operation.DESCRIBE: (Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER),
     Operation.DESCRIBE_CONFIGS: (Operation.ALTER_CONFIGS,),
 }
 """A rule that allows one of these allows the key, too. Rules that deny imply nothing."""
+OWN_TOPICS: Final = frozenset(
+    {METADATA_TOPIC, *INTERNAL_TOPICS, SCHEMAS_TOPIC, CDC_TOPIC, AUDIT_TOPIC}
+)
+"""They tell of all users' things. So they are for administrators, and for users with a rule that
+names them exactly."""
 
 
 class Decision(NamedTuple):
@@ -105,6 +113,17 @@ class RuleSet:
         """Whether a rule is for this host alone. All other hosts get the same decisions."""
         return host in self._hosts
 
+    def hosts_allowed(self, user: str, kind: Kind) -> set[str]:
+        """Return the single hosts from which rules allow the user something of this kind."""
+        return {
+            host
+            for principal in (principal_of(user), EVERYBODY)
+            if (named := self._index.get((principal, kind))) is not None
+            for rules in named.rules.values()
+            for rule, host in rules.items()
+            if host != ANY and rule.effect is Effect.ALLOW
+        }
+
     def about(self, caller: Caller, kind: Kind, name: str | None) -> Iterator[Rule]:
         """Yield the caller's rules that cover a resource; None: any resource of the kind."""
         for principal in (principal_of(caller.user), EVERYBODY):
@@ -136,6 +155,10 @@ def decide(rules: RuleSet, caller: Caller, need: Need) -> Decision:
             allowing.append(rule)
     if denying:
         return Decision(False, min(denying))
+    if need.kind is Kind.TOPIC and need.name in OWN_TOPICS:
+        allowing = [r for r in allowing if r.pattern is Pattern.LITERAL and r.name == need.name]
+        if not allowing:
+            return decide(rules, caller, ADMINISTER)
     return Decision(bool(allowing), min(allowing, default=None))
 
 

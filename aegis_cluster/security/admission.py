@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Final
 import zmq
 
 from aegis_cluster.limits import REFUSED_KEYS_TOLD_MAX
+from aegis_cluster.security.key_owner import CLIENTS_DOMAIN as CLIENTS_DOMAIN
+from aegis_cluster.security.key_owner import KeyOwner
 from aegis_cluster.security.keys import PublicKey, to_z85
 
 if TYPE_CHECKING:
@@ -26,7 +28,6 @@ if TYPE_CHECKING:
 
 ENDPOINT: Final = "inproc://zeromq.zap.01"
 PEERS_DOMAIN: Final = "peers"
-CLIENTS_DOMAIN: Final = "clients"
 _VERSION: Final = b"1.0"
 _KEY_BYTES: Final = 32
 _HANDSHAKES_PER_TURN: Final = 64
@@ -44,17 +45,17 @@ class Authenticator:
     def answer(self, request: Sequence[bytes]) -> list[bytes]:
         """The reply to a ZAP request: version, request id, status, text, user, metadata."""
         number = request[1] if len(request) > 1 else b""
-        name = self._admitted(request)
-        if name is None:
+        owner = self._admitted(request)
+        if owner is None:
             return [_VERSION, number, b"400", b"This key may not enter here.", b"", b""]
-        return [_VERSION, number, b"200", b"OK", name.encode(), b""]
+        return [_VERSION, number, b"200", b"OK", str(owner).encode(), b""]
 
     def lists_changed(self) -> None:
         """Log refused keys again, because the lists of keys have changed."""
         self._logged.clear()
 
-    def _admitted(self, request: Sequence[bytes]) -> str | None:
-        """The name of the key's owner; None: refuse the connection."""
+    def _admitted(self, request: Sequence[bytes]) -> KeyOwner | None:
+        """The key's owner; None: refuse the connection."""
         if len(request) != 7 or request[0] != _VERSION or request[5] != b"CURVE":
             return None
         domain, address = (part.decode(errors="replace") for part in request[2:4])
@@ -65,7 +66,8 @@ class Authenticator:
         name = self._name(domain, public)
         if name is None:
             self._log_refusal(domain, public, address)
-        return name
+            return None
+        return KeyOwner(name, "" if public == self._keys.operator else public, address)
 
     def _name(self, domain: str, public: PublicKey) -> str | None:
         if domain == PEERS_DOMAIN:

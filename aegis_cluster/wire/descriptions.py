@@ -46,7 +46,7 @@ class NodeInfo:
     base_port: its first port; the ports of its shards follow from it.
     shards: how many shards it runs; a log lives on shard `log_id % shards`.
     listeners: empty if it has no gateway for Kafka; None: it has not said, as before release 0.3.
-    rack: empty if it has none.
+    rack: empty if it has none. gateway_key: the public key of its gateways, which all nodes trust.
     """
 
     node: Annotated[NodeId, Meta(ge=1, le=NUMBER_MAX)]
@@ -58,6 +58,7 @@ class NodeInfo:
     boot_id: Text
     listeners: tuple[Listener, ...] | None = None
     rack: Text = ""
+    gateway_key: Text = ""
 
     @property
     def member(self) -> Member:
@@ -127,9 +128,11 @@ class TopicInfo:
 
 def node_to_fields(info: NodeInfo) -> list[Any]:
     values = [getattr(info, field.name) for field in fields(info)]
-    if info.rack:
+    if info.gateway_key:
         return values
-    return values[:-2] if info.listeners is None else values[:-1]
+    if info.rack:
+        return values[:-1]
+    return values[:-3] if info.listeners is None else values[:-2]
 
 
 def node_from_fields(values: Sequence[Any]) -> NodeInfo:

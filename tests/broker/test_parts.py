@@ -9,6 +9,7 @@ import pytest
 from aegis_cluster.broker.parts import Parts
 from aegis_cluster.errors import InvariantBroken, PeerViolation
 from aegis_cluster.wire.messages.peers import DiskState
+from aegis_cluster.wire.messages.records import AskStatus
 from aegis_cluster.wire.protocol import Api
 
 
@@ -23,10 +24,10 @@ def test_jobs_run_at_their_intervals_in_the_order_of_their_parts():
 
 def test_a_handler_gets_its_request_decoded_unless_it_names_only_the_api():
     parts, got = Parts(0), []
-    parts.register(handlers={Api.STATUS: got.append})
+    parts.register(peer_handlers={Api.STATUS: got.append})
     parts.register(peer_handlers={DiskState: lambda _, request: got.append(request)})
     exchange = SimpleNamespace(fields=[True, 7])
-    parts.handlers[Api.STATUS](exchange)
+    parts.peer_handlers[Api.STATUS](exchange)
     parts.peer_handlers[DiskState.api](exchange)
     assert got == [exchange, DiskState(True, 7)]
     assert DiskState.api not in parts.handlers, "clients cannot send what is for peers"
@@ -36,9 +37,9 @@ def test_a_handler_gets_its_request_decoded_unless_it_names_only_the_api():
 
 def test_two_parts_cannot_handle_one_request():
     parts = Parts(0)
-    parts.register(handlers={Api.STATUS: lambda _: None})
+    parts.register(handlers={AskStatus: print})
     with pytest.raises(InvariantBroken):
-        parts.register(handlers={Api.STATUS: lambda _: None})
+        parts.register(handlers={AskStatus: print})
 
 
 def test_the_problems_of_all_parts_are_reported():

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Handler
     from aegis_cluster.broker.network.violations import ViolationLog
     from aegis_cluster.broker.quotas.delays import Delays
+    from aegis_cluster.rights.model import Caller
     from aegis_cluster.wire.protocol import Part
 
 WAITING_BYTES: Final = 1 * KIB
@@ -67,8 +68,9 @@ class _Listeners(ABC):
             api = check_version(request)
             if api is Api.HELLO:
                 hello = Hello.from_fields(request.fields)
+                named = named_in(request.fields)
                 self._greet(client, hello)
-                self._name(client, request.fields)
+                self._name(client, named)
                 exchange.reply(self._env.context.hello.to_fields())
                 return
             if not client.greeted:
@@ -99,8 +101,8 @@ class _Listeners(ABC):
     def _greet(self, client: Client, hello: Hello) -> None:
         """Accept a hello, or raise an error that says what is wrong with it."""
 
-    def _name(self, client: Client, fields: list[Any]) -> None:  # noqa: B027 - optional
-        """Note whose requests follow a hello with these fields."""
+    def _name(self, client: Client, named: Caller | None) -> None:  # noqa: B027 - optional
+        """Note whose requests follow a hello. named: the user in it."""
 
     def _count(self, api: Api, exchange: Exchange, size: int) -> None:  # noqa: B027 - optional
         """Count a request against its client's limit until it is answered. Raises `Throttled`."""
@@ -118,10 +120,12 @@ class ClientListeners(_Listeners):
         self.heard_ms = env.now_ms
         """The time of the last message of any client."""
 
-    def handle(self, listener: Listener, origin: bytes, message: Sequence[Part]) -> None:
-        """Handle one message of a client."""
+    def handle(
+        self, listener: Listener, origin: bytes, message: Sequence[Part], proof: str = ""
+    ) -> None:
+        """Handle one message of a client. proof: see `Sockets.proof`."""
         self.heard_ms = self._env.now_ms
-        self._take(self._clients.at(listener, origin), message)
+        self._take(self._clients.at(listener, origin, proof), message)
 
     def _greet(self, client: Client, hello: Hello) -> None:
         agree(hello)
@@ -134,8 +138,10 @@ class ClientListeners(_Listeners):
         client.release = hello.newest
         self._clients.greet(client)
 
-    def _name(self, client: Client, fields: list[Any]) -> None:
-        client.caller = named_in(fields) or client.caller
+    def _name(self, client: Client, named: Caller | None) -> None:
+        client.named = named
+        if self._env.parts.gate is not None:
+            self._env.parts.gate.identify(client)
 
     def _count(self, api: Api, exchange: Exchange, size: int) -> None:
         if self._env.table.quotas:

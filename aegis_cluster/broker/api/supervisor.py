@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import NotReady
-from aegis_cluster.wire.protocol import Api
+from aegis_cluster.wire.messages.records import AskView, LeaseAction
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
 
 
 def register(env: Environment, line: SupervisorLine | None) -> None:
-    def pass_on(exchange: Exchange) -> None:
+    def pass_on(exchange: Exchange, _: AskView | LeaseAction) -> None:
         if line is None:
             raise NotReady("This node runs without a supervisor, so it has no cluster view.")
         line.pass_on(exchange, env.now_ms)
 
     env.parts.register(
-        handlers={Api.CLUSTER_VIEW: pass_on, Api.LEASE: pass_on},
+        handlers={AskView: pass_on, LeaseAction: pass_on},
         tick=None if line is None else lambda: line.expire(env.now_ms),
     )

@@ -15,7 +15,9 @@ from msgspec.structs import replace
 
 from aegis_cluster.basics.assignor import assign
 from aegis_cluster.basics.handover import hand_over
+from aegis_cluster.basics.names import is_pattern
 from aegis_cluster.broker.groups.commands import DropMember, GroupMember, PutMember, SetTarget
+from aegis_cluster.broker.groups.readers import reader_in
 from aegis_cluster.errors import MemberFenced, MemberInUse, NotReady, Throttled
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
 
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.groups.commands import Partitions
     from aegis_cluster.broker.groups.table import Group
     from aegis_cluster.ids import LogId, TopicPartition
+    from aegis_cluster.rights.model import Caller
     from aegis_cluster.wire.messages.groups import Beat, CommitOffsets
 
     MembershipCommand = PutMember | DropMember | SetTarget
@@ -55,6 +58,7 @@ class Topics:
 
     known: dict[str, Topic]
     next_log: LogId
+    may_read: Callable[[Caller, str], bool] = lambda _reader, _topic: True
     _matches: dict[str, set[str]] = field(default_factory=dict)
     """The topics of each pattern in use, so that no heartbeat looks at all names."""
 
@@ -268,7 +272,14 @@ def follows(group: Group, topics: Collection[str]) -> bool:
 
 
 def _is_outdated(group: Group, topics: Topics, *, changed: bool = False) -> bool:
-    return changed or _followed(group, topics) != _present_topics(group)
+    if changed or _followed(group, topics) != _present_topics(group):
+        return True
+    return any(
+        not topics.may_read(reader, topic)
+        for name, member in group.members.items()
+        if (reader := reader_in(member.topics)) is not None
+        for topic in {partition.topic for partition in group.target.get(name, ())}
+    )
 
 
 def _retarget(
@@ -290,7 +301,8 @@ def _retarget(
         if name not in group.first_seen or name in recreated
     }
     subscriptions = {
-        name: _matching(member.topics, followed) for name, member in group.members.items()
+        name: _readable(member.topics, _matching(member.topics, followed), topics)
+        for name, member in group.members.items()
     }
     partitions = {name: topic.partitions for name, topic in followed.items()}
     logs = {name: topic.log for name, topic in followed.items() if topic.log is not None}
@@ -326,14 +338,24 @@ def _move_on(decision: Decision, seen: Mapping[str, Seen]) -> None:
 
 def _followed(group: Group, topics: Topics) -> dict[str, Topic]:
     """Return the topics that any member follows, even if this node does not know them yet."""
-    wanted = {topic for member in group.members.values() for topic in member.topics}
     news = {n: topic for n, topic in _present_topics(group).items() if _is_news(n, topic, topics)}
     known = ChainMap(news, topics.known)
-    named = _names_of(wanted)
-    names = _matching(named, known).union(
-        _matching(wanted, news), *map(topics.matching, sorted(wanted - named))
-    )
+    names: set[str] = set()
+    for wanted in sorted({member.topics for member in group.members.values()}):
+        named = _names_of(wanted)
+        matching = _matching(named, known).union(
+            _matching(wanted, news), *map(topics.matching, sorted(set(wanted) - named))
+        )
+        names |= _readable(wanted, matching, topics)
     return {name: known[name] for name in sorted(names)}
+
+
+def _readable(wanted: tuple[str, ...], names: frozenset[str], topics: Topics) -> frozenset[str]:
+    """Return those of the names that a member which wants these topics may read."""
+    reader = reader_in(wanted)
+    if reader is None:
+        return names
+    return frozenset(name for name in names if topics.may_read(reader, name))
 
 
 def _present_topics(group: Group) -> dict[str, Topic]:
@@ -361,4 +383,4 @@ def _matching(subscribed: Iterable[str], topics: Collection[str]) -> frozenset[s
 
 def _names_of(subscribed: Iterable[str]) -> frozenset[str]:
     """Return the entries that are names and not patterns."""
-    return frozenset(topic for topic in subscribed if not any(sign in topic for sign in "*?["))
+    return frozenset(topic for topic in subscribed if not is_pattern(topic))

@@ -14,9 +14,11 @@ from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.groups.commands import NO_NOTE, Configure
 from aegis_cluster.broker.groups.coordinator import GroupCoordinator
 from aegis_cluster.broker.groups.decisions import Topic, Topics
+from aegis_cluster.broker.groups.readers import without_reader
 from aegis_cluster.errors import ConfigError, GroupNotFound, NotReady
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition, is_internal_topic
 from aegis_cluster.limits import GROUP_CONFIGS_MAX
+from aegis_cluster.rights.model import Kind, Need, Operation
 from aegis_cluster.wire.messages import groups as messages
 from aegis_cluster.wire.messages import hosted
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING, NO_POSITION
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.groups.table import Group, GroupFold
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.rights.model import Caller
 
 
 class GroupRequests(Coordinators[GroupCoordinator]):
@@ -37,7 +40,8 @@ class GroupRequests(Coordinators[GroupCoordinator]):
 
     def __init__(self, env: Environment) -> None:
         super().__init__(env, GROUPS_TOPIC)
-        self._topics = Topics({}, LogId(0))
+        self._topics = Topics({}, LogId(0), self._may_read)
+        self._rights_version = 0
         self._follower = Follower()
         env.parts.register(
             handlers={
@@ -67,11 +71,16 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             has_lost |= topics.known.get(name, topic) != topic
             topics.put(name, topic)
         topics.next_log = table.next_log_id
+        if table.rights.version != self._rights_version:
+            self._rights_version, names = table.rights.version, None
         for coordinator in self:
             if has_lost:
                 coordinator.forgetting.hurry()
             if coordinator.is_current:
                 coordinator.topics_are(topics, None if names is None else set(names))
+
+    def _may_read(self, reader: Caller, topic: str) -> bool:
+        return self._env.guard.permits(reader, Need(Operation.READ, Kind.TOPIC, topic))
 
     def tick(self) -> None:
         super().tick()
@@ -139,9 +148,10 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         if asked is not None:
             unsettled = unsettled.intersection(asked)
         if unsettled:
+            where = "a partition" if asked is None else min(unsettled)  # others may be hidden
             raise NotReady(
-                f"A transaction may still change the offset of group {group} in"
-                f" {min(unsettled)}. It ends by its time-out at last."
+                f"A transaction may still change the offset of group {group} in {where}. It ends"
+                " by its time-out at last."
             )
         rows = self._positions(coordinator.fold, group, asked)
         if request.noted is True:
@@ -229,7 +239,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
             member.client,
             member.static,
             member.epoch,
-            member.topics,
+            without_reader(member.topics),
             messages.numbers_by_topic(member.assigned),
             messages.numbers_by_topic(member.revoking),
             messages.numbers_by_topic(group.target.get(name, frozenset())),

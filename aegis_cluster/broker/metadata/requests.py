@@ -21,7 +21,9 @@ from aegis_cluster.errors import (
     StorageFailed,
     Throttled,
 )
+from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import REQUESTS_WAITING_MAX, TOPIC_PARTITIONS_MAX
+from aegis_cluster.rights.model import Kind, Need, Operation
 from aegis_cluster.wire.descriptions import (
     TopicSettings,
     node_to_fields,
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata import Command, CreateTopic
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import LogId, LogIndex, NodeId
+    from aegis_cluster.rights.model import Caller
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.protocol import Reply
 
@@ -129,7 +132,13 @@ class MetadataRequests:
 
     def _reply(self, exchange: Exchange, request: messages.AskMetadata) -> None:
         table, key = self._env.table, self._env.controller
-        listed, wanted = to_list(table, request)
+        caller, guard = exchange.client.caller, self._env.guard
+        is_limited = not caller.is_trusted and table.rights.version > 0
+        listed, wanted = to_list(table, request, table.rights.version if is_limited else 0)
+        hidden = []
+        if is_limited:
+            wanted = [name for name in wanted if guard.sees_topic(caller, name)]
+            hidden = [name for name in request.topics or () if not self._describes(caller, name)]
         known = [table.topics[name] for name in wanted if name in table.topics]
         reply = messages.Metadata(
             self._env.context.cluster_id,
@@ -139,9 +148,16 @@ class MetadataRequests:
             list(map(self._led, known)),
             self._finalizing.release,
         )
-        if listed is not messages.Listed.ASKED:
+        if listed is not messages.Listed.ASKED or is_limited:
             reply.listed, reply.deleted = listed, [n for n in wanted if n not in table.topics]
+        if is_limited:
+            reply.hidden, reply.sight = hidden, table.rights.version
         exchange.reply(reply)
+
+    def _describes(self, caller: Caller, topic: str) -> bool:
+        """Whether the caller gets a topic that it has named. A refusal is reported."""
+        need = Need(Operation.DESCRIBE, Kind.TOPIC, topic)
+        return is_internal_topic(topic) or self._env.guard.allows(caller, Api.METADATA.name, need)
 
     def _led(self, info: TopicInfo) -> messages.LedTopic:
         leads = [self._leader_of(partition.log_id) for partition in info.partitions]
@@ -316,14 +332,17 @@ class MetadataRequests:
 
 
 def to_list(
-    table: MetadataTable, request: messages.AskMetadata
+    table: MetadataTable, request: messages.AskMetadata, rights_version: int = 0
 ) -> tuple[messages.Listed, list[str]]:
-    """Return the topics for a reply, which need not exist."""
+    """Return the topics for a reply, which need not exist.
+
+    rights_version: the index at which the sender may have got or lost the sight of any topic.
+    """
     if isinstance(request.partitions_max, int) and len(table.logs()) > request.partitions_max:
         return messages.Listed.NONE, []
     if isinstance(request.since, int):
         changed = table.changed_topics.since(request.since)
-        if changed is None:
+        if changed is None or request.since < rights_version:
             return messages.Listed.ALL, sorted(table.topics)
         return messages.Listed.CHANGED, changed
     return messages.Listed.ASKED, sorted(table.topics) if request.topics is None else request.topics

@@ -21,6 +21,8 @@ from aegis_cluster.errors import Throttled
 from aegis_cluster.rights.model import ANONYMOUS, Caller
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from aegis_cluster.broker.network.transport import Listener, Transport
     from aegis_cluster.wire.hello import Hello
 
@@ -94,6 +96,11 @@ class Client:
     """A peer's description of itself."""
     release: int = 0
     """That of a client's program."""
+    proof: str = ""
+    """See `Sockets.proof`."""
+    named: Caller | None = None
+    """The user that its hello has named."""
+    is_gateway: bool = False
     key_owner: Caller | None = None
     """The owner of the connection's key; None: the node has no keys."""
     caller: Caller = UNKNOWN
@@ -116,11 +123,14 @@ class Clients:
         self._transport = transport
         self._clients: OrderedDict[tuple[Listener, bytes], Client] = OrderedDict()
 
-    def at(self, listener: Listener, origin: bytes) -> Client:
-        """Return the client of a connection. It is a new one if no hello is known."""
+    def __iter__(self) -> Iterator[Client]:
+        return iter(self._clients.values())
+
+    def at(self, listener: Listener, origin: bytes, proof: str = "") -> Client:
+        """Return the client of a connection. It is a new one if no hello is known of this key."""
         client = self._clients.get((listener, origin))
-        if client is None:
-            return Client(listener, origin, greeted=False)
+        if client is None or client.proof != proof:
+            return Client(listener, origin, greeted=False, proof=proof)
         self._clients.move_to_end((listener, origin))
         return client
 

@@ -29,7 +29,7 @@ class Exchange:
     client: the connection that the request came over.
     """
 
-    __slots__ = ("_transport", "client", "hold", "on_answer", "request")
+    __slots__ = ("_transport", "client", "edit", "hold", "is_ended", "on_answer", "request")
 
     def __init__(self, request: RawRequest, client: Client, transport: Transport) -> None:
         self.request = request
@@ -38,6 +38,9 @@ class Exchange:
         """Called once, before the answer is sent."""
         self.hold: Callable[[Exchange, list[Part]], None] | None = None
         """Sends a reply in the place of this object, when a quota allows it."""
+        self.edit: Callable[[list[Any]], Iterable[Any]] | None = None
+        """Gets the fields of a reply, and returns those to send."""
+        self.is_ended = False
         self._transport = transport
 
     @property
@@ -59,6 +62,8 @@ class Exchange:
         return self.wait_ms * 3 // 4
 
     def reply(self, fields: Iterable[Any], parts: Sequence[Part] = ()) -> None:
+        if self.edit is not None:
+            fields = self.edit(list(fields))
         request = self.request
         self._send(encode_reply(request.api, fields, parts, correlation=request.correlation))
 
@@ -67,7 +72,14 @@ class Exchange:
         request, self.hold = self.request, None
         self._send(encode_reply(request.api, fields, correlation=request.correlation, code=code))
 
+    def end(self, error: AegisError) -> None:
+        """Refuse a request that its handler still keeps, and drop the handler's answer."""
+        self.refuse(error)
+        self.is_ended = True
+
     def _send(self, message: list[Part]) -> None:
+        if self.is_ended:
+            return
         if self.on_answer is not None:
             self.on_answer()
             self.on_answer = None
@@ -93,6 +105,8 @@ class OwnExchange(Exchange):
         self._done = done
 
     def reply(self, fields: Iterable[Any], parts: Sequence[Part] = ()) -> None:
+        if self.edit is not None:
+            fields = self.edit(list(fields))
         self._done(Reply(self.request.api, 0, 0, 0, list(fields), list(parts)))
 
     def refuse(self, error: AegisError) -> None:

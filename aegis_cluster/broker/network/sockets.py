@@ -73,12 +73,20 @@ class Sockets(ABC):
         insecure: allow connections with other machines without keys."""
         self._keys = keys
         self._insecure = insecure
+        self.proof = ""
+        """The `KeyOwner` of the client's message that `receive` has returned last, as text. Empty
+        without keys."""
         self._crowd = Crowd()
         self._peers: dict[PeerKey, Dialer[Any]] = {}
         self._trouble: dict[PeerKey, str | None] = {}
         """The last logged reasons why peers can't be reached."""
         self._peers_due = False
         """Whether `link_events` checks all peers next time, not only those with events."""
+
+    def client_keys(self) -> dict[str, str]:
+        """Return the accepted public keys of clients, each with the name of its owner."""
+        names = {} if self._keys is None else self._keys.clients.names
+        return {str(key): name for key, name in names.items()}
 
     def count_in(self, descriptors: Descriptors) -> None:
         """Count connections with the shard's other descriptors from now on, and limit them."""

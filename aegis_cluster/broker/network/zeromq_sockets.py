@@ -267,6 +267,10 @@ class ZeroMQSockets(Sockets):
             if watched is not None and not watched.heard(frames):
                 continue
             if watched is None or not watched.read_ahead.refuses(frames):
+                if self._keys is not None and listener is not Listener.PEERS:
+                    self.proof = _proof_in(frames[-1])
+                    if not self.proof:
+                        continue
                 return frames[0].bytes, _parts(frames[1:])
             self.reply(listener, frames[0].bytes, self._crowd.refusal())
         return None
@@ -345,6 +349,13 @@ def _send(
         return False
     unsent.sent(key, size, mark)
     return True
+
+
+def _proof_in(frame: zmq.Frame) -> str:
+    try:
+        return str(frame.get("User-Id"))
+    except zmq.ZMQError:
+        return ""
 
 
 def _parts(frames: list[zmq.Frame]) -> list[Part]:

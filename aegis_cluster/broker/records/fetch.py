@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.broker.network.exchange import refusal
 from aegis_cluster.broker.quotas.delays import is_patient
 from aegis_cluster.broker.records.sessions import FetchSession, FetchSessions
-from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange
+from aegis_cluster.errors import AegisError, Corruption, Forbidden, OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import (
     FETCH_BYTES_MAX,
@@ -134,7 +134,18 @@ class Fetches:
         """The waiting request of each session, by number."""
         self._deadlines: list[tuple[int, int, FetchCall]] = []
         self._count = 0
-        env.parts.register(handlers={Fetch: self.handle}, tick=self.tick)
+        self._rights_version = 0
+        env.parts.register(
+            handlers={Fetch: self.handle}, tick=self.tick, on_metadata=self._follow_rights
+        )
+
+    def _follow_rights(self) -> None:
+        """Look at all waiting fetches again after a change of the rules."""
+        version = self._env.table.rights.version
+        if version != self._rights_version:
+            self._rights_version = version
+            for log_id in self._env.partitions:
+                self.wake(log_id)
 
     def handle(self, exchange: Exchange, request: Fetch, *, strict: bool = True) -> None:
         """Answer at once if there is data or an error; otherwise when there is, or after the wait
@@ -359,6 +370,12 @@ class Fetches:
             self._try(call)
 
     def _look(self, call: FetchCall, item: FetchItem, bytes_max: int) -> _Answer:
+        client, gate = call.exchange.client, self._env.parts.gate
+        try:
+            if not client.caller.is_trusted and gate is not None:
+                gate.check_read(client, item.log_id)
+        except Forbidden as refused:
+            return _Answer(refusal(refused), b"")
         try:
             find = self._env.leader if call.strict else self._env.replica
             partition = find(item.log_id)

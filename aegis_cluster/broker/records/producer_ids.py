@@ -14,13 +14,14 @@ from aegis_cluster.ids import ProducerId
 from aegis_cluster.limits import REQUESTS_WAITING_MAX
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.peers import ProducerIdBlock, TakeProducerIds
-from aegis_cluster.wire.protocol import Api, Reply
+from aegis_cluster.wire.messages.records import InitProducer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
+    from aegis_cluster.wire.protocol import Reply
 
 GRANT_TIMEOUT_MS: Final = 2_000
 
@@ -34,7 +35,7 @@ class ProducerIds:
         self._end = 0
         self._asking = False
         self._waiting: list[tuple[int, Callable[[ProducerId | AegisError], None]]] = []
-        env.parts.register(handlers={Api.INIT_PRODUCER: self.handle}, tick=self.tick)
+        env.parts.register(handlers={InitProducer: self.handle}, tick=self.tick)
 
     def take(self, deadline_ms: int, done: Callable[[ProducerId | AegisError], None]) -> None:
         """Pass a new id to `done`, or an error: `Throttled`, or `NotReady` after the deadline."""
@@ -48,7 +49,7 @@ class ProducerIds:
         """Assign no lower ids from the current block."""
         self._next = max(self._next, first)
 
-    def handle(self, exchange: Exchange) -> None:
+    def handle(self, exchange: Exchange, _: InitProducer) -> None:
         """[] -> [producer id, epoch]"""
 
         def done(result: ProducerId | AegisError) -> None:

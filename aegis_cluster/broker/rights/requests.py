@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.metadata.requests import with_index
 from aegis_cluster.cluster import rights as decisions
 from aegis_cluster.errors import NotReady
+from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.limits import RULES_AT_ONCE_MAX
+from aegis_cluster.rights.model import Mode
 from aegis_cluster.wire.messages.rights import AskRights, ChangeRules, KnownRights, SetMode
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
-    from aegis_cluster.broker.metadata.controller import Controller, Decide
+    from aegis_cluster.broker.metadata.controller import Controller
     from aegis_cluster.broker.metadata.known import Metadata
+    from aegis_cluster.broker.network.clients import Client
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.rights.model import Rule
 
@@ -26,17 +29,49 @@ class RightsRequests:
         self._metadata = metadata
         self._controller = controller
         env.parts.register(
-            handlers={ChangeRules: self._change, SetMode: self._set_mode, AskRights: self._ask}
+            handlers={ChangeRules: self._change, SetMode: self._set_mode, AskRights: self._ask},
+            report=self.report,
         )
 
     def _change(self, exchange: Exchange, request: ChangeRules) -> None:
-        self._submit(exchange, lambda table: decisions.change_rules(table, *request))
+        added, removed, logins = request.added, request.removed, self._logins(exchange.client)
+        self._controller.submit(
+            lambda table: decisions.change_rules(table, added, removed, logins),
+            with_index(exchange),
+        )
 
     def _set_mode(self, exchange: Exchange, request: SetMode) -> None:
-        self._submit(exchange, lambda table: decisions.set_mode(table, request.mode))
+        mode, logins = request.mode, self._logins(exchange.client)
+        self._controller.submit(
+            lambda table: decisions.set_mode(
+                table, mode, logins, without_keys=request.without_keys
+            ),
+            with_index(exchange),
+        )
 
-    def _submit(self, exchange: Exchange, decide: Decide) -> None:
-        self._controller.submit(decide, with_index(exchange))
+    def _logins(self, client: Client) -> decisions.Logins | None:
+        if client.key_owner is None:
+            return None
+        return decisions.Logins(self._key_owners(), client.key_owner.host)
+
+    def _key_owners(self) -> set[str]:
+        context = self._env.context
+        gateways = {context.gateway_key, *(n.gateway_key for n in self._env.table.nodes.values())}
+        return {name for key, name in context.client_keys().items() if key not in gateways}
+
+    def report(self) -> list[dict[str, Any]]:
+        """Tell if the last administrator's key was withdrawn, which a node cannot refuse."""
+        env, rights = self._env, self._env.table.rights
+        if rights.mode is not Mode.ENFORCE or env.context.shard or not env.context.client_keys():
+            return []
+        if decisions.has_administrator(rights.rules, decisions.Logins(self._key_owners(), "")):
+            return []
+        why = (
+            f"{env.context.name} accepts no key of an administrator, so nobody can change the"
+            " rules there. Make a key with the name of one (`aegis keys new NAME`), and copy its"
+            " .pub file among the clients of all nodes."
+        )
+        return [{"group": METADATA_LOG, "topic": "", "about": "rights", "why": why}]
 
     def _ask(self, exchange: Exchange, request: AskRights) -> None:
         rights = self._env.table.rights

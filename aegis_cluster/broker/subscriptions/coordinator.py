@@ -924,7 +924,10 @@ def _in_use(live: Live) -> SubscriptionInUse:
 def _other_rules(state: Subscription, wanted: Rules) -> ConfigError:
     names = [n for n in Rules._fields if getattr(state.rules, n) != getattr(wanted, n)]
     shown = ", ".join(
-        f"{n} is {getattr(state.rules, n)!r} and not {getattr(wanted, n)!r}" for n in names
+        f"{n} is another topic than {wanted.dead_letter!r}"  # the caller may not see that one
+        if n == "dead_letter" and state.rules.dead_letter
+        else f"{n} is {getattr(state.rules, n)!r} and not {getattr(wanted, n)!r}"
+        for n in names
     )
     return ConfigError(
         f"Subscription {state.key} exists with other rules: {shown}. Open it without a config to"

@@ -27,9 +27,12 @@ from aegis_cluster.ids import (
     ProducerId,
     is_internal_topic,
 )
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.messages import transactions as messages
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.records.producer_ids import ProducerIds
@@ -54,7 +57,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
                 messages.EndTransaction: self.passes(TransactionCoordinator.end),
                 messages.AbortTransaction: self.passes(TransactionCoordinator.abort),
                 messages.DescribeTransaction: self.answers(self._describe),
-                messages.ListTransactions: self.answers(_list),
+                messages.ListTransactions: self._list,
             },
             peer_handlers={
                 messages.WriteMarkers: partial(markers.write_markers, env),
@@ -123,6 +126,11 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
 
     # ---- queries
 
+    def _list(self, exchange: Exchange, request: messages.ListTransactions) -> None:
+        coordinator = self.of(request)
+        sees = partial(self._env.guard.sees, exchange.client.caller, Kind.TRANSACTIONAL_ID)
+        coordinator.read(exchange, lambda: _page(coordinator, request, sees))
+
     def _describe(
         self, coordinator: TransactionCoordinator, request: messages.DescribeTransaction
     ) -> messages.TransactionState:
@@ -154,9 +162,13 @@ def _fates(coordinator: TransactionCoordinator, request: messages.AskFates) -> m
     return messages.Fates(recovered.fates(coordinator.fold.table.transactions.values(), request))
 
 
-def _list(coordinator: TransactionCoordinator, request: messages.ListTransactions) -> list[Any]:
+def _page(
+    coordinator: TransactionCoordinator,
+    request: messages.ListTransactions,
+    sees: Callable[[str], bool],
+) -> list[Any]:
     transactions, age = coordinator.fold.table.transactions, coordinator.partition.time.age
-    names = sorted(name for name in transactions if name > request.after)
+    names = sorted(name for name in transactions if name > request.after and sees(name))
     listed = [transactions[name] for name in names[: request.count]]
     rows = [
         [

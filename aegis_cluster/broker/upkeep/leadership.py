@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.broker.reconcile.members import preferred_of
 from aegis_cluster.broker.replica.patrol import Patrol
 from aegis_cluster.wire.messages.moves import Elected, Election, ElectPreferred
-from aegis_cluster.wire.protocol import Api
+from aegis_cluster.wire.messages.records import StepDown
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -55,7 +55,7 @@ class Leadership:
         self._slow_since_ms: int | None = None
         self._stepping_down: list[tuple[int, Exchange]] = []
         env.parts.register(
-            handlers={Api.STEP_DOWN: self.step_down, ElectPreferred: self._elect},
+            handlers={StepDown: self.step_down, ElectPreferred: self._elect},
             tick=self.tick,
             jobs=[(LOOK_EVERY_MS, self.look)],
         )
@@ -159,7 +159,7 @@ class Leadership:
 
     # ---- before an operator stops the node
 
-    def step_down(self, exchange: Exchange) -> None:
+    def step_down(self, exchange: Exchange, _: StepDown) -> None:
         """Move every leadership to another replica. Replies [number of partitions left]."""
         deadline_ms = self._env.now_ms + min(exchange.wait_ms, STEP_DOWN_MS)
         self._stepping_down.append((deadline_ms, exchange))

@@ -30,12 +30,14 @@ from aegis_cluster.client.connection.metadata import (
     Metadata,
     Routes,
     TcpRoutes,
+    hidden_topic,
 )
 from aegis_cluster.client.connection.retries import RETRY, Failures, ask_until
 from aegis_cluster.config import PORT_MAX
 from aegis_cluster.errors import (
     AegisError,
     ConfigError,
+    Forbidden,
     Misuse,
     NotReady,
     OutcomeUnknown,
@@ -632,8 +634,10 @@ class ClusterClient:
         asked = AskUsers(None if names is None else list(names))
         return (await self.ask_any(asked, deadline)).users
 
-    def topic_gone(self, name: str) -> TopicNotFound:
-        """The error for messages to a topic that was deleted meanwhile."""
+    def topic_gone(self, name: str) -> TopicNotFound | Forbidden:
+        """The error for messages to a topic that was deleted or hidden meanwhile."""
+        if name in self.metadata.hidden:
+            return hidden_topic(name)
         return TopicNotFound(f"Topic {name!r} was deleted.", topic=name)
 
     async def new_producer_id(self, deadline: float) -> int:

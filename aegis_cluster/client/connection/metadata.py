@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from aegis_cluster import versions
 from aegis_cluster.basics.changes import Changes
 from aegis_cluster.config import control_endpoint, data_endpoint
-from aegis_cluster.errors import TopicNotFound
+from aegis_cluster.errors import Forbidden, TopicNotFound
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, NodeId, TopicPartition
 from aegis_cluster.wire.descriptions import (
     NodeInfo,
@@ -35,6 +35,17 @@ NAMES_MAX: Final = 3_000
 SWEEP_SHARE: Final = 8
 """Late answers name the leaders of deleted logs again. All logs are looked through for these
 whenever an eighth of them has been deleted."""
+
+
+def hidden_topic(name: str) -> Forbidden:
+    """The error for a topic that the rules do not let this client see."""
+    return Forbidden(
+        f"This user has no right on topic {name!r}, if there is one. An administrator gives it with"
+        " `aegis acl add`.",
+        operation="describe",
+        kind="topic",
+        name=name,
+    )
 
 
 class ShardAddress(NamedTuple):
@@ -104,6 +115,8 @@ class Metadata:
     """Rises whenever a topic turns out to be deleted."""
     sweeps: int = 0
     """Rises with each look for the leaders of deleted logs; see `SWEEP_SHARE`."""
+    hidden: dict[str, None] = field(default_factory=dict)
+    """Names of topics that the rules do not let this client see, the oldest first."""
     _unswept: int = 0
     _departing: dict[str, dict[int, tuple[int, ...]]] = field(default_factory=dict)
     """By topic and partition, the nodes that it is moving away from."""
@@ -129,7 +142,9 @@ class Metadata:
         request = wire.AskMetadata(self.index, names, stale_ok)
         if leaders:
             return request
-        are_known = topics is not None and not any(self.is_deleted(name) for name in topics)
+        are_known = topics is not None and all(
+            name in self.topics or name in self._doubted for name in topics
+        )
         if self.is_complete or (are_known and self.current_at > NO_INDEX):
             request.since = self.current_at
         return request
@@ -154,6 +169,8 @@ class Metadata:
             covered = answer.deleted if isinstance(answer.deleted, list) else []
         elif answer.listed is wire.Listed.ALL:
             covered = None
+        if isinstance(answer.hidden, list):
+            self._note_hidden(answer, answer.hidden, asked or (), covered is None)
         self._merge_topics(
             answer.topics, [*self.topics, *self._doubted] if covered is None else covered
         )
@@ -162,6 +179,22 @@ class Metadata:
         if is_first or covered is None or answer.listed is wire.Listed.CHANGED:
             self.current_at = self.index
         return True
+
+    def _note_hidden(
+        self, answer: wire.Metadata, hidden: list[str], asked: Sequence[str], is_whole: bool
+    ) -> None:
+        """After a change of the rules, a topic that a whole list lacks counts as hidden until it is
+        asked for by name. A producer that took it for deleted would repeat sequence numbers."""
+        if is_whole and isinstance(answer.sight, int) and answer.sight > self.current_at:
+            listed = {led.topic[0] for led in answer.topics if led.topic}
+            known = [*self.topics, *self._doubted]
+            self.hidden.update(dict.fromkeys(name for name in known if name not in listed))
+        for name in asked if self.hidden else ():
+            self.hidden.pop(name, None)
+        for name in hidden:
+            self.hidden[name] = None
+        while len(self.hidden) > NAMES_MAX:
+            del self.hidden[next(iter(self.hidden))]
 
     def _merge_topics(self, answered: Sequence[wire.LedTopic], covered: Sequence[str]) -> None:
         """covered: topics that do not exist unless they are answered."""
@@ -196,6 +229,7 @@ class Metadata:
             self._departing.pop(name, None)
         else:
             self.topics[name] = new
+            self.hidden.pop(name, None)
         if old != new:
             self.changes.note([name], len(self.topics))
         # A topic that was created again has other logs.
@@ -227,14 +261,20 @@ class Metadata:
 
     def is_deleted(self, name: str) -> bool:
         """Whether a node has said that a topic which was known here no longer exists."""
-        return name not in self.topics and name not in self._doubted
+        return name not in self.topics and name not in self._doubted and name not in self.hidden
 
     def topic(self, name: str) -> TopicInfo:
-        """The description of a topic. Raises `TopicNotFound`."""
+        """The description of a topic. Raises `TopicNotFound`, `Forbidden`."""
         try:
             return self.topics[name]
         except KeyError:
+            self.require_sight(name)
             raise TopicNotFound(f"There is no topic {name!r}.", topic=name) from None
+
+    def require_sight(self, name: str) -> None:
+        """Raise `Forbidden` if a topic is missing here because the rules hide it."""
+        if name in self.hidden:
+            raise hidden_topic(name) from None
 
     def logs_of(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, LogId]:
         """The Raft logs of partitions. Raises `TopicNotFound`."""

@@ -34,6 +34,7 @@ from aegis_cluster.errors import (
     AegisError,
     Corruption,
     CorruptRecord,
+    Forbidden,
     Misuse,
     NotLeader,
     OffsetOutOfRange,
@@ -504,7 +505,7 @@ class Fetcher:
             if self.log_id_of(topic) not in (None, fresh.partitions[0].log_id):
                 raise TopicNotFound(f"Topic {topic!r} was deleted and created again.", topic=topic)
             self._follow(fresh)
-        except TopicNotFound as error:
+        except (TopicNotFound, Forbidden) as error:
             if topic in self._required:
                 self._fail(error)
             else:

@@ -16,7 +16,7 @@ from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import InTransaction, ProducerOptions
 from aegis_cluster.client.subscriptions.settling import RELEASE, Decision
-from aegis_cluster.errors import AegisError, TopicNotFound
+from aegis_cluster.errors import AegisError, Forbidden, TopicNotFound
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import SUBSCRIPTION_REASON_CHARS_MAX
 from aegis_cluster.wire.batch import encode_batch
@@ -67,7 +67,7 @@ async def write_dead_letters(
             await session.calls.open("look", deadline)
         ).rules  # they may have changed meanwhile
         info = await session.calls.cluster.topic(rules.dead_letter, deadline)
-    except TopicNotFound as error:
+    except (TopicNotFound, Forbidden) as error:
         session.settle_soon(Decision("park", reason=str(error)), locks)
         return
     except AegisError:

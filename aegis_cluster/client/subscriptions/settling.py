@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.basics.tasks import Alarm
 from aegis_cluster.errors import (
     AegisError,
+    Forbidden,
     LockLost,
     OutcomeUnknown,
     SubscriptionNotFound,
@@ -67,7 +68,7 @@ EXTEND: Final = Decision("extend")
 RELEASE: Final = Decision("release")
 SKIP: Final = Decision("ack", reason=LOST)
 
-FINAL: Final = (SubscriptionNotFound, TopicNotFound)
+FINAL: Final = (SubscriptionNotFound, TopicNotFound, Forbidden)
 """The errors that end a consumer."""
 
 

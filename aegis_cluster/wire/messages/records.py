@@ -58,6 +58,8 @@ class Metadata(Message):
 
     controller: number of its node, 0 if unknown. nodes: see `wire.descriptions`. release: the
     release at which the cluster is finalized. deleted: the changed topics that do not exist now.
+    hidden: those in the request that its sender may not see, whether they exist or not. sight:
+    the index at which the sender may last have lost the sight of a topic.
     """
 
     cluster_id: Text
@@ -68,6 +70,8 @@ class Metadata(Message):
     release: Number = versions.FIRST
     listed: Listed | UnsetType = UNSET
     deleted: list[Text] | UnsetType = UNSET
+    hidden: list[Text] | UnsetType = UNSET
+    sight: Number | UnsetType = UNSET
 
 
 class AskMetadata(Request[Metadata]):

@@ -1,0 +1,33 @@
+"""The user of a member that follows patterns, which then match only the topics that it may read.
+
+It is kept as one more entry in the member's topics, which no topic's name can match. So it is
+stored with them, and another user counts as another subscription.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.rights.model import Caller
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_SIGN: Final = "\0"
+
+
+def with_reader(topics: Sequence[str], reader: Caller) -> tuple[str, ...]:
+    return (f"{_SIGN}{reader.host}{_SIGN}{reader.user}", *without_reader(topics))
+
+
+def without_reader(topics: Sequence[str]) -> tuple[str, ...]:
+    return tuple(topic for topic in topics if not topic.startswith(_SIGN))
+
+
+def reader_in(topics: Sequence[str]) -> Caller | None:
+    """Return the user in a member's sorted topics. None: its patterns match all topics."""
+    entry = next((topic for topic in topics[:2] if topic.startswith(_SIGN)), None)
+    if entry is None:
+        return None
+    host, _, user = entry[1:].partition(_SIGN)
+    return Caller(user, host)

@@ -1,0 +1,28 @@
+"""What a listener with keys knows about the sender of a message."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+CLIENTS_DOMAIN: Final = "clients"
+
+
+class KeyOwner(NamedTuple):
+    """name: that in the key's file. key: the public one; empty for the node's operator. host: the
+    address of the connection."""
+
+    name: str
+    key: str
+    host: str
+
+    def __str__(self) -> str:
+        """The text that ZeroMQ attaches to each message of the connection."""
+        return " ".join(self)
+
+    @classmethod
+    def read(cls, text: str) -> KeyOwner:
+        return cls(*text.split(" ", 2))
+
+    @property
+    def is_operator(self) -> bool:
+        return not self.key
