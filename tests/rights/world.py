@@ -1,0 +1,136 @@
+"""A simulated cluster with keys: each program has the key that is named as the program is."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+from dataclasses import replace
+
+import pytest
+
+from aegis_cluster import StreamingEngine
+from aegis_cluster.client.connection.rights import change_rules, set_mode
+from aegis_cluster.rights.model import (
+    CLUSTER_NAME,
+    Effect,
+    Kind,
+    Mode,
+    Operation,
+    Rule,
+    name_and_pattern,
+    principal_of,
+)
+from aegis_cluster.security.key_owner import KeyOwner
+from aegis_cluster.testing import simulated
+from aegis_cluster.testing.simulator.machine import Machine
+from aegis_cluster.testing.simulator.network import CLIENTS_FROM
+from aegis_cluster.testing.simulator.process import SimulatedProcess
+
+HOST = "10.0.0.7"
+
+
+def allow(user, operations, kind, name=CLUSTER_NAME, effect=Effect.ALLOW):
+    """Return rules, such as `allow("ann", "read write", "topic", "orders*")`."""
+    return [
+        Rule(principal_of(user), effect, Operation(operation), Kind(kind), *name_and_pattern(name))
+        for operation in operations.split()
+    ]
+
+
+def deny(user, operations, kind, name=CLUSTER_NAME):
+    return allow(user, operations, kind, name, Effect.DENY)
+
+
+def everything(user):
+    kinds = ("topic", "group", "queue", "transactional_id", "subject")
+    rules = [rule for kind in kinds for rule in allow(user, "all", kind, "*")]
+    return rules + allow(user, "all", "cluster")
+
+
+class Keyed:
+    """keys: the owners whose keys the nodes list. Node n has the gateway key `gateway-n`."""
+
+    def __init__(self):
+        self.world = None
+        self.keys = {"admin"}
+
+    def start(self, user, work):
+        """Start `work(engine)` in a program of this user. Returns its task."""
+
+        async def main():
+            async with StreamingEngine.connect(self.world.bootstrap) as engine:
+                return await work(engine)
+
+        return self.world.program(user).start(main())
+
+    def finish(self, task, timeout=300):
+        async def wait():
+            while not task.done():  # noqa: ASYNC110 - the task is of another process
+                await asyncio.sleep(0.05)
+
+        self.world.run(wait(), timeout=timeout)
+        return task.result()
+
+    def run(self, user, work):
+        return self.finish(self.start(user, work))
+
+    def sleep(self, seconds):
+        self.world.run(asyncio.sleep(seconds))
+
+    def change(self, added=(), removed=(), user="admin"):
+        self.run(user, lambda e: change_rules(e.cluster, added, removed, e.deadline(None)))
+
+    def set_mode(self, mode, user="admin"):
+        self.run(user, lambda e: set_mode(e.cluster, mode, e.deadline(None)))
+
+    def enforce(self, rules=()):
+        self.change([*everything("admin"), *rules])
+        self.set_mode(Mode.ENFORCE)
+
+    def topics(self, *names, **config):
+        async def create(engine):
+            for name in names:
+                await engine.create_topic(name, **config)
+
+        self.run("admin", create)
+
+    @property
+    def shards(self):
+        return [p.shard for node in self.world.nodes for p in node.processes if p.shard is not None]
+
+
+@contextmanager
+def keyed(seed=0, **options):
+    cluster, owners = Keyed(), {}
+    context, requested, request = (
+        Machine.context,
+        SimulatedProcess.requested,
+        SimulatedProcess._request,
+    )
+
+    def with_keys(machine, shard, boot):
+        return replace(
+            context(machine, shard, boot),
+            gateway_key=f"key-of-gateway-{machine.number}",
+            client_keys=lambda: {f"key-of-{name}": name for name in cluster.keys},
+        )
+
+    def note_owner(process, listener, origin, message):
+        machine = process._network.machine_of(origin) or 0
+        if machine > CLIENTS_FROM:
+            owners[origin] = cluster.world._programs.all[machine - CLIENTS_FROM - 1].name
+        requested(process, listener, origin, message)
+
+    def with_proof(process, listener, origin, message):
+        if listener == "peers":
+            request(process, listener, origin, message)
+        elif (name := owners.get(origin)) is not None:  # nobody can repeat what is encrypted
+            proof = str(KeyOwner(name, "" if name == "operator" else f"key-of-{name}", HOST))
+            process.shard.client_api.handle(listener, origin, message, proof)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Machine, "context", with_keys)
+        patch.setattr(SimulatedProcess, "requested", note_owner)
+        patch.setattr(SimulatedProcess, "_request", with_proof)
+        with simulated(seed, **options) as cluster.world:
+            yield cluster
