@@ -90,5 +90,7 @@ def wrong_rows(cases, set_rules, is_served):
                 set_rules([r for r in row.rules if r not in present], set(present) - set(row.rules))
                 present = row.rules
             if is_served(case.request) != row.is_served:
-                wrong.append(f"{case.name} is {'refused' if row.is_served else 'served'}: {row.who}")
+                wrong.append(
+                    f"{case.name} is {'refused' if row.is_served else 'served'}: {row.who}"
+                )
     return wrong

@@ -96,7 +96,9 @@ class Keyed:
 
     @property
     def shards(self):
-        return [p.shard for node in self.world.nodes for p in node.processes if p.shard is not None]
+        return [
+            p.shard for node in self.world.nodes for p in node._processes if p.shard is not None
+        ]
 
 
 @contextmanager

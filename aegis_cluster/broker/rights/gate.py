@@ -17,6 +17,7 @@ import msgspec
 from aegis_cluster import versions
 from aegis_cluster.basics.names import is_pattern
 from aegis_cluster.broker.groups.readers import with_reader
+from aegis_cluster.broker.later.checks import read_batch
 from aegis_cluster.broker.majority import not_caught_up
 from aegis_cluster.broker.network.clients import UNKNOWN
 from aegis_cluster.broker.network.exchange import refusal
@@ -24,15 +25,15 @@ from aegis_cluster.broker.rights.acts import detail_of
 from aegis_cluster.broker.rights.implied import is_implied
 from aegis_cluster.broker.rights.needs import DECLARED, Declared, On
 from aegis_cluster.broker.rights.screens import Sight
-from aegis_cluster.errors import Forbidden, NotReady, PeerViolation, TopicExists
-from aegis_cluster.ids import LogId
+from aegis_cluster.errors import Forbidden, InvalidBatch, NotReady, PeerViolation, TopicExists
+from aegis_cluster.ids import LATER_TOPIC, LogId
 from aegis_cluster.rights.guard import Act, Outcome, forbidden
 from aegis_cluster.rights.model import Caller, Kind, Mode, Need, Operation, plain_host
 from aegis_cluster.rights.rules import decide
 from aegis_cluster.security.key_owner import KeyOwner
 from aegis_cluster.wire.messages.groups import Beat
-from aegis_cluster.wire.messages.records import CreateTopic
-from aegis_cluster.wire.protocol import convert
+from aegis_cluster.wire.messages.records import Batch, CreateTopic
+from aegis_cluster.wire.protocol import convert, take_part
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -49,6 +50,7 @@ STARTING_MS: Final = 3_000
 ALLOWED_KEPT_MAX: Final = 200_000
 NAME_KEPT_CHARS_MAX: Final = 255
 _READ: Final = On(Operation.READ, Kind.TOPIC, lambda log: [log])
+_WRITE: Final = _READ._replace(operation=Operation.WRITE)
 _AS_GATEWAY: Final = Need(Operation.CLUSTER_ACTION, Kind.CLUSTER)
 _UNDECLARED: Final = Declared(for_gateways=True)
 
@@ -65,6 +67,8 @@ class Gate:
         self._index = -1
         self._version = -1
         self._gateways: set[str] = set()
+        self._later: set[LogId] = set()
+        """The logs of messages for later, whose batches count as written to their own topics."""
         self._allowed: set[tuple[Caller, Operation, Kind, object]] = set()
         """What the rules were found to allow, since the metadata has last changed."""
         self._waiting: dict[Exchange, Request[Any]] = {}
@@ -92,6 +96,8 @@ class Gate:
             return
         self._index = table.index
         self._allowed.clear()
+        if LATER_TOPIC in table.topics:
+            self._later = {partition.log_id for partition in table.topics[LATER_TOPIC].partitions}
         gateways = {info.gateway_key for info in table.nodes.values()} - {""}
         if gateways != self._gateways:
             self._gateways = gateways
@@ -213,8 +219,12 @@ class Gate:
         refused: dict[int, list[Any]] = {}
         for slot, item in enumerate(items):
             try:
-                self._check(exchange.client, request, declared.each, item)
-            except Forbidden as error:
+                if type(item) is Batch and item.log_id in self._later:
+                    target, _ = read_batch(bytes(take_part(exchange.parts, slot, "batch")))
+                    self._require(exchange.client.caller, request.api.name, _WRITE, target)
+                else:
+                    self._check(exchange.client, request, declared.each, item)
+            except (Forbidden, InvalidBatch) as error:
                 refused[slot] = refusal(error)
         if not refused:
             return True

@@ -18,6 +18,7 @@ from aegis_cluster.wire.messages import (
     groups,
     hosted,
     joining,
+    later,
     moves,
     quotas,
     records,
@@ -170,6 +171,9 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
     records.AppendToFeed: Declared((_topic(WRITE, "log"),)),
     events.AppendEvents: Declared((), "appends", (_topic(WRITE, "log"), _id(WRITE))),
     events.ReadStream: Declared((_topic(READ, "log"),)),
+    later.CancelLater: Declared((_topic(WRITE, "topic"),)),
+    later.ListLater: Declared((_topic(READ, "topic"),)),
+    later.CountLater: Declared(screen=screens.waiting),
     # ---- groups and leases
     groups.Beat: Declared((_group(READ), On(READ, Kind.TOPIC, _named_topics)), waits=True),
     groups.LeaveGroup: Declared((_group(READ),)),
@@ -204,6 +208,7 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
     subscriptions.LeaveSubscription: _CONSUME,
     subscriptions.ListParked: _CONSUME,
     subscriptions.ReplayParked: Declared(_queue(READ), is_act=True),
+    subscriptions.ReplayLetters: Declared((*_queue(READ), _topic(READ, "log")), is_act=True),
     subscriptions.ResetSubscription: Declared(_queue(READ), is_act=True),
     subscriptions.DescribeSubscription: Declared(
         _queue(DESCRIBE, DESCRIBE), screen=screens.dead_letter

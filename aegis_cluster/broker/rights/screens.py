@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from aegis_cluster.rights.guard import Guard
     from aegis_cluster.rights.model import Caller
     from aegis_cluster.wire.messages import groups as of_groups
+    from aegis_cluster.wire.messages import later, records, subscriptions, transactions
     from aegis_cluster.wire.messages import moves as of_moves
-    from aegis_cluster.wire.messages import records, subscriptions, transactions
     from aegis_cluster.wire.messages.users import Users
 
     Screen = Callable[["Sight", Any], None]
@@ -80,6 +80,10 @@ def queues(sight: Sight, reply: subscriptions.ListedSubscriptions) -> None:
         for row in reply.subscriptions
         if sight.sees(Kind.QUEUE, row.name) and sight.topic(row.topic)
     )
+
+
+def waiting(sight: Sight, reply: later.Counts) -> None:
+    reply.topics = [row for row in reply.topics if sight.topic(row.topic)]
 
 
 def transaction(sight: Sight, reply: transactions.TransactionState) -> None:

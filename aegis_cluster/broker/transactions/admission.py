@@ -16,6 +16,7 @@ from msgspec import UNSET
 from aegis_cluster.broker.transactions.leaders import Leaders
 from aegis_cluster.errors import AegisError, InvalidBatch, NotReady
 from aegis_cluster.ids import TRANSACTIONS_TOPIC, LogId, ProducerId
+from aegis_cluster.rights.model import Mode
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.transactions import Verified, VerifyTransaction
 from aegis_cluster.wire.partitioner import partition_for
@@ -27,8 +28,12 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.wire.batch import BatchHeader
 
+    Claim = tuple[LogId, ProducerId, int, str | None]
+    """A log, a producer with its epoch, and the transactional id that came with its batch."""
+
 
 VERIFY_TIMEOUT_MS: Final = 1_000
+CONFIRMED_MAX: Final = 20_000
 
 
 class Admission:
@@ -37,8 +42,10 @@ class Admission:
     def __init__(self, env: Environment) -> None:
         self._env = env
         self._leaders = Leaders(env)
-        self._waiting: dict[tuple[LogId, ProducerId, int], list[Go]] = {}
+        self._waiting: dict[Claim, list[Go]] = {}
         """Batches that wait for the same answer, in order. Clients' credits limit their number."""
+        self._confirmed: dict[Claim, None] = {}
+        """While rules are enforced, the latest claims that coordinators have confirmed."""
 
     def admit(
         self, partition: Partition, batch: BatchHeader, name: str | None, go: Go, joins: bool
@@ -48,16 +55,24 @@ class Admission:
         joins: the partition is added to the transaction by this (KIP-890, part 2).
         """
         producer, epoch = ProducerId(batch.producer_id), batch.producer_epoch
-        key = (partition.log_id, producer, epoch)
+        key = (partition.log_id, producer, epoch, name)
         if key in self._waiting:
             self._waiting[key].append(go)
-        elif partition.serving and partition.state.producers.opens(batch):
+        elif partition.serving and (partition.state.producers.opens(batch) or self._doubts(key)):
             self._waiting[key] = [go]
             self._ask(partition, name, batch, joins, partial(self._settle, key))
         else:
             go(None)
 
-    def _settle(self, key: tuple[LogId, ProducerId, int], error: AegisError | None) -> None:
+    def _doubts(self, claim: Claim) -> bool:
+        """Whether an open transaction may have another id than the gate has checked."""
+        return self._env.table.rights.mode is Mode.ENFORCE and claim not in self._confirmed
+
+    def _settle(self, key: Claim, error: AegisError | None) -> None:
+        if error is None and self._doubts(key):
+            if len(self._confirmed) >= CONFIRMED_MAX:
+                self._confirmed.clear()
+            self._confirmed[key] = None
         for go in self._waiting.pop(key, ()):
             go(error)
 
