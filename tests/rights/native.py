@@ -89,6 +89,8 @@ def cases(log):
         case(Api.GROUP_DESCRIBE, need("describe", "group", "g")),
         case(Api.GROUP_DELETE, need("delete", "group", "g")),
         *each("MEMBERS_READ MEMBERS_KEEP HOSTED_COMMIT", *AS_CLUSTER),
+        case(Api.GROUP_CONFIGS, need("describe_configs", "group", "k")),
+        case(Api.GROUP_CONFIGURE, need("alter_configs", "group", "k")),
         case(Api.LEASE, need("read", "group", "job")),
         case(Api.SUBSCRIPTION_OPEN, QUEUE, READ),
         case(

@@ -188,6 +188,8 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
     groups.DescribeGroup: Declared((_group(DESCRIBE),), screen=screens.group),
     groups.DeleteGroup: Declared((_group(DELETE),), is_act=True),
     groups.ListGroups: Declared(screen=screens.groups),
+    hosted.AskConfigs: Declared((_group(Operation.DESCRIBE_CONFIGS),)),
+    hosted.ChangeConfigs: Declared((_group(Operation.ALTER_CONFIGS),), is_act=True),
     hosted.AskMembers: _AS_CLUSTER,
     hosted.KeepMembers: _AS_CLUSTER,
     hosted.CommitHosted: _AS_CLUSTER,
