@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from aegis_cluster.kafka.messages import share as wire
 from aegis_cluster.kafka.messages import topics as admin
 from aegis_cluster.wire.batch import decode_batch
@@ -61,9 +63,8 @@ class ShareMember:
         self.partitions: list[tuple[bytes, int]] = []
 
     def beat(self, topics: Sequence[str] | None = None, **changes: Any) -> Any:
-        fields = {"group_id": self.group, "member_id": self.name, "member_epoch": self.epoch}
-        request = wire.ShareGroupHeartbeatRequest(**fields | changes, subscribed_topic_names=topics)
-        response = self.ask(request)
+        request = wire.ShareGroupHeartbeatRequest(self.group, self.name, self.epoch, None, topics)
+        response = self.ask(replace(request, **changes))
         if not response.error_code:
             self.epoch = max(0, response.member_epoch)
         if response.assignment is not None:
