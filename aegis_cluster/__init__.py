@@ -75,6 +75,7 @@ if TYPE_CHECKING:
     from aegis_cluster.errors import ConfigError as ConfigError
     from aegis_cluster.errors import Forbidden as Forbidden
     from aegis_cluster.errors import GroupNotFound as GroupNotFound
+    from aegis_cluster.errors import IncompatibleSchema as IncompatibleSchema
     from aegis_cluster.errors import LockLost as LockLost
     from aegis_cluster.errors import MessageTooLarge as MessageTooLarge
     from aegis_cluster.errors import Misuse as Misuse
@@ -112,7 +113,8 @@ _names, _find = later(
         " PersistentSubscription Strategy SubscriptionDescription SubscriptionListing",
         "client.topics": "TopicConfig TopicDescription",
         "engine": "Channel EngineStats StreamingEngine",
-        "errors": "AegisError ConfigError Forbidden GroupNotFound LockLost MessageTooLarge Misuse"
+        "errors": "AegisError ConfigError Forbidden GroupNotFound IncompatibleSchema"
+        " LockLost MessageTooLarge Misuse"
         " OutcomeUnknown PartlyPublished ProducerFenced Refused RequestTimeout"
         " TopicExists TopicNotFound TransactionAborted Unauthorized Unavailable"
         " UnsupportedPayload",

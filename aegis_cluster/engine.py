@@ -558,6 +558,27 @@ class StreamingEngine(EarlierCalls):
             buffered_bytes=sum(producer.buffered_bytes for producer in self.session.producers),
         )
 
+    async def register_schema(
+        self, topic: str, type: Any, *, registry: str | None = None, timeout: Timeout = None
+    ) -> int:
+        """Keep the JSON Schema of a type in the schema registry, as the subject `TOPIC-value`.
+        Returns its id. A program calls it at its start; a known schema changes nothing.
+
+        registry: the address of a node's HTTP server, `"https://NAME:PASSWORD@HOST:PORT"`. None:
+        use the registry's topic directly, which needs the extra `http`, and works without a server.
+
+        Raises `IncompatibleSchema`, `Forbidden`, `Unauthorized`, `ConfigError`, `Misuse`,
+        `Unavailable`, `RequestTimeout`, `OutcomeUnknown`.
+        """
+        from aegis_cluster.http.schemas.registering import register
+        from aegis_cluster.wire.models.reading import model_of
+        from aegis_cluster.wire.topic_rules import check_topic_name
+
+        check_topic_name(arguments.name(topic))
+        if type is None or not isinstance(registry, str | None):
+            raise Misuse("register_schema() takes a topic and a type, and text as registry=.")
+        return await register(self.session, topic, model_of(type), registry, self.deadline(timeout))
+
     async def backup(
         self,
         location: str | os.PathLike[str],

@@ -47,6 +47,10 @@ class TopicExists(Refused):
     """A topic of that name exists already."""
 
 
+class IncompatibleSchema(Refused):
+    """The registry has an earlier schema that does not allow this one."""
+
+
 class GroupNotFound(Refused):
     """No consumer group of that name exists."""
 

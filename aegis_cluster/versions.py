@@ -341,6 +341,9 @@ DEAD_LETTER_STATES: Final = Addition(
     "the errors for dead letters; the letters that were replayed",
     3,
 )
+STORED_MODELS: Final = Addition(
+    "state and repartition topics of processors", "dataclasses, structs and Pydantic models", 3
+)
 READING_DIGESTS: Final = Addition(
     "polls of a subscription, and their replies",
     "a digest in the place of the partitions to read ahead, while they stay the same",

@@ -6,6 +6,8 @@ from types import MemberDescriptorType
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from aegis_cluster.event.names import check_plain
+from aegis_cluster.wire.models.kinds import is_model
+from aegis_cluster.wire.payload import decode_payload, encode_payload
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -39,7 +41,10 @@ class AggregateRoot:
         raise NotImplementedError(f"{type(self).__name__} does not say how to apply an event.")
 
     def record(self, event: Event) -> None:
-        """Apply a new event, and keep it until it is saved."""
+        """Apply a new event, and keep it until it is saved. A model as its data becomes JSON-like
+        first, so that `apply` gets the same now and after loading."""
+        if is_model(type(event.data)):
+            event.data = decode_payload(*encode_payload(event.data))
         self.apply(event)
         self.recorded.append(event)
 

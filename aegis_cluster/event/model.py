@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
+    from aegis_cluster.basics.payload_types import ModelT, TypeOf
+
 CORRELATION_ID = "correlation_id"
 CAUSATION_ID = "causation_id"
 
@@ -34,9 +36,9 @@ class ExpectedVersion(IntEnum):
 class Event:
     """An event of a stream, with its type and data.
 
-    event_type: the name of what happened. data: a JSON-like value, text or bytes; a reader gets an
-    equal value. metadata: a JSON-like mapping with further information. event_id: a UUID by which
-    a repeated append is recognised; default: a new one.
+    event_type: the name of what happened. data: a JSON-like value, text or bytes, which a reader
+    gets equal; or a model, which it gets from `data_as`. metadata: a JSON-like mapping with further
+    information. event_id: a UUID by which a repeated append is recognised; default: a new one.
 
     An event that was read also has `version`, `aggregate_id` (the name of its stream), `timestamp`,
     `partition` and `offset`. They are None in a new event.
@@ -88,6 +90,14 @@ class Event:
         self.partition: int | None = None
         self.offset: int | None = None
         self._time_ms: int | None = None
+
+    def data_as(self, type: TypeOf[ModelT]) -> ModelT:
+        """The data as a checked value of a type, as with `type=` of `engine.subscribe`. Raises
+        `CorruptRecord` if it does not fit."""
+        from aegis_cluster.wire.models.reading import model_of  # few programs need it
+
+        data: ModelT = model_of(type).convert(self.data)
+        return data
 
     @property
     def event_id(self) -> uuid.UUID:

@@ -26,10 +26,10 @@ def packed(state: Any, name: str) -> str | bytes:
 
 
 def _packed(state: Any, name: str) -> bytes:
-    from aegis_cluster.wire.values import pack  # imported here, because few states need it
+    from aegis_cluster.wire.values import pack_without_models  # few states need it
 
     try:
-        return pack(state)
+        return pack_without_models(state)
     except UnsupportedPayload as error:
         raise UnsupportedPayload(f"{name} is not kept. {error}") from error
 

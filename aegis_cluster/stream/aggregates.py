@@ -10,10 +10,10 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from functools import reduce
-from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import refusal
+from aegis_cluster.wire.models.kinds import field_getter
 from aegis_cluster.wire.payload import base_value
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ class Aggregator:
     """The base class of aggregates. Subclass it for an aggregate of your own.
 
     The value that `add` returns is stored in the state. So it has to be JSON-like, bytes, tuple,
-    set, datetime, date, timedelta or Decimal.
+    set, datetime, date, timedelta, Decimal or a model.
     """
 
     @property
@@ -59,7 +59,7 @@ def _reader(by: By) -> Callable[[Any], Any]:
     if by is None:
         return _itself
     if isinstance(by, str):
-        return itemgetter(by)
+        return field_getter(by)
     if callable(by):
         return by
     raise refusal("by", by, "the name of a field, or a function")

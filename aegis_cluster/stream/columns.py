@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.wire.models.kinds import fields_of, is_model
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -171,6 +172,8 @@ def as_columns(values: list[Any], form: str) -> Any:
     is None."""
     if form == "list":
         return values
+    if any(map(is_model, set(map(type, values)))):
+        values = [fields_of(value) if is_model(type(value)) else value for value in values]
     if form == "dict":
         names = dict.fromkeys(name for value in values for name in value)
         return {name: [value.get(name) for value in values] for name in names}

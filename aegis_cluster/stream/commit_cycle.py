@@ -31,7 +31,7 @@ from aegis_cluster.wire.payload import (
     encode_payload,
     encode_payloads,
 )
-from aegis_cluster.wire.values import pack_key
+from aegis_cluster.wire.values import pack_key, plain_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -117,7 +117,8 @@ class Cycle:
         is_ordered = topic in self._layout.ordered
         values, keys = ([], []) if is_ordered else self._keyed[topic]
         more = len(task.name) + _HELD_BYTES if is_ordered else 0
-        rows = zip(batch.keys, batch.values, batch.times, batch.origins, strict=True)
+        plain = batch.keys if set(map(type, batch.keys)) == {str} else map(plain_key, batch.keys)
+        rows = zip(plain, batch.values, batch.times, batch.origins, strict=True)
         for key, value, time, origin in rows:
             try:
                 packed = packed_record(sent.output, key, value, time)
@@ -280,6 +281,9 @@ def _headers(window: WindowBounds | None) -> dict[str, str | bytes]:
 def message_key(key: Any) -> str | bytes | None:
     """Return a key in a form that a message can carry. Raises `UnsupportedPayload`."""
     if key is None or isinstance(key, str | bytes):
+        return key
+    key = plain_key(key)
+    if isinstance(key, str):
         return key
     try:
         return json.dumps(key, ensure_ascii=False, separators=(",", ":"), allow_nan=False)

@@ -77,7 +77,7 @@ def _output(node: Node, output: int) -> str:
 def _what(topology: Topology, node: Node) -> str:
     spec = node.spec
     if isinstance(spec, Source):
-        return f"[{', '.join(spec.topics)}]"
+        return f"[{', '.join(spec.topics)}]" + (f" as {spec.model.name}" if spec.model else "")
     if isinstance(spec, Sink):
         return f"[{spec.topic}]"
     if isinstance(spec, Repartition):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics.options import refusal
 from aegis_cluster.client.message import from_ms, to_ms
 from aegis_cluster.errors import Misuse
+from aegis_cluster.wire.models.kinds import is_model
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -51,6 +52,8 @@ def _field_reader(name: str) -> Callable[[Any], int]:
     def read(value: Any) -> int:
         if isinstance(value, dict) and name in value:
             return milliseconds(value[name], what)
+        if is_model(type(value)) and hasattr(value, name):
+            return milliseconds(getattr(value, name), what)
         raise Misuse(f"The record has no time field {name!r}: {value!r:.200}.")
 
     return read

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from aegis_cluster.basics import arguments
@@ -27,6 +26,8 @@ from aegis_cluster.stream.running import start
 from aegis_cluster.stream.settings import ProcessorSettings
 from aegis_cluster.stream.topology import Node, Port, SpecialTopic, Topology
 from aegis_cluster.stream.windows import span_ms, window_kind
+from aegis_cluster.wire.models.kinds import field_getter
+from aegis_cluster.wire.models.reading import model_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -84,6 +85,7 @@ class StreamProcessor:
         topics: str | Sequence[str] | SpecialTopic,
         timestamp: Timestamp = None,
         *,
+        type: Any = None,
         name: str | None = None,
     ) -> Stream:
         """Read the records of one or several topics, the changes of a database (`changes("shop",
@@ -92,7 +94,8 @@ class StreamProcessor:
         timestamp: the event time: the name of a field, or a function of the value, that gives
         seconds since 1970, an aware `datetime` or its ISO 8601 text; None: the message's timestamp;
         `PROCESSING_TIME`: the clock. All sources of a topic in one processor use the same event
-        time. Raises `ConfigError`.
+        time. type: as in `engine.subscribe`; a record that does not fit is a failure of this step,
+        for `on_error`. Raises `ConfigError`, and `Misuse` for a type that cannot be read.
         """
         special = topics if isinstance(topics, SpecialTopic) else None
         given: Any = topics if special is None else special.topic
@@ -100,9 +103,16 @@ class StreamProcessor:
         listed = tuple(several) if isinstance(several, Iterable) else ()
         if not listed or not all(isinstance(topic, str) and topic for topic in listed):
             raise ConfigError(f"source({topics!r}): name a topic, or several.", key="source")
+        if special is not None and type is not None:
+            raise ConfigError(
+                "type= is for topics of messages, not for changes or events; convert these in a"
+                " map().",
+                key="type",
+            )
+        model = None if type is None else model_of(type)
         time_reader(timestamp)
         self._one_time_for(listed, timestamp)
-        port = self._add("source", spec.Source(listed, timestamp, special), (), name)
+        port = self._add("source", spec.Source(listed, timestamp, special, model), (), name)
         return Stream(self, port, frozenset(listed), is_rekeyed=False)
 
     def table(
@@ -110,12 +120,13 @@ class StreamProcessor:
         topic: str,
         timestamp: Timestamp = None,
         *,
+        type: Any = None,
         ttl: Span | None = None,
         name: str | None = None,
     ) -> Table:
-        """Read a topic as a table, with the latest value of each key; None deletes a key. ttl: see
-        `to_table`."""
-        return self.source(topic, timestamp).to_table(ttl=ttl, name=name)
+        """Read a topic as a table, with the latest value of each key; None deletes a key. type: see
+        `source`. ttl: see `to_table`."""
+        return self.source(topic, timestamp, type=type).to_table(ttl=ttl, name=name)
 
     def describe(self, style: str = "text") -> str:
         """Return the topology as text, or as a diagram for Mermaid (`style="mermaid"`)."""
@@ -153,6 +164,13 @@ class StreamProcessor:
                         f" ({node.spec.timestamp!r:.80}). Use the same one for both.",
                         key="timestamp",
                     )
+
+    def _accept_deletions(self, port: Port) -> None:
+        """Let None fit the type of a source that is read as a table."""
+        node = self._nodes[port.node]
+        if isinstance(node.spec, spec.Source) and node.spec.model is not None:
+            source = replace(node.spec, model=node.spec.model.or_none())
+            self._nodes[port.node] = replace(node, spec=source)
 
     def _add(self, kind: str, what: Any, inputs: tuple[Port, ...], name: str | None) -> Port:
         number = len(self._nodes)
@@ -245,12 +263,14 @@ class Stream:
     def key_by(self, key: str | Callable[[Any], Any], *, name: str | None = None) -> Stream:
         """Give records another key: the name of a field, or a function of the value.
 
-        A key is text, bytes, a number, a tuple of these, or None. Before the next step that keeps
-        state, the records go through a repartition topic, which brings records of one key into one
-        partition. Keys of different types are different: 17 and 17.0 are two keys. If producers
-        write both, use `key_by(lambda value: int(value["id"]))`.
+        A key is text, bytes, a number, a tuple of these, or None. A UUID counts as its text, and
+        the member of an enumeration as its value.
+
+        Before the next step that keeps state, the records go through a repartition topic, which
+        brings records of one key into one partition. Keys of different types are different: 17 and
+        17.0 are two keys. If producers write both, use `key_by(lambda value: int(value["id"]))`.
         """
-        function = itemgetter(key) if isinstance(key, str) else self._callable("key_by", key)
+        function = field_getter(key) if isinstance(key, str) else self._callable("key_by", key)
         return replace(self._call("key_by", function, Columns.with_keys, name), is_rekeyed=True)
 
     def branch(self, *conditions: Callable[[Any], Any], name: str | None = None) -> list[Stream]:
@@ -319,6 +339,7 @@ class Stream:
 
         ttl: delete a key that had no record for this time, in event time.
         """
+        self.processor._accept_deletions(self.port)
         stream = self._together()._step("table", spec.TableOf(_ttl_ms(ttl)), name)
         return Table(stream)
 

@@ -15,6 +15,7 @@ from aegis_cluster.stream.sqlite_store import StateFolder
 from aegis_cluster.stream.state import key_order
 from aegis_cluster.stream.state_queries import Query
 from aegis_cluster.stream.worker import Worker
+from aegis_cluster.wire.values import plain_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,7 +48,7 @@ class Running(Worker):
         answer; once the processor has stopped, the error that stopped it, or `Misuse`.
         """
         results: dict[str, Any] = {}
-        for part in await self._ask(Query("key", [key], step), timeout):
+        for part in await self._ask(Query("key", [plain_key(key)], step), timeout):
             results |= part
         return results
 

@@ -27,7 +27,7 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from aegis_cluster.basics.blame import line_of
-from aegis_cluster.errors import AegisError
+from aegis_cluster.errors import AegisError, CorruptRecord
 from aegis_cluster.limits import STREAM_RELEASE_RECORDS
 from aegis_cluster.stream import topology as spec
 from aegis_cluster.stream.columns import Columns
@@ -62,6 +62,7 @@ from aegis_cluster.stream.steps import (
 )
 from aegis_cluster.stream.stored_order import Held, is_stamped
 from aegis_cluster.stream.window_steps import window_step
+from aegis_cluster.wire.payload import encode_payload
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:
@@ -379,6 +380,8 @@ class Task:
         else:
             keys, times = list(records.keys), [] if reader else list(records.timestamps)
             batch = Columns(keys, records.values, times, [], records.offsets)
+            if root.spec.model is not None:
+                batch = self._typed(root, batch, records.columns)
         if by_clock:  # the clock may be behind that of the previous worker
             batch.times = [max(self._now_ms, before)] * len(batch)
         elif reader is not None:
@@ -402,6 +405,22 @@ class Task:
         marks = dict(zip(records.offsets, seen, strict=True))
         batch.marks = [marks[origin] for origin in batch.origins]
         self.watermark = max(self.watermark, seen[-1])
+
+    def _typed(self, root: Node, batch: Columns, stored: Any) -> Columns:
+        """Return the records that fit the source's type, as values of it."""
+        model, values, fitting = root.spec.model, [], []
+        if stored is None:
+            encoded = list(map(encode_payload, batch.values))
+        else:
+            encoded = list(zip(stored.values, stored.headers, strict=True))
+        for origin, (value, headers) in zip(batch.origins, encoded, strict=True):
+            try:
+                values.append(model.decode(value, headers))
+                fitting.append(True)
+            except CorruptRecord as error:
+                self.failed(root, origin, error)
+                fitting.append(False)
+        return (batch if all(fitting) else batch.chosen(fitting)).with_values(values)
 
     def _specially(self, root: Node, records: Records) -> Columns:
         """Return the records of a topic that needs its source's reader."""

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.stream.columns import Columns
     from aegis_cluster.stream.windows import WindowKind
+    from aegis_cluster.wire.models.reading import Model
 
 
 class Port(NamedTuple):
@@ -54,11 +55,13 @@ class SpecialTopic:
 @dataclass(frozen=True, slots=True)
 class Source:
     """Reads topics. timestamp: the source of event time: a field, a function, or None for the
-    message's timestamp. reader: converts the topics' batches if they are not plain messages."""
+    message's timestamp. reader: converts the topics' batches if they are not plain messages.
+    model: the type of its values."""
 
     topics: tuple[str, ...]
     timestamp: Any = None
     reader: SpecialTopic | None = None
+    model: Model | None = None
 
 
 @dataclass(frozen=True, slots=True)

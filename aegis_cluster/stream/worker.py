@@ -536,9 +536,11 @@ class Worker:
     async def _allow_zones(self) -> None:
         """Start to store time zones once the cluster's release allows it, since the previous
         release cannot read them. The current transaction is then aborted, and its records are
-        processed again with zones."""
+        processed again with zones. Raises `UnsupportedVersion` for models that it cannot read."""
         cluster, zones = self._engine.cluster, self._zones
         deadline = cluster.deadline(self._engine.request_timeout)
+        if zones.has_models and not await cluster.may_write(versions.STORED_MODELS, deadline):
+            raise versions.not_finalized("Models in a processor's state", cluster.metadata.release)
         if zones.wanted and await cluster.may_write(versions.LOCAL_TIMES, deadline):
             zones.are_kept, zones.wanted = True, False
             raise TransactionAborted("Times are stored with their zones from now on.")

@@ -512,6 +512,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     list_waiting = blocking(engine.StreamingEngine.list_waiting)
     producer = lasting(Producer, engine.StreamingEngine.producer)
     group = lasting(ConsumerGroup, engine.StreamingEngine.group)
+    register_schema = blocking(engine.StreamingEngine.register_schema)
     backup = blocking(engine.StreamingEngine.backup)
     list_groups = blocking(engine.StreamingEngine.list_groups)
     list_transactions = blocking(engine.StreamingEngine.list_transactions)

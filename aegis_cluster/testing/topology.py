@@ -37,6 +37,7 @@ from aegis_cluster.wire.payload import (
     encode_key,
     encode_payload,
 )
+from aegis_cluster.wire.values import plain_key
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterable
@@ -208,7 +209,7 @@ class TopologyTestDriver:
         """The state for a key, by step."""
         results: dict[str, Any] = {}
         for task in self._tasks.values():
-            results |= task.query(key, step)
+            results |= task.query(plain_key(key), step)
         return results
 
     def range(

@@ -1,9 +1,9 @@
 """Conversion of Python values to bytes and back, for state, changelogs and repartition topics.
 
 More types are possible than in a message (tuples, times, decimals, sets), because the functions of
-a processor may return them. A value that would not come back equal and with the same type is
-refused, never changed. Only in records and keys, a value of a subclass of JSON's types comes back
-with the base type, as it does from a topic.
+a processor may return them, and models keep their class. A value that would not come back equal and
+with the same type is refused, never changed. Only in records and keys, a value of a subclass of
+JSON's types comes back with the base type, as it does from a topic.
 """
 
 from __future__ import annotations
@@ -12,13 +12,17 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
+from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgpack
 
 from aegis_cluster.errors import CorruptRecord, UnsupportedPayload
+from aegis_cluster.wire.models.kinds import is_model
+from aegis_cluster.wire.models.named import decode_named, encode_named
 from aegis_cluster.wire.payload import base_value
 
 if TYPE_CHECKING:
@@ -33,6 +37,7 @@ _FROZENSET: Final = 6
 _INTEGER: Final = 7
 _DURATION: Final = 8
 _LOCAL_TIME: Final = 9
+_MODEL: Final = 10
 _MILLION: Final = 1_000_000
 _DEPTH_MAX: Final = 64
 """The most tuples and sets within each other. Reading one takes 40 KiB of the stack, and a process
@@ -45,11 +50,13 @@ class Zones:
     """Whether times keep their time zones. Release 0.1, to which a cluster may still go back, reads
     only their offset from UTC.
 
-    wanted: a time zone was left out.
+    wanted: a time zone was left out. has_models: a model was encoded, which no release before 0.3
+    reads.
     """
 
     are_kept: bool = True
     wanted: bool = False
+    has_models: bool = False
 
 
 ZONES: Final = ContextVar("zones of times", default=Zones())  # noqa: B039 - it says what is usual
@@ -66,6 +73,11 @@ def pack(value: Any) -> bytes:
     return _packed(value, _in_state)
 
 
+def pack_without_models(value: Any) -> bytes:
+    """Encode a value as `pack` does, for readers that may not have the program's classes."""
+    return _packed(value, lambda item: _time(item) if type(item) is datetime else item)
+
+
 def pack_record(value: Any) -> bytes:
     """Encode a value as `pack` does, and also one with values of subclasses."""
     return _packed(value, _in_record)
@@ -80,15 +92,35 @@ def pack_key(key: Any) -> bytes:
 
 
 def _in_state(value: Any) -> Any:
-    return _time(value) if type(value) is datetime else value
+    return _time(value) if type(value) is datetime else _model(value)
 
 
 def _in_record(value: Any) -> Any:
-    return _time(value) if type(value) is datetime else base_value(value)
+    return _time(value) if type(value) is datetime else _model(base_value(value))
 
 
 def _in_key(value: Any) -> Any:
     return _time_of_key(value) if type(value) is datetime else base_value(value)
+
+
+def plain_key(key: Any, depth: int = 0) -> Any:
+    """A key with its UUIDs and members of enumerations as JSON has them. So the field of a model
+    is the same key as that of a record without a type."""
+    kind = type(key)
+    if kind is str or kind is int:
+        return key
+    if kind is tuple and depth < _DEPTH_MAX:
+        return tuple([plain_key(part, depth + 1) for part in key])
+    if isinstance(key, UUID):
+        return str(key)
+    return key.value if isinstance(key, Enum) else key
+
+
+def _model(value: Any) -> Any:
+    if not is_model(type(value)):
+        return value
+    ZONES.get().has_models = True
+    return msgpack.ExtType(_MODEL, encode_named(value))
 
 
 def _packed(value: Any, convert: Callable[[Any], Any], depth: int = 0) -> bytes:
@@ -204,6 +236,8 @@ def _value(code: int, data: bytes) -> Any:
         text, fold, zone = unpack(data)
         time = datetime.fromisoformat(text).replace(fold=fold)
         return time if zone is None else time.replace(tzinfo=ZoneInfo(zone))
+    if code == _MODEL:
+        return decode_named(data)
     if code == _DATE:
         return date.fromisoformat(data.decode())
     if code == _DURATION:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, get_args
@@ -210,6 +211,15 @@ ZMTP: Final = b"".join(
     ]
 )
 MARKER: Final = markers.encode_marker(markers.Marker(7, 1, True, 2), 1)
+
+
+@dataclass
+class Sample:
+    """A model in a processor's state."""
+
+    number: int
+
+
 STATE: Final = [datetime(2024, 1, 2, tzinfo=UTC), Decimal("1.5"), {(1, 2): {3}}, 2**70]
 VIEW: Final = [view_frames.VERSION, "c", "node-1", 1, 1, {"type": "request_vote", "term": 1}]
 WIRE: Final = (PeerViolation,)
@@ -387,7 +397,7 @@ DECODERS: Final[dict[str, Decoder]] = {
         [encode_slice(LogId(1), 0, b"state")],
         checked(SLICE_KIND, [1, 0, b"state"]),
     ),
-    "state": Decoder(values.unpack, FILE, [values.pack(STATE)]),
+    "state": Decoder(values.unpack, FILE, [values.pack(STATE), values.pack([Sample(1)])]),
     **{
         f"command of {name}": Decoder(codec.decode, FILE, [], _commands(union))
         for name, codec, union in (

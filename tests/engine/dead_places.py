@@ -146,6 +146,7 @@ CALLS: Final[dict[str, Call]] = {
     "StreamingEngine.list_topics": lambda e, s: e.list_topics(timeout=s),
     "StreamingEngine.describe_topic": lambda e, s: e.describe_topic("t", timeout=s),
     "StreamingEngine.offsets": lambda e, s: e.offsets("t", timeout=s),
+    "StreamingEngine.register_schema": lambda e, s: e.register_schema("t", int, timeout=s),
     "StreamingEngine.backup": lambda e, s: e.backup("backups", timeout=s),
     "StreamingEngine.stats": lambda e, s: e.stats(timeout=s),
     "StreamingEngine.publish": lambda e, s: e.publish("t", _MESSAGE, timeout=s),

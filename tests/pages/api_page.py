@@ -24,10 +24,11 @@ as `"1MB"`.
 - `By` is the name of a field or a function of the value; `None` takes the value itself.
 - `Seconds` is a number of seconds, a `timedelta`, or a text such as `"30s"`. `Timeout` is the \
 same or `None`, which usually means the engine's `request_timeout`.
+- `TypeOf[ModelT]` is a class, or an expression such as `Order | None`; `ModelT` stands for it.
 - `Several` is one message or a sequence of messages.
 - `cdc` and `event` each have a `SQLiteTarget` and a `Position`, which are different classes."""
 MODULES: Final = {
-    "aegis_cluster": "[Topics, groups and transactions](messaging.md), and [queues](queues.md).",
+    "aegis_cluster": "[Topics](messaging.md), [queues](queues.md) and [models](models.md).",
     "aegis_cluster.stream": "[Stream processing](streams.md).",
     "aegis_cluster.event": "The [event store](events.md).",
     "aegis_cluster.cdc": "[Change data capture](cdc.md).",

@@ -1,8 +1,9 @@
-"""pyright, the checker in VS Code, accepts the programs that people copy, and finds wrong words."""
+"""Type checkers accept the programs that people copy, and find wrong words and fields."""
 
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 
@@ -13,6 +14,7 @@ from tests.pages.test_programs import PAGES
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
+TYPED = ROOT / "tests" / "pages" / "typed_program.py"
 MISTAKES = """from aegis_cluster.sync import StreamingEngine
 
 with StreamingEngine.open("./log") as engine:
@@ -36,6 +38,7 @@ def test_pyright_accepts_the_programs_of_the_pages_and_the_examples(tmp_path):
     for example in (ROOT / "examples").glob("*.py"):
         (tmp_path / "examples" / example.name).write_bytes(example.read_bytes())
     (tmp_path / "mistakes.py").write_text(MISTAKES)
+    (tmp_path / "typed.py").write_bytes(TYPED.read_bytes())
     (tmp_path / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
     # With --outputjson, the wrapper does not look for a newer version.
     command = [sys.executable, "-m", "pyright", "--outputjson", "--pythonpath", sys.executable]
@@ -52,3 +55,12 @@ def test_pyright_accepts_the_programs_of_the_pages_and_the_examples(tmp_path):
     wrong = [f"{file}:{line}: {what}" for file, line, what in found if file != "mistakes.py"]
     assert not wrong, "\n".join(wrong)
     assert {line for _, line, _ in found} == {4, 5, 6, 7}
+
+
+def test_mypy_knows_the_payloads_of_readers_with_a_type(tmp_path):
+    program = tmp_path / "program.py"
+    program.write_bytes(TYPED.read_bytes())
+    options = ["--strict", "--follow-imports=silent", "--cache-dir", os.devnull, program]
+    command = [sys.executable, "-m", "mypy", "--config-file=", *options]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr

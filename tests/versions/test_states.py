@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sqlite3
+from contextlib import suppress
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
@@ -15,9 +16,11 @@ import pytest
 
 from aegis_cluster import Message, Offset, StreamingEngine, SubscribeConfig, versions
 from aegis_cluster.client.connection.cluster import ClusterClient
-from aegis_cluster.errors import UnsupportedPayload
+from aegis_cluster.errors import UnsupportedPayload, UnsupportedVersion
 from aegis_cluster.event import Event, EventStore, ProjectionRunner, StateProjection
 from aegis_cluster.stream import Aggregator, StreamProcessor
+from tests.shop_models import Line
+from tests.waiting import PATIENCE_S
 
 BERLIN = datetime(2024, 7, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
 
@@ -117,4 +120,27 @@ def test_a_cluster_stores_time_zones_as_fixed_offsets_until_it_is_finalized(
     upgraded, with_others
 ) -> None:
     assert asyncio.run(zones(upgraded)) == ["Europe/Berlin", "UTC+02:00"]
+    assert upgraded.release == 1
+
+
+async def kept_model(upgraded):
+    async with StreamingEngine.open(upgraded.engine) as engine:
+        await engine.create_topic("in")
+        await engine.publish("in", Line("tea"), key="k")
+        processor = StreamProcessor(engine, "a", state_dir=upgraded.folder / "s", on_error="skip")
+        processor.table("in", type=Line)
+        async with await processor.start() as running, asyncio.timeout(PATIENCE_S):
+            while not running.totals.read:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(running.wait(), 0.02)
+
+
+def test_a_single_node_finalizes_itself_to_store_models(upgraded) -> None:
+    asyncio.run(kept_model(upgraded))
+    assert upgraded.release == 3
+
+
+def test_a_cluster_stores_no_models_until_it_is_finalized(upgraded, with_others) -> None:
+    with pytest.raises(UnsupportedVersion, match=r"Models in a processor.*cluster finalize"):
+        asyncio.run(kept_model(upgraded))
     assert upgraded.release == 1

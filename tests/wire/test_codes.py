@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 
 NEVER_SENT = {
     errors.ProcessingFailed, errors.StateDamaged, errors.SubjectErased, errors.TopologyChanged,
-    errors.WindowTooLarge, errors.BackupDamaged,
+    errors.WindowTooLarge, errors.BackupDamaged, errors.IncompatibleSchema,
 }  # fmt: skip
-"""Backups, event stores and processors raise these only in the program that uses them."""
+"""Backups, event stores, processors and models raise these only in the program that uses them."""
 
 
 def tree(kind: type[AegisError] = AegisError) -> Iterator[type[AegisError]]:

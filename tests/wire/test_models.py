@@ -215,6 +215,7 @@ class Closed:
         ({"x\n": 1, "paidBy": {"number": ""}}, Voucher, r"field `x\\n`: it is unknown"),
         ({"positive": {"number": 0}}, Holder, r"field `positive\.number`"),
         ({"id": 1}, Opened | Closed, "Opened and Closed fit alike"),
+        ({}, Aliased | pydantic.create_model("Twin", __base__=Aliased), "and Twin fit alike"),
         ({"id": 2}, Closed, "KeyError: 2"),
         (5, str, "of type int"),
     ],
@@ -228,6 +229,24 @@ def test_a_literal_tells_the_members_of_a_union_apart():
     both = [Opened(1), Closed(1), order(OrderModel), None]
     assert back(both, list[Opened | Closed | OrderModel | None]) == both
     assert [back("12", str), back(b"12", str), back("12", int)] == ["12", "12", 12]
+
+
+@dataclass
+class Derived:
+    count: int
+    twice: int = field(init=False)
+
+    def __post_init__(self):
+        self.twice = 2 * self.count
+
+
+class Patch(msgspec.Struct):
+    paid: Card | Cash | msgspec.UnsetType = msgspec.UNSET
+
+
+def test_fields_may_be_left_out_if_the_class_needs_none():
+    assert back({"count": 2}, Derived) == back(Derived(2)) == Derived(2)
+    assert back([Patch(), Patch(Card("1"))], list[Patch]) == [Patch(), Patch(Card("1"))]
 
 
 class Login(BaseModel):

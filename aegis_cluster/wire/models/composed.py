@@ -54,7 +54,18 @@ class Field(NamedTuple):
 
 def is_for_pydantic(kind: Any) -> bool:
     parts = [part for part in parts_of(kind) if is_model(get_origin(part) or part)]
-    return any(map(is_pydantic, parts)) and not any(map(_is_struct, parts))
+    if any(map(_is_struct, parts)) or _has_open_choice(kind):
+        return False
+    return any(map(is_pydantic, parts))
+
+
+def _has_open_choice(kind: Any) -> bool:
+    """Whether it has a union of models without a discriminator. Of two that fit alike, Pydantic
+    would take the first."""
+    if get_origin(kind) is Annotated:
+        return False
+    is_choice = is_union(kind) and sum(map(is_model, get_args(kind))) > 1
+    return is_choice or any(map(_has_open_choice, get_args(kind)))
 
 
 def is_for_msgspec(kind: Any) -> bool:
@@ -62,11 +73,16 @@ def is_for_msgspec(kind: Any) -> bool:
         msgspec.json.Decoder(kind)
     except TypeError:
         return False
-    return not any(
-        is_pydantic(getattr(node, "cls", None))
-        or (isinstance(node, msgspec.inspect.CustomType) and node.cls is not object)
-        for node in _nodes(msgspec.inspect.type_info(kind), set())
-    )
+    return not any(map(_is_misread, _nodes(msgspec.inspect.type_info(kind), set())))
+
+
+def _is_misread(node: Any) -> bool:
+    """msgspec would skip Pydantic's checks, and demand fields that `__post_init__` sets."""
+    if isinstance(node, msgspec.inspect.DataclassType):
+        kind: Any = get_origin(node.cls) or node.cls
+        fields = getattr(kind, "__dataclass_fields__", {}).values()
+        return is_pydantic(kind) or not all(field.init for field in fields)
+    return isinstance(node, msgspec.inspect.CustomType) and node.cls is not object
 
 
 def _is_struct(kind: Any) -> bool:
@@ -86,6 +102,19 @@ def _nodes(node: Any, seen: set[int]) -> Iterator[Any]:
 
 def is_union(kind: Any) -> bool:
     return get_origin(kind) in (Union, UnionType)
+
+
+def arguments_of(kind: Any) -> list[Any]:
+    """The types in the brackets, or the members of a union, that stand for JSON."""
+    return [part for part in get_args(kind) if part is not ... and part is not msgspec.UnsetType]
+
+
+def has_parts(kind: Any) -> bool:
+    """Whether a type can be taken apart: a model, a union, or a collection of other types."""
+    origin = get_origin(kind) or kind
+    if is_model(origin):
+        return not (_is_struct(origin) and origin.__struct_config__.array_like)
+    return is_union(kind) or (bool(get_args(kind)) and origin in (dict, abc.Mapping, *_LISTS))
 
 
 def declared_fields(kind: Any) -> list[Field]:
@@ -126,19 +155,19 @@ def reader_of(kind: Any, begun: dict[Any, Reader] | None = None) -> Reader:
     if is_for_msgspec(kind):
         return msgspec.json.Decoder(kind).decode
     begun = {} if begun is None else begun
-    origin, arguments = get_origin(kind) or kind, get_args(kind)
+    origin, arguments = get_origin(kind) or kind, arguments_of(kind)
     if origin is Annotated:
         return reader_of(arguments[0], begun)
-    if is_model(origin) and not getattr(getattr(origin, "__struct_config__", 0), "array_like", 0):
+    if not has_parts(kind):
+        raise TypeError(f"JSON cannot be read as {name_of(kind)}")
+    if is_model(origin):
         return begun.get(kind) or _model_reader(kind, begun)
     if origin in (dict, abc.Mapping):
         return _dict_reader(arguments[0], reader_of(arguments[1], begun))
     if is_union(kind):
         return _union_reader([(member, reader_of(member, begun)) for member in arguments])
-    if origin in tuple(_LISTS):
-        readers = [reader_of(item, begun) for item in arguments if item is not ...]
-        return _list_reader(_LISTS[origin], readers, origin is tuple and ... not in arguments)
-    raise TypeError(f"JSON cannot be read as {name_of(kind)}")
+    readers = [reader_of(item, begun) for item in arguments]
+    return _list_reader(_LISTS[origin], readers, origin is tuple and ... not in get_args(kind))
 
 
 def _at(step: str, read: Reader, data: Raw) -> Any:

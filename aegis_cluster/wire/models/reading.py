@@ -6,6 +6,8 @@ the record holds and whatever the type's own checks raise.
 
 from __future__ import annotations
 
+from copy import copy
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.printable import visible
@@ -16,7 +18,7 @@ from aegis_cluster.wire.models.misfit import Misfit
 from aegis_cluster.wire.payload import decode_payload, encode_payload
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from aegis_cluster.wire.payload import Header
 
@@ -29,11 +31,14 @@ class Model:
 
     def __init__(self, kind: Any) -> None:
         self.kind = kind
+        self._takes_none = False
         self.name = name_of(kind)
         try:
             self._read = reader_of(kind)
         except Exception as error:
-            hint = "Give a dataclass, a msgspec struct or a Pydantic model, or a list or union."
+            hint = (
+                "Give a dataclass, a msgspec struct or a model of Pydantic 2, or a list or union."
+            )
             if isinstance(error, NameError):
                 hint = "Define or import the types of its fields at the top of its module."
             why = str(error).partition("\n")[0].rstrip(".")
@@ -61,7 +66,15 @@ class Model:
         """The same for a payload that is decoded already. Also raises `UnsupportedPayload`."""
         return self.decode(*encode_payload(payload))
 
+    def or_none(self) -> Model:
+        """The same type for a table, in which None deletes a key."""
+        twin = copy(self)
+        twin._takes_none = True
+        return twin
+
     def _nothing(self) -> Any:
+        if self._takes_none:
+            return None
         try:
             return self._read(b"null")
         except Exception as error:
@@ -78,4 +91,10 @@ class Model:
 
 def model_of(kind: Any) -> Model:
     """The model for the argument `type`, which channels give as a model. Raises `Misuse`."""
-    return kind if isinstance(kind, Model) else Model(kind)
+    if isinstance(kind, Model):
+        return kind
+    return _of_class(kind) if isinstance(kind, type) else Model(kind)
+
+
+_of_class: Final[Callable[[Any], Model]] = lru_cache(1024)(Model)
+"""Only classes are remembered: `int | str` equals `str | int`, and some types have no hash."""

@@ -57,7 +57,15 @@ def dumped(model: Any) -> Any:
 
 
 def schema_of(kind: Any) -> dict[str, Any]:
-    schema: dict[str, Any] = _adapter(kind).json_schema(mode="serialization")
+    from pydantic.json_schema import GenerateJsonSchema
+
+    class WithDecimals(GenerateJsonSchema):
+        def decimal_schema(self, schema: Any) -> dict[str, Any]:
+            return {"type": "string", "format": "decimal"}
+
+    schema: dict[str, Any] = _adapter(kind).json_schema(
+        mode="serialization", schema_generator=WithDecimals
+    )
     return schema
 
 

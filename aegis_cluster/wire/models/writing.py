@@ -7,9 +7,10 @@ The rule it protects: a value that the libraries would replace in silence is ref
 from __future__ import annotations
 
 import json
+import re
 from collections import deque
 from math import isfinite
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 
@@ -23,7 +24,10 @@ if TYPE_CHECKING:
 
 _STARS: Final = b'"**********"'
 _FAILURES: Final = (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError)
-_PLAIN: Final = frozenset({str, int, bool, type(None)})
+_NO_NUMBER: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+_PACK: Final = msgspec.msgpack.Encoder(
+    enc_hook=lambda value: float(value) if isinstance(value, float) else [*_items(value).values()]
+).encode
 
 
 def _replacement(value: Any) -> Any:
@@ -66,27 +70,33 @@ def _refuse_replaced_by_pydantic(model: Any, data: bytes, name: str) -> None:
     if b"null" in data:
         _refuse_no_number(with_pydantic.dumped(model), name, data)
     if b"NaN" in data or b"Infinity" in data:
-        json.loads(data, parse_constant=lambda _: _refuse_no_number(model, name))
+        json.loads(
+            data,
+            parse_constant=lambda _: _no_number(next(_paths(model, name, _is_no_number), name)),
+        )
 
 
 def _refuse_no_number(value: Any, name: str, data: bytes = b"") -> None:
     """data: the JSON, in which Pydantic may have been told to write such numbers as text."""
-    if _has_no_number(value) and b'"NaN"' not in data and b'Infinity"' not in data:
-        path = next(_paths(value, name, _is_no_number), name)
-        raise UnsupportedPayload(
-            f"{path} is NaN or infinite, which JSON does not have; give None or text."
-        )
+    if not _may_have_no_number(value) or b'"NaN"' in data or b'Infinity"' in data:
+        return
+    for path in _paths(value, name, _is_no_number):
+        _no_number(path)
 
 
-def _has_no_number(value: Any) -> bool:
-    """The same search as that of `_paths`, but quick: it runs for every model with a None."""
-    waiting = [value]
-    for item in waiting:
-        if type(item) not in _PLAIN:
-            if _is_no_number(item):
-                return True
-            waiting += _items(item).values()
-    return False
+def _no_number(path: str) -> NoReturn:
+    raise UnsupportedPayload(
+        f"{path} is NaN or infinite, which JSON does not have; give None or text."
+    )
+
+
+def _may_have_no_number(value: Any) -> bool:
+    """Whether a search is needed, which would take ten times as long for every model with a None.
+    msgpack keeps the bits of each float."""
+    try:
+        return _NO_NUMBER.search(_PACK(value)) is not None
+    except _FAILURES:
+        return True
 
 
 def _is_no_number(value: Any) -> bool:
@@ -118,7 +128,7 @@ def _items(value: Any) -> Mapping[Any, Any]:
 
 def _paths(value: Any, name: str, is_wanted: Callable[[Any], bool]) -> Iterator[str]:
     """The paths of wanted values, such as "payload.lines[0].price"."""
-    waiting, seen = deque([(value, name, 0)]), set()
+    waiting, seen = deque([(value, name, 0)]), set[int]()
     while waiting:
         item, path, depth = waiting.popleft()
         if is_wanted(item):

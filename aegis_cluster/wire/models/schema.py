@@ -1,0 +1,132 @@
+"""The JSON Schema of what a type writes, in a form in which a registry can judge its changes.
+
+Objects are closed: a model writes no other fields, and only then is a new field with a default a
+compatible change. Formats get a pattern, because registries pass over `format`, and text that
+becomes a UUID is no compatible change.
+"""
+
+from __future__ import annotations
+
+from collections import abc
+from datetime import datetime, time
+from typing import TYPE_CHECKING, Annotated, Any, Final, get_args, get_origin
+
+import msgspec
+
+from aegis_cluster.wire.models import with_pydantic
+from aegis_cluster.wire.models.composed import (
+    arguments_of,
+    declared_fields,
+    has_parts,
+    is_for_msgspec,
+    is_for_pydantic,
+    is_union,
+)
+from aegis_cluster.wire.models.kinds import is_model
+
+if TYPE_CHECKING:
+    from aegis_cluster.wire.models.reading import Model
+
+Schema = dict[str, Any]
+
+_DRAFT: Final = "https://json-schema.org/draft/2020-12/schema"
+_DEFINED: Final = "#/$defs/"
+_PATTERNS: Final = {
+    "date": r"^\d{4}-\d\d-\d\d$",
+    "date-time": r"^\d{4}-\d\d-\d\d[Tt ]",
+    "decimal": r"^[-+]?[\d.INs]",
+    "duration": r"^[-+]?P",
+    "time": r"^\d\d:\d\d",
+    "uuid": r"^[\dA-Fa-f-]{32,36}$",
+}
+
+
+def schema_of(model: Model) -> Schema:
+    """Raises `TypeError` or an error of Pydantic for a type without a schema."""
+    schemas = _Schemas()
+    root = schemas.of(model.kind)
+    return {"$schema": _DRAFT, **root} | ({"$defs": schemas.defined} if schemas.defined else {})
+
+
+class _Schemas:
+    """Takes a type apart as `composed` does, and collects the definitions of its parts."""
+
+    def __init__(self) -> None:
+        self.defined: dict[str, Schema] = {}
+        self._references: dict[Any, Schema] = {}
+
+    def of(self, kind: Any) -> Schema:
+        if is_for_pydantic(kind):
+            return self._adopted(with_pydantic.schema_of(kind))
+        if kind in (datetime, time):  # msgspec names the format only if a zone is required
+            return self.of(Annotated[kind, msgspec.Meta(tz=True)])
+        origin, arguments = get_origin(kind) or kind, arguments_of(kind)
+        if not has_parts(kind) and is_for_msgspec(kind):
+            return self._adopted(msgspec.json.schema(kind))
+        if origin is Annotated:
+            return self.of(arguments[0])
+        if is_model(origin):
+            return self._references.get(kind) or self._model(kind, origin)
+        if origin in (dict, abc.Mapping):
+            return {"type": "object", "additionalProperties": self.of(arguments[1])}
+        parts = [self.of(argument) for argument in arguments]
+        if is_union(kind):
+            return {"anyOf": parts}
+        if origin is tuple and ... not in get_args(kind):
+            return {"type": "array", "prefixItems": parts, "items": False, "minItems": len(parts)}
+        return {"type": "array", "items": parts[0]}
+
+    def _reserved(self, name: str) -> str:
+        while name in self.defined:
+            name += "_"
+        self.defined[name] = {}
+        return name
+
+    def _model(self, kind: Any, origin: Any) -> Schema:
+        name, fields = self._reserved(origin.__name__), declared_fields(kind)
+        reference = self._references[kind] = {"$ref": _DEFINED + name}
+        properties = {field.key: self.of(field.kind) for field in fields}
+        config = getattr(origin, "__struct_config__", None)
+        if config is not None and config.tag_field is not None:
+            properties[config.tag_field] = {"enum": [config.tag]}
+        self.defined[name] = {
+            "title": origin.__name__,
+            "type": "object",
+            "properties": properties,
+            "required": [field.key for field in fields if field.is_required],
+            "additionalProperties": False,
+        }
+        return reference
+
+    def _adopted(self, schema: Schema) -> Schema:
+        """A library's schema, whose definitions move to ours."""
+        own = schema.pop("$defs", {})
+        names = {name: self._reserved(name) for name in own}
+        self.defined |= {names[name]: _comparable(part, names) for name, part in own.items()}
+        root: Schema = _comparable(schema, names)
+        return root
+
+
+def _comparable(schema: Any, names: dict[str, str]) -> Any:
+    """names: the new names of definitions."""
+    if isinstance(schema, list):
+        return [_comparable(part, names) for part in schema]
+    if not isinstance(schema, dict):
+        return schema
+    schema = {"anyOf" if key == "oneOf" else key: part for key, part in schema.items()}
+    schema.pop("discriminator", None)
+    for key in schema.keys() & {
+        "additionalProperties", "allOf", "anyOf", "items", "prefixItems", "propertyNames",
+    }:  # fmt: skip
+        schema[key] = _comparable(schema[key], names)
+    for key in schema.keys() & {"patternProperties", "properties"}:
+        schema[key] = {name: _comparable(part, names) for name, part in schema[key].items()}
+    if (name := schema.get("$ref", "").removeprefix(_DEFINED)) in names:
+        schema["$ref"] = _DEFINED + names[name]
+    if "properties" in schema:
+        schema.setdefault("additionalProperties", False)
+        computed = {name for name, part in schema["properties"].items() if part.get("readOnly")}
+        schema["required"] = [name for name in schema.get("required", ()) if name not in computed]
+    if schema.get("type") == "string" and schema.get("format") in _PATTERNS:
+        schema.setdefault("pattern", _PATTERNS[schema["format"]])
+    return schema
