@@ -22,6 +22,7 @@ from aegis_cluster.versions import PROGRAM as __version__
 
 if TYPE_CHECKING:
     from aegis_cluster.backup.summary import BackupInfo as BackupInfo
+    from aegis_cluster.client.health import Health as Health
     from aegis_cluster.client.message import BatchReceipt as BatchReceipt
     from aegis_cluster.client.message import KafkaHeaders as KafkaHeaders
     from aegis_cluster.client.message import Message as Message
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.persistent import (
         SubscriptionListing as SubscriptionListing,
     )
+    from aegis_cluster.client.subscriptions.replay import DeadLetter as DeadLetter
     from aegis_cluster.client.topics import TopicConfig as TopicConfig
     from aegis_cluster.client.topics import TopicDescription as TopicDescription
     from aegis_cluster.engine import Channel as Channel
@@ -92,11 +94,13 @@ if TYPE_CHECKING:
     from aegis_cluster.errors import UnsupportedPayload as UnsupportedPayload
     from aegis_cluster.ids import TopicPartition as TopicPartition
     from aegis_cluster.security.keys import ClientKeys as ClientKeys
+    from aegis_cluster.worker import Worker as Worker
 
 _names, _find = later(
     __name__,
     {
         "backup.summary": "BackupInfo",
+        "client.health": "Health",
         "client.message": "BatchReceipt KafkaHeaders Message Offset PartitionOffsets Receipt"
         " ReceivedMessage",
         "client.publish.later": "WaitingCount WaitingMessage",
@@ -111,6 +115,7 @@ _names, _find = later(
         "client.read.subscriber": "MessageBatch Subscriber",
         "client.subscriptions.persistent": "LeasedMessage ParkedMessage PersistentConfig"
         " PersistentSubscription Strategy SubscriptionDescription SubscriptionListing",
+        "client.subscriptions.replay": "DeadLetter",
         "client.topics": "TopicConfig TopicDescription",
         "engine": "Channel EngineStats StreamingEngine",
         "errors": "AegisError ConfigError Forbidden GroupNotFound IncompatibleSchema"
@@ -120,6 +125,7 @@ _names, _find = later(
         " UnsupportedPayload",
         "ids": "TopicPartition",
         "security.keys": "ClientKeys",
+        "worker": "Worker",
     },
 )
 __all__ = ["__version__", *_names]

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.payload_types import ModelT, TypeOf
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.client.health import Health
     from aegis_cluster.client.location import Location
     from aegis_cluster.client.message import BatchReceipt, PartitionOffsets, Receipt
     from aegis_cluster.client.publish.later import WaitingCount, WaitingMessage
@@ -578,6 +579,15 @@ class StreamingEngine(EarlierCalls):
         if type is None or not isinstance(registry, str | None):
             raise Misuse("register_schema() takes a topic and a type, and text as registry=.")
         return await register(self.session, topic, model_of(type), registry, self.deadline(timeout))
+
+    async def healthy(self, topics: str | Sequence[str] = (), *, timeout: Timeout = None) -> Health:
+        """Whether the engine can work now, for a probe: it is open, the cluster has a majority, and
+        all partitions of these topics have a leader. Otherwise the result is false, and has the
+        `reason`. timeout: default: 2 seconds. Raises only `Misuse`, for a wrong argument."""
+        from aegis_cluster.client.health import check_cluster, health_of
+
+        names = _names(topics) if topics else []
+        return await health_of(lambda s: check_cluster(self.cluster, names, s), timeout)
 
     async def backup(
         self,

@@ -40,9 +40,9 @@ MACHINE = (
 )  # fmt: skip
 FRONT = (
     "client.connection", "client.home_loop", "client.session", "client.message", "client.topics",
-    "client.read", "client.publish", "client.subscriptions", "client", "kafka", "http", "backup",
-    "embedded", "engine", "event", "cdc", "stream", "sync", "integrations", "testing", "bench",
-    "cli",
+    "client.read", "client.health", "client.publish", "client.subscriptions", "client", "kafka",
+    "http", "backup", "embedded", "engine", "worker", "event", "cdc", "stream", "sync",
+    "integrations", "testing", "bench", "cli",
 )  # fmt: skip
 FLOORS = (*BOTH_SIDES, *MACHINE, *FRONT)
 

@@ -81,18 +81,22 @@ def refusal(name: str, value: object, allowed: str) -> ConfigError:
     return ConfigError(f"{name} = {value!r:.300}; allowed: {allowed}.", key=name, value=value)
 
 
+def check_names(options: Mapping[str, Any], known: list[str]) -> None:
+    """Raise `Misuse` for a keyword that is not known."""
+    for name in options:
+        if name not in known:
+            close = difflib.get_close_matches(name, known, n=1)
+            guess = f"; did you mean {close[0]}?" if close else "."
+            raise Misuse(
+                f"{name} is not an option here{guess} Possible: {', '.join(known)}.", key=name
+            )
+
+
 def given(kind: type[T], config: T | None, options: Mapping[str, Any]) -> T:
     """The options of a call, from an object or from keywords. Raises `Misuse` if both are given or
     a keyword is unknown, and `ConfigError` for a value that is not allowed."""
     if config is None:
-        known = [item.name for item in fields(kind)]  # type: ignore[arg-type]  # a dataclass
-        for name in options:
-            if name not in known:
-                close = difflib.get_close_matches(name, known, n=1)
-                guess = f"; did you mean {close[0]}?" if close else "."
-                raise Misuse(
-                    f"{name} is not an option here{guess} Possible: {', '.join(known)}.", key=name
-                )
+        check_names(options, [item.name for item in fields(kind)])  # type: ignore[arg-type]  # a dataclass
         return kind(**options)
     arguments.instance(config, kind, "config", f"give a {kind.__name__}(…)")
     if options:

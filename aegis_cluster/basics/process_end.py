@@ -4,7 +4,7 @@
 so does a process that SIGTERM or SIGHUP ends, as a pool does to its workers when its block is left.
 
 The rule it protects: a program's own signal handlers stay as they are, and a signal that would have
-ended the process still does, with the same exit code.
+ended the process still does, with the same exit code, unless a worker is there to stop.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ import logging
 import signal
 import sys
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import system
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 _SIGNALS: Final = system.signals("SIGTERM", "SIGHUP")
 _AFTER_ALL_OTHERS: Final = -1_000
@@ -35,6 +35,7 @@ class _Ends:
     def __init__(self) -> None:
         self.at_exit: dict[Callable[[], object], None] = {}
         self.at_signal: list[Callable[[], object]] = []
+        self.stops: list[Callable[[], object]] = []
         self.watchers: set[int] = set()
         self.finalizer: Any = None
         self.is_signalled = False
@@ -59,6 +60,23 @@ def at_signal(step: Callable[[], object]) -> None:
     """Have the main thread call a function before a signal ends the process, while anything
     `watch`es. The signal may have interrupted any code, so the function must not wait for long."""
     _ENDS.at_signal.append(step)
+
+
+@contextmanager
+def stopped_by_sigterm(stop: Callable[[], object]) -> Iterator[None]:
+    """Within a block of the main thread, a SIGTERM that would end the process calls `stop` instead.
+    The signal may have interrupted any code, so `stop` must not wait."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    stops, watcher = _ENDS.stops, object()
+    stops.append(stop)
+    watch(watcher)
+    try:
+        yield
+    finally:
+        stops.remove(stop)
+        unwatch(watcher)
 
 
 def watch(watcher: object) -> None:
@@ -90,6 +108,10 @@ def _replace_handlers(old: Any, new: Any) -> None:
 def _signalled(number: int, _frame: object) -> None:
     # A program's own handler may call the one that it has replaced, and expects to go on.
     if signal.getsignal(number) is not _signalled or _ENDS.is_signalled:
+        return
+    if number == signal.SIGTERM and _ENDS.stops:
+        for stop in tuple(_ENDS.stops):
+            stop()
         return
     _ENDS.is_signalled = True
     try:
@@ -124,6 +146,7 @@ def _worker_ends() -> None:
 def _forked() -> None:
     """The watchers belong to the parent."""
     _ENDS.watchers.clear()
+    _ENDS.stops = []
     _ENDS.is_signalled = False
     _replace_handlers(_signalled, signal.SIG_DFL)
 

@@ -398,6 +398,16 @@ def kill_me_with_parent() -> bool:
     return ask is not None and bool(ask(_PR_SET_PDEATHSIG, int(SIGKILL), 0, 0, 0) == 0)
 
 
+def raise_in_thread(thread: int, kind: type[BaseException]) -> None:
+    """Raise an exception in another thread when it next runs Python code, if this Python can."""
+    try:
+        import ctypes
+
+        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(kind))
+    except (ImportError, AttributeError):
+        return
+
+
 def group_of(pid: int) -> int:
     """The id of a process's group. Raises `ProcessLookupError`."""
     group: int = _of_nodes(os, "getpgid")(pid)

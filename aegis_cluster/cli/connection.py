@@ -174,6 +174,13 @@ def settings() -> StreamingConfig:
     return load_streaming_config(arguments=arguments)
 
 
+def connection_variables(bootstrap: str | None) -> dict[str, str]:
+    """The variables of the environment that stand for the running command's address and keys."""
+    given = click.get_current_context().meta.get(_SECURITY, {})
+    variables = {f"AEGIS_{name.upper().replace('.', '__')}": str(given[name]) for name in given}
+    return variables | ({BOOTSTRAP_VARIABLE: bootstrap} if bootstrap else {})
+
+
 def _insecure_here() -> bool:
     """Whether the nodes of this directory may be reached without keys over a network."""
     try:

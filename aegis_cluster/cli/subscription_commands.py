@@ -1,4 +1,4 @@
-"""`aegis subscription list | describe | parked | replay | reset | delete`."""
+"""`aegis subscription list | describe | parked | reset | delete`, and the group for the others."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from aegis_cluster.cli.connection import Output, json_option, on_cluster
 from aegis_cluster.cli.consume import as_json as message_as_json
 from aegis_cluster.cli.explain.findings import are, counted
 from aegis_cluster.cli.lags import LAG_S, total_lags
+from aegis_cluster.cli.replay_commands import dead, replay
 from aegis_cluster.cli.start import both_readings, positions_output, start_option
 from aegis_cluster.cli.tables import amount, show
 from aegis_cluster.cli.terminal import note, say, write, write_json
@@ -37,7 +38,7 @@ _PARKED_ROW: Final = "{:<9}  {:<10}  {:<10}  {}"
 
 @click.group()
 def subscription() -> None:
-    """List, describe, reset and delete persistent subscriptions; replay parked messages."""
+    """List, describe, reset and delete persistent subscriptions; replay failed messages."""
 
 
 @subscription.command("list")
@@ -121,51 +122,8 @@ async def print_parked(messages: AsyncIterator[ParkedMessage], *, as_json: bool)
         note("No message is parked.")
 
 
-def _parse_offsets(
-    _context: click.Context, _option: click.Parameter, texts: tuple[str, ...]
-) -> list[tuple[int, int]]:
-    """Partitions and offsets, in order and each once."""
-    offsets = set()
-    for text in texts:
-        partition, _, offset = text.partition("/")
-        if not (partition.isdecimal() and offset.isdecimal()):
-            raise click.BadParameter(f"{text!r} is not PARTITION/OFFSET, such as 0/1234.")
-        offsets.add((int(partition), int(offset)))
-    return sorted(offsets)
-
-
-@subscription.command()
-@click.argument("topic")
-@click.argument("name")
-@click.option(
-    "--message",
-    "offsets",
-    multiple=True,
-    callback=_parse_offsets,
-    metavar="PARTITION/OFFSET",
-    help="Only this message; may be repeated.  [default: all]",
-)
-@on_cluster()
-async def replay(
-    engine: StreamingEngine, topic: str, name: str, offsets: list[tuple[int, int]]
-) -> Output:
-    """Deliver parked messages of the subscription NAME of TOPIC again.
-
-    \b
-    Examples:
-      aegis subscription replay orders billing
-      aegis subscription replay orders billing --message 0/1234
-    """
-    handle = engine.persistent_subscription(topic, name)
-    chosen = []
-    for partition, offset in offsets:
-        parked = await handle._parked_at(partition, offset, engine.deadline(None))
-        if parked is None:
-            label = f"{partition}/{offset}"
-            raise click.ClickException(f"{label} is not parked; nothing was replayed.")
-        chosen.append(parked)
-    count = await (handle.replay_parked(chosen) if chosen else handle.replay_parked())
-    return {"replayed": count}, f"replayed {count}"
+subscription.add_command(dead)
+subscription.add_command(replay)
 
 
 @subscription.command()

@@ -59,9 +59,17 @@ class LeasedEvent(Event):
         `extend` raise `LockLost` if the lock has ended."""
         await self._message.ack(timeout=timeout)
 
-    async def nack(self, delay: float | None = None, *, timeout: float | None = None) -> None:
-        """Have the event delivered again, after `delay` seconds at the earliest."""
-        await self._message.nack(delay, timeout=timeout)
+    async def nack(
+        self,
+        delay: float | None = None,
+        *,
+        reason: str | BaseException = "",
+        retry: bool = True,
+        timeout: float | None = None,
+    ) -> None:
+        """Have the event delivered again, after `delay` seconds at the earliest; see
+        `LeasedMessage.nack`."""
+        await self._message.nack(delay, reason=reason, retry=retry, timeout=timeout)
 
     async def park(self, reason: str = "", *, timeout: float | None = None) -> None:
         """Put the event aside for manual inspection."""

@@ -8,9 +8,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
 
 from aegis_cluster import engine
-from aegis_cluster.basics import arguments
+from aegis_cluster.basics import arguments, process_end
 from aegis_cluster.basics.payload_types import NO_TYPE, ModelT, PayloadT
 from aegis_cluster.client import message
+from aegis_cluster.client.health import Health
 from aegis_cluster.client.portal import (
     NO_PORTAL,
     Blocking,
@@ -31,6 +32,7 @@ from aegis_cluster.client.publish import pending, producer, transaction
 from aegis_cluster.client.publish.posting import LoopPosting, Posting
 from aegis_cluster.client.read import consumer_group, subscriber
 from aegis_cluster.client.subscriptions import persistent
+from aegis_cluster.client.subscriptions.runner import RunConfig
 from aegis_cluster.errors import Misuse
 
 if TYPE_CHECKING:
@@ -190,9 +192,16 @@ class Settled:
         """See `aegis_cluster.LeasedMessage.ack`."""
         self._portal.run(self._inner.ack(timeout=timeout))
 
-    def nack(self, delay: Seconds | None = None, *, timeout: Timeout = None) -> None:
+    def nack(
+        self,
+        delay: Seconds | None = None,
+        *,
+        reason: str | BaseException = "",
+        retry: bool = True,
+        timeout: Timeout = None,
+    ) -> None:
         """See `aegis_cluster.LeasedMessage.nack`."""
-        self._portal.run(self._inner.nack(delay, timeout=timeout))
+        self._portal.run(self._inner.nack(delay, reason=reason, retry=retry, timeout=timeout))
 
     def park(self, reason: str = "", *, timeout: Timeout = None) -> None:
         """See `aegis_cluster.LeasedMessage.park`."""
@@ -353,10 +362,35 @@ class PersistentSubscription(Entered[persistent.PersistentSubscription], Generic
     lag = blocking(persistent.PersistentSubscription.lag)
     parked = blocking(persistent.PersistentSubscription.parked)
     replay_parked = blocking(persistent.PersistentSubscription.replay_parked)
+    dead_letters = blocking(persistent.PersistentSubscription.dead_letters)
+    replay_dead_letters = blocking(persistent.PersistentSubscription.replay_dead_letters)
     reset = blocking(persistent.PersistentSubscription.reset)
     update = blocking(persistent.PersistentSubscription.update)
     delete = blocking(persistent.PersistentSubscription.delete)
     close = closing(persistent.PersistentSubscription.close)
+
+    def run(
+        self,
+        handler: Callable[[LeasedMessage[ModelT]], object],
+        *,
+        concurrency: int = 1,
+        time_limit: Seconds | None = "10m",
+        retry_delay: Seconds = "1s",
+        max_retry_delay: Seconds = "10m",
+    ) -> None:
+        """See `aegis_cluster.PersistentSubscription.run`. Ctrl-C cancels it."""
+        config = RunConfig(concurrency, time_limit, retry_delay, max_retry_delay)
+        portal = self._portal
+        with process_end.stopped_by_sigterm(self.stop):
+            portal.run(self._inner._run(handler, config, functools.partial(LeasedMessage, portal)))
+
+    def stop(self) -> None:
+        """See `aegis_cluster.PersistentSubscription.stop`."""
+        self._own.stop()
+
+    def healthy(self, *, timeout: Timeout = None) -> Health:
+        """See `aegis_cluster.PersistentSubscription.healthy`."""
+        return _health(self, lambda: self._inner.healthy(timeout=timeout))
 
     @property
     def topic(self) -> str:
@@ -574,6 +608,10 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     def request_timeout(self, seconds: float) -> None:
         self._inner.request_timeout = seconds
 
+    def healthy(self, topics: str | Sequence[str] = (), *, timeout: Timeout = None) -> Health:
+        """See `aegis_cluster.StreamingEngine.healthy`."""
+        return _health(self, lambda: self._inner.healthy(topics, timeout=timeout))
+
     def start(self) -> Self:
         """Open the engine without a `with` block, as in a notebook; `close()` ends it."""
         return self.__enter__()
@@ -610,6 +648,13 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         if portal.was_open_at_fork:
             self._become(StreamingEngine(self._inner._unopened()))
         portal.end_engine(work)
+
+
+def _health(owner: Blocking[Any], ask: Callable[[], Coroutine[Any, Any, Health]]) -> Health:
+    portal = owner._portal
+    if portal is NO_PORTAL or not portal.is_open:
+        return Health(ok=False, reason="The engine is not open.")
+    return portal.run(ask())
 
 
 def _connected_again(inherited: engine.StreamingEngine) -> StreamingEngine:

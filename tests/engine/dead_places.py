@@ -137,6 +137,12 @@ def _now() -> datetime:
 
 
 _MESSAGE: Final = Message(payload=1)
+
+
+async def _is_healthy(engine: StreamingEngine, seconds: float) -> list[str]:
+    return ["healthy"] if await engine.healthy("t", timeout=seconds) else []
+
+
 CALLS: Final[dict[str, Call]] = {
     "StreamingEngine.create_topic": lambda e, s: e.create_topic("new", timeout=s),
     "StreamingEngine.alter_topic": lambda e, s: e.alter_topic(
@@ -148,6 +154,7 @@ CALLS: Final[dict[str, Call]] = {
     "StreamingEngine.offsets": lambda e, s: e.offsets("t", timeout=s),
     "StreamingEngine.register_schema": lambda e, s: e.register_schema("t", int, timeout=s),
     "StreamingEngine.backup": lambda e, s: e.backup("backups", timeout=s),
+    "StreamingEngine.healthy": _is_healthy,
     "StreamingEngine.stats": lambda e, s: e.stats(timeout=s),
     "StreamingEngine.publish": lambda e, s: e.publish("t", _MESSAGE, timeout=s),
     "StreamingEngine.publish_many": lambda e, s: e.publish_many("t", [1, 2], timeout=s),

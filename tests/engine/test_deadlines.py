@@ -213,6 +213,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "node undrain": ["node-1"],
     "partition recover": ["t/0"],
     "publish": ["t", "--file", "input.txt"],
+    "subscription dead": ["t", "s"],
     "subscription delete": ["t", "s"],
     "subscription describe": ["t", "s"],
     "subscription parked": ["t", "s"],
@@ -222,6 +223,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "cdc verify": ["feed.toml"],
     "cdc snapshot": ["users"],
     "stream run": ["processor:processor"],
+    "worker": ["jobs:jobs"],
     "txn abort": ["x"],
     "txn describe": ["x"],
     "consume": ["t", "--count", "1", "--from", "earliest"],
@@ -261,7 +263,7 @@ view = View()
 
 
 COMMANDS = _asking_commands()
-WITH_THREADS_OR_SIGNALS: tuple[str, ...] = ()
+WITH_THREADS_OR_SIGNALS: tuple[str, ...] = ("worker",)
 """The commands that cannot run in a simulation."""
 
 
@@ -276,6 +278,7 @@ def fails_with_a_sentence(
     node = '[node]\nname = "new"\nbase_port = 7900\ndata = "new"\njoin = "127.0.0.1:7100"\n'
     (tmp_path / "node.toml").write_text(node)
     (tmp_path / "processor.py").write_text(PROCESSOR)
+    (tmp_path / "jobs.py").write_text("import aegis_cluster as a; jobs = a.Worker('t', 's', id)")
     (tmp_path / "views.py").write_text(VIEW)
     with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
         database.executescript("CREATE TABLE t (id INTEGER PRIMARY KEY)")
@@ -309,7 +312,13 @@ def test_commands_end_in_time_with_a_sentence(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["topic list", *WITH_THREADS_OR_SIGNALS])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "topic list",
+        *(pytest.param(n, marks=pytest.mark.processes) for n in WITH_THREADS_OR_SIGNALS),
+    ],
+)
 def test_commands_end_with_a_sentence_with_real_sockets(
     name: str, fails_with_a_sentence: Callable[[str, str], None]
 ) -> None:

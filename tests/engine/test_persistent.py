@@ -23,7 +23,7 @@ from aegis_cluster import (
 from aegis_cluster.broker.upkeep.retention import Retention
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.client.read import moments
-from aegis_cluster.client.subscriptions import dead_letters, settling
+from aegis_cluster.client.subscriptions import dead_letters, settling, settling_transaction
 from aegis_cluster.client.subscriptions.holdings import Holdings
 from aegis_cluster.errors import (
     ConfigError,
@@ -366,7 +366,7 @@ def test_a_consumer_lost_while_it_writes_dead_letters_leaves_all_or_none(
     engine_run: Run, topic: str, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     """The first consumer stops at this step, and the next one finishes the work."""
-    place: Any = transaction_calls if step == "end" else dead_letters
+    place: Any = {"end": transaction_calls, "_write": settling_transaction}.get(step, dead_letters)
     original, lost = getattr(place, step), asyncio.Event()
 
     async def stuck(*args: Any, **named: Any) -> Any:

@@ -6,9 +6,12 @@ and dead letters are settled by a transaction.
 
 from __future__ import annotations
 
+import os
+import socket
 import struct
 import uuid
 from contextlib import suppress
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from aegis_cluster.client.connection.coordinators import (
@@ -57,6 +60,11 @@ class SubscriptionCalls:
         self.name = name
         self.key = topic, name
         """The first fields of every request."""
+
+    @cached_property
+    def client(self) -> str:
+        """The name of this process in descriptions."""
+        return f"{socket.gethostname()}:{os.getpid()}"[:255]
 
     async def ask(
         self,

@@ -51,7 +51,7 @@ class Portion:
     since: the time of their delivery. alone: whether this is their last delivery. The program then
     gets each of them alone, so that no other message can make it fail. announced: the number of
     messages, from the first one on, for which the coordinator knows that the program gets them.
-    taken: the number of messages that the program has got.
+    taken: the number of messages that the program has got. suspect: see `Run`.
     """
 
     since: float
@@ -60,6 +60,7 @@ class Portion:
     alone: bool = False
     announced: int = 0
     taken: int = 0
+    suspect: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -129,6 +130,10 @@ class Holdings:
         if portion.locks:
             self._portions.append(portion)
             self.waiting += len(portion.locks)
+
+    @property
+    def is_suspect_next(self) -> bool:
+        return bool(self._portions) and self._portions[0].suspect
 
     def is_stale(self, now: float) -> bool:
         """Whether messages wait for too long, because the program does not ask for them."""

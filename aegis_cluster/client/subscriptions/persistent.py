@@ -7,14 +7,16 @@ processes die. Until then it is delivered again, up to the maximum number of del
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 import uuid
+from contextlib import aclosing
 from dataclasses import dataclass
 from enum import StrEnum
 from operator import attrgetter
-from typing import TYPE_CHECKING, Generic, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypedDict
 
-from aegis_cluster.basics import arguments
+from aegis_cluster.basics import arguments, process_end
 from aegis_cluster.basics.options import (
     BOOLEAN,
     TEXT,
@@ -29,6 +31,7 @@ from aegis_cluster.basics.options import (
 )
 from aegis_cluster.basics.payload_types import ModelT, PayloadT
 from aegis_cluster.client.connection.coordinators import ask_all, deletion
+from aegis_cluster.client.health import Health, health_of
 from aegis_cluster.client.message import (
     OFFSET,
     Offset,
@@ -43,7 +46,11 @@ from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.calls import PARKED_ROWS, SubscriptionCalls
 from aegis_cluster.client.subscriptions.dead_letters import write_dead_letters
 from aegis_cluster.client.subscriptions.delays import check_delay
+from aegis_cluster.client.subscriptions.failures import in_one_line, texts_of
+from aegis_cluster.client.subscriptions.handlers import check_handler, is_async
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
+from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
+from aegis_cluster.client.subscriptions.runner import RunConfig, Runner
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.client.subscriptions.settling import ACK, EXTEND, Decision, most_at_once
 from aegis_cluster.client.topics import TOPIC_KIND, TopicConfig, create_topic
@@ -71,7 +78,7 @@ from aegis_cluster.wire.messages.subscriptions import (
 from aegis_cluster.wire.payload import true_headers
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
     from datetime import datetime
     from typing import Literal, Self
 
@@ -84,7 +91,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.subscriptions import Opened, Parked
     from aegis_cluster.wire.records import Record
 
-REASON_CHARS_MAX = 500
+log = logging.getLogger(__name__)
+
 Several: TypeAlias = "LeasedMessage | Iterable[LeasedMessage]"
 
 
@@ -198,11 +206,21 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         # The acknowledgement is sent even if the caller is cancelled.
         await asyncio.shield(self._subscription._settled(ACK, [self._lock], timeout))
 
-    async def nack(self, delay: Seconds | None = None, *, timeout: Timeout = None) -> None:
+    async def nack(
+        self,
+        delay: Seconds | None = None,
+        *,
+        reason: str | BaseException = "",
+        retry: bool = True,
+        timeout: Timeout = None,
+    ) -> None:
         """Have the message delivered again, after `delay` at the earliest. After `max_deliveries`,
         it becomes a dead letter, or is parked. Raises `ConfigError`, and changes nothing, if the
-        topic's `retention` ends before the delay."""
-        await self._subscription.nack(self, delay, timeout=timeout)
+        topic's `retention` ends before the delay.
+
+        reason: a text or an exception, for the dead letter. retry: False: this was its last try.
+        """
+        await self._subscription.nack(self, delay, reason=reason, retry=retry, timeout=timeout)
 
     async def park(self, reason: str = "", *, timeout: Timeout = None) -> None:
         """Put the message aside for manual inspection. `replay_parked` delivers it again."""
@@ -211,6 +229,31 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
     async def extend(self, *, timeout: Timeout = None) -> None:
         """Extend the lock, so that it ends one `ack_timeout` from now."""
         await self._subscription.extend(self, timeout=timeout)
+
+
+class _MessageInThread(LeasedMessage):
+    """What a plain handler gets: its calls block, except on the event loop."""
+
+    __slots__ = ("_loop",)
+
+    def __init__(self, message: LeasedMessage) -> None:
+        super().__init__(message, message._lock, message._subscription)
+        self._loop = asyncio.get_running_loop()
+
+    @staticmethod
+    def _blocking(call: Callable[..., Coroutine[Any, Any, None]]) -> Any:
+        def method(self: _MessageInThread, /, *args: Any, **options: Any) -> object:
+            work = call(self, *args, **options)
+            if asyncio._get_running_loop() is self._loop:
+                return work
+            return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+
+        return method
+
+    ack = _blocking(LeasedMessage.ack)
+    nack = _blocking(LeasedMessage.nack)
+    park = _blocking(LeasedMessage.park)
+    extend = _blocking(LeasedMessage.extend)
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,6 +355,10 @@ class PersistentSubscription(Generic[ModelT]):
         self._consumer: SubscriptionSession | None = None
         self._starting = asyncio.Lock()
         self._closed = False
+        self._runner: Runner | None = None
+        self._is_stopped_early = False
+        self._ended = ""
+        """Why the last `run` has ended."""
 
     def __repr__(self) -> str:
         return f"<PersistentSubscription {self.name} of {self.topic}>"
@@ -355,10 +402,14 @@ class PersistentSubscription(Generic[ModelT]):
         logged if the cluster does not confirm the last settled messages in time. The subscription
         itself stays."""
         self._closed = True
-        consumer, self._consumer = self._consumer, None
-        self._session.users.discard(self)
-        if consumer is not None:
-            await consumer.close()
+        try:
+            if self._runner is not None:
+                await self._runner.abort()
+        finally:
+            consumer, self._consumer = self._consumer, None
+            self._session.users.discard(self)
+            if consumer is not None:
+                await consumer.close()
 
     async def _next(self, count: int, timeout: Timeout) -> list[LeasedMessage]:
         consumer = self._consumer
@@ -442,6 +493,73 @@ class PersistentSubscription(Generic[ModelT]):
     def _make(self, partition: int, lock: MessageLock, record: Record) -> LeasedMessage:
         return LeasedMessage(self._decode(self.topic, partition, record), lock, self)
 
+    # ---- working
+
+    async def run(
+        self,
+        handler: Callable[[LeasedMessage[ModelT]], object],
+        *,
+        concurrency: int = 1,
+        time_limit: Seconds | None = "10m",
+        retry_delay: Seconds = "1s",
+        max_retry_delay: Seconds = "10m",
+    ) -> None:
+        """Call `handler(message)` for every message, until `stop()` or SIGTERM.
+
+        Returning acknowledges the message. After an exception it comes again, or becomes a dead
+        letter with the error. Its lock is extended meanwhile. A plain function runs in a thread.
+
+        concurrency: how many handlers run at a time. time_limit: a handler is then interrupted, and
+        has failed; None: never. retry_delay: doubles with each try, up to `max_retry_delay`.
+        Cancelling interrupts all handlers, and gives their messages back. Raises what `poll` does.
+        """
+        config = RunConfig(concurrency, time_limit, retry_delay, max_retry_delay)
+        with process_end.stopped_by_sigterm(self.stop):
+            await self._run(handler, config, _MessageInThread)
+
+    async def _run(
+        self, handler: Callable[[Any], object], config: RunConfig, for_thread: Callable[[Any], Any]
+    ) -> None:
+        check_handler(handler)
+        most = (self._config or self._default).max_in_flight
+        if config.concurrency > most:
+            raise refusal(
+                "concurrency", config.concurrency, f"up to max_in_flight, which is {most}"
+            )
+        if self._runner is not None:
+            raise Misuse("The subscription runs a handler already; raise its concurrency instead.")
+        runner = self._runner = Runner(self._session, handler, config, for_thread)
+        try:
+            if self._is_stopped_early:
+                runner.stop()
+            await runner.run(await self._start(self._session.deadline(None)), self)
+            self._ended = "The worker has stopped."
+        except BaseException as error:
+            self._ended = f"The worker has ended with {in_one_line(error)}"
+            raise
+        finally:
+            try:
+                if self._consumer is not None:
+                    await self._consumer.close()
+            finally:
+                self._session.users.discard(self)
+                self._consumer, self._runner, self._is_stopped_early = None, None, False
+
+    def stop(self) -> None:
+        """Let `run` give back the messages that it has not begun, finish the others, and return.
+        This does not wait. Any thread, handler or signal handler may call it."""
+        self._is_stopped_early = not self._ended
+        if (runner := self._runner) is not None:
+            runner.stop()
+
+    async def healthy(self, *, timeout: Timeout = None) -> Health:
+        """Whether this consumer can work now: its coordinator and all partitions answer, and its
+        `run` has not ended and has no stuck handler. timeout: default: 2 seconds."""
+        trouble = self._ended if self._runner is None else self._runner.trouble
+        if trouble or self._closed:
+            return Health(ok=False, reason=trouble or "The subscription is closed.")
+        return await health_of(lambda seconds: self.describe(timeout=seconds), timeout)
+
     # ---- settling
 
     async def ack(self, messages: Several, *, timeout: Timeout = None) -> None:
@@ -451,9 +569,18 @@ class PersistentSubscription(Generic[ModelT]):
         await self._settle(ACK, messages, timeout)
 
     async def nack(
-        self, messages: Several, delay: Seconds | None = None, *, timeout: Timeout = None
+        self,
+        messages: Several,
+        delay: Seconds | None = None,
+        *,
+        reason: str | BaseException = "",
+        retry: bool = True,
+        timeout: Timeout = None,
     ) -> None:
         """See `LeasedMessage.nack`."""
+        error, trace = texts_of(reason)
+        if not (error or retry):
+            error = "Its consumer has refused it."
         delay_ms = 0 if delay is None else round(arguments.seconds(delay, "delay") * 1000)
         if not 0 <= delay_ms <= NACK_DELAY_MS_MAX:
             raise Misuse(f"delay = {delay}: a message may wait for 0 s to 30 days (2592000).")
@@ -462,11 +589,11 @@ class PersistentSubscription(Generic[ModelT]):
             locks = [message._lock for message in messages]
             deadline = self._session.deadline(timeout)
             await check_delay(self._consumer, locks, delay_ms, deadline)
-        await self._settle(Decision("nack", delay_ms), messages, timeout)
+        await self._settle(Decision("nack", delay_ms, error, trace, not retry), messages, timeout)
 
     async def park(self, messages: Several, reason: str = "", *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.park`. Raises `Throttled` when too many are parked."""
-        await self._settle(Decision("park", reason=reason[:REASON_CHARS_MAX]), messages, timeout)
+        await self._settle(Decision("park", reason=texts_of(reason)[0]), messages, timeout)
 
     async def extend(self, messages: Several, *, timeout: Timeout = None) -> None:
         """See `LeasedMessage.extend`."""
@@ -503,6 +630,8 @@ class PersistentSubscription(Generic[ModelT]):
         consumer = self._consumer
         if consumer is None:
             raise Misuse("The subscription is not open, so it cannot settle messages.")
+        if self._runner is not None and decision != EXTEND:
+            self._runner.settled(locks)
         return consumer.settling.settle(decision, locks, self._session.deadline(timeout))
 
     # ---- administration
@@ -603,6 +732,38 @@ class PersistentSubscription(Generic[ModelT]):
         """
         rows = None if messages is None else [(message.log, message.offset) for message in messages]
         return await self._calls.replay(rows, self._session.deadline(timeout))
+
+    async def dead_letters(
+        self, count: int | None = None, *, timeout: Timeout = None
+    ) -> list[DeadLetter]:
+        """The dead letters that were not replayed yet, or the first `count` of them. Raises
+        `SubscriptionNotFound`."""
+        deadline = self._session.deadline(timeout)
+        letters: list[DeadLetter] = []
+        async with aclosing(DeadLetters(self._calls, lambda: deadline).each()) as each:
+            async for letter in each:
+                if len(letters) == count:
+                    break
+                letters.append(letter)
+        return letters
+
+    async def replay_dead_letters(
+        self, where: Callable[[DeadLetter], object] | None = None, *, timeout: Timeout = None
+    ) -> int:
+        """Deliver the messages of dead letters again, with all their tries. Returns their number.
+
+        Each letter is replayed once, so the call may be repeated after any failure. Only this
+        subscription gets the messages, unless retention has removed them: those are published
+        again. where: replay only the letters for which this is true. timeout: for each step of 500
+        letters. Raises `SubscriptionNotFound`, and `UnsupportedVersion` before `finalize`.
+        """
+        if where is not None and (not callable(where) or is_async(where)):
+            raise Misuse(f"where is {where!r:.60}; give a plain function that takes a DeadLetter.")
+        letters = DeadLetters(self._calls, lambda: self._session.deadline(timeout))
+        replayed = await letters.replay(where)
+        for remark in replayed.remarks(self.topic):
+            log.warning("%s", remark)
+        return replayed.count
 
     async def update(self, config: PersistentConfig, *, timeout: Timeout = None) -> None:
         """Change the options of the subscription. Its progress stays, and its consumers use the new

@@ -14,8 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import socket
 import uuid
 from collections import deque
 from itertools import repeat
@@ -69,9 +67,11 @@ TRY_S: Final = 0.25
 LONG_TRY_EVERY: Final = 8
 """One in so many of these attempts gets the usual time, because the way may just be slow."""
 LEAVE_S: Final = 2.0
+LETTERS_S: Final = 5.0
+"""How long a worker that stops goes on to write dead letters."""
 
 
-class DeadLetter(NamedTuple):
+class Unwritten(NamedTuple):
     """A message to write to the dead letter topic. record: None if it no longer exists. error,
     trace: why its last try has failed, as far as that is known."""
 
@@ -93,7 +93,7 @@ class SubscriptionSession:
         skip_lost: bool,
         make: Callable[[int, MessageLock, Record], Any],
         write_dead_letters: Callable[
-            [SubscriptionSession, list[DeadLetter]], Coroutine[Any, Any, None]
+            [SubscriptionSession, list[Unwritten]], Coroutine[Any, Any, None]
         ],
     ) -> None:
         """make: creates a message from its partition, lock and record."""
@@ -101,14 +101,11 @@ class SubscriptionSession:
         self.opened = opened
         self.key: ConsumerKey = (*calls.key, opened.token, uuid.uuid4().hex)
         self.reader = RecordReader(calls.cluster, calls.topic)
-        self.client = f"{socket.gethostname()}:{os.getpid()}"[:255]
         self._make = make
         self._write_dead_letters = write_dead_letters
         self._loop = asyncio.get_running_loop()
         self._held = Holdings(max_in_flight, opened.rules.ack_timeout_ms / 1000)
-        self.settling = Settling(
-            calls, self.key, on_settled=self._settled, coming=self._held.coming
-        )
+        self.settling = Settling(calls, self.key, on_settled=self._settled, coming=self._coming)
         self._news = asyncio.Event()
         """Set when there are messages or an error for the program."""
         self.notices = Notices(*calls.key, skip_lost=skip_lost, wake=self._news.set)
@@ -117,6 +114,8 @@ class SubscriptionSession:
         )
         self._asked = 0
         """The number of messages that the program waits for."""
+        self._is_wary = False
+        self._is_paused = False
         self._polls = 0
         self._polled_at = 0.0
         self._want = 0
@@ -145,6 +144,7 @@ class SubscriptionSession:
         self._polling: asyncio.Task[None] | None = None
         self._looking: asyncio.Task[None] | None = None
         self._sending: asyncio.Task[None] | None = None
+        self._writing: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         self._polling = self._tasks.start(self._keep_on(self._poll))
@@ -154,16 +154,19 @@ class SubscriptionSession:
 
     # ---- for callers
 
-    async def next(self, count: int, deadline: float | None) -> list[Any]:
+    async def next(self, count: int, deadline: float | None, *, is_wary: bool = False) -> list[Any]:
         """Wait for messages, and return up to `count` of them; an empty list at the deadline or
-        after `close`.
+        after `close`. is_wary: also if the next message is suspect; see `Run`.
 
         Raises `SubscriptionNotFound` or `TopicNotFound` at every call once the session has ended;
         `OffsetOutOfRange`, `Throttled` and `Corruption` whenever their cause is met again.
         """
+        self._is_wary |= is_wary
         while True:
             if not self._closed and self._failure is None:
                 self.notices.check()
+                if is_wary and self._held.is_suspect_next:
+                    return []
             now = self._loop.time()
             is_late = deadline is not None and deadline <= now
             is_enough = self._held.waiting >= count or self._held.free <= 0
@@ -209,6 +212,48 @@ class SubscriptionSession:
         self.calls.tell(SettleMessages(*self.key, NUMBER_MAX, marks([(EXTEND, locks)])))
         return True
 
+    def _coming(self) -> list[MessageLock]:
+        """A worker's next message must not count as delivered: its other jobs may end it first."""
+        return [] if self._is_wary else self._held.coming()
+
+    @property
+    def is_closed(self) -> bool:
+        return self._closed
+
+    @property
+    def moment_s(self) -> float:
+        return self._held.moment_s
+
+    def pause(self) -> None:
+        """Give back the messages that wait for the program, and fetch no others until `resume`."""
+        if not self._closed:
+            self._is_paused = self._is_left = True
+            self._poll_again()
+
+    def resume(self) -> None:
+        self._is_paused = False
+
+    def give_back(self, locks: Sequence[MessageLock]) -> None:
+        """Release messages that the program has got, without counting their try."""
+        self._held.lost(locks)
+        self.settle_soon(RELEASE, locks)
+
+    async def finish_dead_letters(self) -> None:
+        """Stop polling, and write the dead letters that are due, for a short time."""
+        if self._closed or self._failure is not None or not self.opened.rules.dead_letter:
+            return
+        deadline = self._loop.time() + LETTERS_S
+        with contextlib.suppress(AegisError, TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                await self._polled_out(deadline)
+                while True:
+                    if self._writing is not None:
+                        await asyncio.wait({self._writing})
+                    self._polls, self._writing = self._polls + 1, None
+                    self._hear(await self._ask(0, deadline))
+                    if self._writing is None:
+                        return
+
     def put_back(self, messages: Iterable[tuple[MessageLock, Any]]) -> None:
         """Take back messages that the program did not get, and deliver them first next time."""
         self._held.put_back(messages, self._loop.time())
@@ -241,6 +286,7 @@ class SubscriptionSession:
     async def close(self) -> None:
         """Send the last acknowledgements, give back all other messages, and leave."""
         if self._closed:
+            await self._tasks.wait()
             return
         self._closed = True
         self._news.set()
@@ -323,7 +369,7 @@ class SubscriptionSession:
         """Poll until cancelled. A new task continues where the last one was."""
         while True:
             if self._answered < self._polls:
-                want = 0 if self._is_left else self._held.wanted(self._asked, self._loop.time())
+                want = 0 if self._is_left else self._wanted()
                 self._hear(await self._ask(want, self._loop.time() + SILENCE_S))
             if self._is_left:
                 self._is_left = False
@@ -335,6 +381,9 @@ class SubscriptionSession:
             await self._until_wanted()
             self._polls += 1
             self._polled_at, self._want = self._loop.time(), SUBSCRIPTION_IN_FLIGHT_MAX
+
+    def _wanted(self) -> int:
+        return 0 if self._is_paused else self._held.wanted(self._asked, self._loop.time())
 
     def _poll_again(self) -> None:
         """Replace the present poll, because its request is outdated."""
@@ -348,7 +397,7 @@ class SubscriptionSession:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(BEAT_S):
-                while not self._held.wanted(self._asked, self._loop.time()):
+                while not self._wanted():
                     self._is_all = False  # new messages may come, and no poll looks for them
                     self._room.clear()
                     await self._room.wait()
@@ -359,7 +408,7 @@ class SubscriptionSession:
         self._want = min(self._want, want)
         poll = PollSubscription(
             *self.key,
-            self.client,
+            self.calls.client,
             self._polls,
             want,
             () if self._digest else self._ahead_reader.partitions,
@@ -393,10 +442,10 @@ class SubscriptionSession:
         self._is_all = sum(run.end - run.first for run, _ in self._runs) < self._want
         if reply.dead_letters and not self._closed:
             letters = [
-                DeadLetter(MessageLock(log, offset, count, deliveries), None, error, trace)
+                Unwritten(MessageLock(log, offset, count, deliveries), None, error, trace)
                 for log, offset, count, deliveries, error, trace in reply.dead_letters
             ]
-            self._tasks.start(self._read_dead_letters(letters))
+            self._writing = self._tasks.start(self._read_dead_letters(letters))
 
     async def _read(self, run: Run, since: float) -> None:
         """Read the messages of a run, so that they wait for the program."""
@@ -422,7 +471,7 @@ class SubscriptionSession:
         except CorruptRecord:
             locks, messages = self._decodable(partition, locks, records)
         announced = 0 if run.unseen else len(locks)
-        self._held.add(Portion(since, locks, messages, run.alone, announced))
+        self._held.add(Portion(since, locks, messages, run.alone, announced, suspect=run.suspect))
         if len(records) != run.end - run.first:
             there, start = {record.offset for record in records}, self.reader.start_of(run.log)
             gone = [lock for lock in _locks(run) if lock.offset not in there]
@@ -457,7 +506,7 @@ class SubscriptionSession:
         partition = None if info is None else number_of(info, log)
         return -1 if partition is None else partition
 
-    async def _read_dead_letters(self, letters: Sequence[DeadLetter]) -> None:
+    async def _read_dead_letters(self, letters: Sequence[Unwritten]) -> None:
         deadline = self._loop.time() + PATIENCE_S
         dead_letters = []
         for letter in letters:

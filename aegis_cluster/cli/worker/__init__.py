@@ -1,0 +1,1 @@
+"""`aegis worker`: the command, the parent that keeps its processes running, and each child."""

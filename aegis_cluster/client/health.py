@@ -1,0 +1,66 @@
+"""Answers for probes: whether an engine can work now, and if not, why.
+
+The rule it protects: a check ends in time and raises nothing for a state of the cluster.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics import arguments
+from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.errors import AegisError, Unavailable
+from aegis_cluster.wire.messages.records import AskMetadata
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable
+
+    from aegis_cluster.basics.quantities import Timeout
+    from aegis_cluster.client.connection.cluster import ClusterClient
+
+PROBE_S: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The result of `healthy()`, which is true if `ok` is. reason: a sentence that says what is
+    wrong; "" if nothing is."""
+
+    ok: bool
+    reason: str = ""
+
+    def __bool__(self) -> bool:
+        return self.ok
+
+
+async def health_of(check: Callable[[float], Awaitable[object]], timeout: Timeout) -> Health:
+    """Run a check, which gets its seconds and raises what is wrong."""
+    seconds = PROBE_S if timeout is None else arguments.seconds(timeout)
+    try:
+        await check(seconds)
+    except AegisError as error:
+        return Health(ok=False, reason=str(error))
+    return Health(ok=True)
+
+
+async def check_cluster(cluster: ClusterClient, topics: Iterable[str], seconds: float) -> None:
+    """Raise unless the controller answers, and the leader of every partition of these topics."""
+    deadline = cluster.deadline_in(seconds)
+    await cluster.refresh([], deadline)
+    try:
+        await _ask_controller(cluster, deadline)
+    except AegisError as error:
+        raise Unavailable(
+            "The cluster has no controller that answers, so most of its nodes are down or cut off,"
+            f" or they are electing one.{cluster.absent()}"
+        ) from error
+    for topic in topics:
+        await list_offsets(cluster, topic, deadline)
+
+
+async def _ask_controller(cluster: ClusterClient, deadline: float) -> None:
+    asked = cluster.metadata.controller
+    reply = await cluster.ask_controller(AskMetadata(0, []), deadline)
+    if reply.controller not in (asked, cluster.metadata.controller) or not reply.controller:
+        raise Unavailable("The controller has stepped down.")

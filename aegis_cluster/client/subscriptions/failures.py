@@ -1,0 +1,37 @@
+"""Turns the reason of a failure into the texts that a dead letter carries."""
+
+from __future__ import annotations
+
+import traceback
+from typing import Final
+
+from aegis_cluster.errors import Misuse
+from aegis_cluster.limits import SUBSCRIPTION_REASON_CHARS_MAX, SUBSCRIPTION_TRACE_CHARS_MAX
+
+_GAP: Final = "\n  … left out …\n"
+
+
+def texts_of(reason: str | BaseException) -> tuple[str, str]:
+    """The error in one line, and its traceback; both within their limits."""
+    if isinstance(reason, str):
+        return _storable(reason)[:SUBSCRIPTION_REASON_CHARS_MAX], ""
+    if not isinstance(reason, BaseException):
+        raise Misuse(f"reason is {reason!r:.60}; give a text or an exception.")
+    trace = _storable("".join(traceback.format_exception(reason)))
+    if len(trace) > SUBSCRIPTION_TRACE_CHARS_MAX:
+        half = (SUBSCRIPTION_TRACE_CHARS_MAX - len(_GAP)) // 2
+        trace = trace[:half] + _GAP + trace[-half:]
+    return _storable(in_one_line(reason))[:SUBSCRIPTION_REASON_CHARS_MAX], trace
+
+
+def in_one_line(error: BaseException) -> str:
+    """Such as "KeyError: 'price'"."""
+    try:
+        text = " ".join(str(error)[:SUBSCRIPTION_TRACE_CHARS_MAX].split())
+    except Exception:  # noqa: BLE001 - the `__str__` of a user's class
+        text = ""
+    return f"{type(error).__name__}: {text}" if text else type(error).__name__
+
+
+def _storable(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()

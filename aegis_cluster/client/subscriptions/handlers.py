@@ -1,0 +1,115 @@
+"""Calls a user's handler: a coroutine function on the event loop, a plain one in a thread.
+
+The rule it protects: a handler that never returns keeps neither its worker nor the process from
+ending. Python cannot kill a thread, so these are daemons, and an interruption is only a request.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import threading
+import traceback
+from concurrent.futures import Executor, Future
+from contextvars import copy_context
+from functools import partial
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any
+
+from aegis_cluster.basics import system
+from aegis_cluster.errors import Misuse
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+class Interrupted(BaseException):
+    """Raised within a plain handler that has to end. `except Exception` lets it pass."""
+
+
+def check_handler(handler: object) -> None:
+    """Raise `Misuse` for what would fail every job, or would acknowledge it without any work."""
+    hint = "give a function that takes the message"
+    if not callable(handler):
+        raise Misuse(f"handler is {handler!r:.60}; {hint}.")
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise Misuse(f"The handler is a generator, so calling it does nothing; {hint}.")
+    try:
+        inspect.signature(handler, follow_wrapped=False).bind(None)
+    except TypeError as error:
+        raise Misuse(f"The handler cannot be called with a message ({error}); {hint}.") from None
+    except ValueError:  # some functions of C have no signature
+        return
+
+
+def is_async(handler: object) -> bool:
+    return any(map(inspect.iscoroutinefunction, (handler, type(handler).__call__)))
+
+
+class ThreadCall:
+    """One call of a plain handler, which another thread may interrupt."""
+
+    def __init__(self, handler: Callable[[Any], object], message: object) -> None:
+        self._call = partial(handler, message)
+        self._context = copy_context()
+        self._lock = threading.Lock()
+        self._thread: int | None = None
+        self._is_interrupted = False
+
+    def run(self) -> tuple[object, BaseException | None]:
+        """Returns the result and the exception. A future could not hold a `StopIteration`."""
+        try:
+            try:
+                with self._lock:
+                    if self._is_interrupted:
+                        return None, Interrupted()
+                    self._thread = threading.get_ident()
+                return self._context.run(self._call), None
+            finally:
+                with self._lock:
+                    self._thread = None
+        except BaseException as error:  # noqa: BLE001 - the worker gets it
+            return None, error
+
+    def interrupt(self) -> None:
+        """Raise `Interrupted` in the handler, as soon as that runs Python code again."""
+        with self._lock:
+            if self._thread is not None and not self._is_interrupted:
+                system.raise_in_thread(self._thread, Interrupted)
+            self._is_interrupted = True
+
+    def stack(self) -> str:
+        """Where the handler is now, in the lines of a traceback."""
+        frame = sys._current_frames().get(self._thread or 0)
+        return "".join(traceback.format_stack(frame)) if frame else ""
+
+
+class Threads(Executor):
+    """Daemon threads, as many as there is work at one time. An idle one is used again."""
+
+    def __init__(self) -> None:
+        self._work: SimpleQueue[tuple[Future[Any], Callable[[], object]] | None] = SimpleQueue()
+        self._idle = threading.Semaphore(0)
+        self._count = 0
+
+    def submit(self, work: Callable[[], object], /) -> Future[Any]:  # type: ignore[override]
+        """work: must not raise."""
+        if not self._idle.acquire(blocking=False):
+            threading.Thread(target=self._serve, name="aegis-handler", daemon=True).start()
+            self._count += 1
+        future: Future[Any] = Future()
+        self._work.put((future, work))
+        return future
+
+    def close(self) -> None:
+        """Let each thread end when it is idle."""
+        for _ in range(self._count):
+            self._work.put(None)
+
+    def _serve(self) -> None:
+        for future, work in iter(self._work.get, None):
+            is_wanted = future.set_running_or_notify_cancel()
+            result = work() if is_wanted else None
+            self._idle.release()
+            if is_wanted:
+                future.set_result(result)

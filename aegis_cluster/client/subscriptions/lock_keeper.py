@@ -1,0 +1,54 @@
+"""Extends the locks of a worker's jobs, from the engine's background thread.
+
+The rule it protects: a job stays locked until it is settled, also while a handler blocks the event
+loop, but not for ever: such a job is given up after its time limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
+from aegis_cluster.client.subscriptions.settling import EXTEND, marks
+from aegis_cluster.errors import AegisError
+from aegis_cluster.limits import SUBSCRIPTION_IN_FLIGHT_MAX
+from aegis_cluster.wire.messages.subscriptions import SettleMessages
+from aegis_cluster.wire.protocol import NUMBER_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from aegis_cluster.client.connection.background import Background
+    from aegis_cluster.client.subscriptions.holdings import MessageLock
+    from aegis_cluster.client.subscriptions.session import SubscriptionSession
+
+TIMES_IN_A_LOCK: Final = 4
+LOOK_S: Final = 1.0
+"""The longest time until a change of `ack_timeout` is noticed."""
+REPLY_S_MAX: Final = 10.0
+
+
+async def keep_locks(
+    background: Background,
+    consumer: SubscriptionSession,
+    locks_at: Callable[[float], list[MessageLock]],
+) -> None:
+    """Extend locks until cancelled. locks_at: gets the time, and is called in this thread."""
+    loop = asyncio.get_running_loop()
+    extended_at = loop.time()
+    while True:
+        every_s = consumer.opened.rules.ack_timeout_ms / 1000 / TIMES_IN_A_LOCK
+        await asyncio.sleep(min(LOOK_S, extended_at + every_s - loop.time()))
+        now = loop.time()
+        locks = sorted(locks_at(now))[:SUBSCRIPTION_IN_FLIGHT_MAX]
+        if now < extended_at + every_s - 0.001:
+            continue
+        extended_at = now
+        if locks:
+            calls = SubscriptionCalls(background.cluster, *consumer.calls.key)
+            # It changes no stored state, so its number does not matter.
+            request = SettleMessages(*consumer.key, NUMBER_MAX, marks([(EXTEND, locks)]))
+            with suppress(AegisError):  # the consumer tells the program of outages
+                await calls.ask(request, now + min(every_s, REPLY_S_MAX))

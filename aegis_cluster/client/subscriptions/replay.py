@@ -1,0 +1,270 @@
+"""Lists the dead letters of a subscription, and sends them back.
+
+The coordinator remembers which letters were replayed; see `broker/subscriptions/replaying.py`. This
+module reads the letters, and finds out whether their messages are still in the topic.
+"""
+
+from __future__ import annotations
+
+import uuid
+from contextlib import aclosing
+from dataclasses import dataclass
+from itertools import count
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster import versions
+from aegis_cluster.client.message import ReceivedMessage, from_ms, from_record
+from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.client.subscriptions import letter_headers
+from aegis_cluster.client.subscriptions.record_reader import RecordReader
+from aegis_cluster.client.subscriptions.settling_transaction import transact
+from aegis_cluster.errors import RequestTimeout
+from aegis_cluster.ids import TopicPartition
+from aegis_cluster.limits import MIB, SUBSCRIPTION_DEAD_LETTERS_MAX
+from aegis_cluster.wire.messages.subscriptions import ReplayLetters, Start, WrittenLetter
+from aegis_cluster.wire.partitioner import key_hash, partition_for
+from aegis_cluster.wire.payload import true_headers
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+    from datetime import datetime
+
+    from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
+    from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.batch import Row
+    from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.messages.records import FoundOffsets
+    from aegis_cluster.wire.messages.transactions import Identity
+    from aegis_cluster.wire.records import Record
+
+PAGE_BYTES: Final = 8 * MIB
+_NUMBERS: Final = letter_headers.PARTITION, letter_headers.OFFSET, letter_headers.DELIVERIES
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """A message that has had all its tries.
+
+    partition, offset: where it was in the subscription's topic. error, traceback: why its last try
+    has failed; "" if that is not known. message: the letter as its own topic has it.
+    """
+
+    partition: int
+    offset: int
+    delivery_count: int
+    error: str
+    traceback: str
+    died_at: datetime
+    message: ReceivedMessage
+
+
+@dataclass(slots=True)
+class Replayed:
+    """The numbers of letters. published: those of `count` whose messages were gone, so that they
+    were published again. skipped: they have no payload, or compaction has replaced them."""
+
+    count: int = 0
+    published: int = 0
+    skipped: int = 0
+
+    def remarks(self, topic: str) -> list[str]:
+        """Sentences about the letters that did not go back in the usual way."""
+        remarks = []
+        if self.published:
+            remarks.append(
+                f"{topic} no longer had the messages of {self.published:,} dead letters. They were"
+                " published again, so all its readers get them."
+            )
+        if self.skipped:
+            remarks.append(
+                f"{self.skipped:,} dead letters were not replayed: they have no payload, or"
+                f" compaction has removed their messages from {topic}."
+            )
+        return remarks
+
+
+class _Stored(NamedTuple):
+    """A letter in its log. first: see `WrittenLetter`."""
+
+    letter: DeadLetter
+    record: Record
+    first: int
+
+    def written(self, original: Start | None = None) -> WrittenLetter:
+        key, deliveries = self.record.key, min(max(1, self.letter.delivery_count), 2**31)
+        hashed = None if key is None else key_hash(key)
+        return WrittenLetter(self.first, self.record.offset, original, deliveries, hashed)
+
+
+class _Page(NamedTuple):
+    log: LogId
+    start: int
+    letters: list[_Stored]
+
+
+class DeadLetters:
+    """The letters of one subscription that are stored now. deadline_of: returns the deadline of
+    each step."""
+
+    def __init__(self, calls: SubscriptionCalls, deadline_of: Callable[[], float]) -> None:
+        self._calls = calls
+        self._cluster = calls.cluster
+        self._deadline_of = deadline_of
+        self._reader = RecordReader(calls.cluster, calls.topic)
+        self._session = uuid.uuid4().hex
+        self._numbers = count(1)
+
+    async def each(self) -> AsyncGenerator[DeadLetter]:
+        """Iterate over those that were not replayed yet."""
+        async with aclosing(self._pages()) as pages:
+            async for page in pages:
+                for stored in await self._fresh(page):
+                    yield stored.letter
+
+    async def replay(self, where: Callable[[DeadLetter], object] | None) -> Replayed:
+        """Send back those that were not replayed yet, and that `where` accepts."""
+        replayed = Replayed()
+        async with aclosing(self._pages()) as pages:
+            async for page in pages:
+                fresh = await self._fresh(page)
+                if chosen := [stored for stored in fresh if where is None or where(stored.letter)]:
+                    await self._replay(page._replace(letters=chosen), replayed)
+        return replayed
+
+    # ---- reading
+
+    async def _pages(self) -> AsyncGenerator[_Page]:
+        topic = (await self._calls.open("look", self._deadline_of())).rules.dead_letter
+        if not topic:
+            return
+        await self._cluster.refresh([topic, self._calls.topic], self._deadline_of())
+        if (info := self._cluster.metadata.topics.get(topic)) is None:
+            return
+        ends = await list_offsets(self._cluster, topic, self._deadline_of())
+        for placed, (_, bounds) in zip(info.partitions, sorted(ends.items()), strict=False):
+            page, first, size = _Page(placed.log_id, bounds.log_start, []), 0, 0
+            reading = self._read(info, placed.partition, page.start, bounds.last_stable_offset)
+            async with aclosing(reading) as letters:
+                async for letter, record in letters:
+                    page.letters.append(_Stored(letter, record, first))
+                    first, size = record.offset + 1, size + len(record.value or b"")
+                    if len(page.letters) == SUBSCRIPTION_DEAD_LETTERS_MAX or size > PAGE_BYTES:
+                        yield page
+                        page, size = page._replace(letters=[]), 0
+            if page.letters:
+                yield page
+
+    async def _read(
+        self, info: TopicInfo, number: int, first: int, end: int
+    ) -> AsyncGenerator[tuple[DeadLetter, Record]]:
+        """The subscription's letters with offsets in [first, end). Several may share the topic."""
+        fetcher = Fetcher(self._cluster, required=[info.name])
+        partition = TopicPartition(info.name, number)
+        try:
+            fetcher.add(info, {number: first})
+            while fetcher.position(partition) < end:
+                fetched = await fetcher.next_batches(self._deadline_of())
+                if fetched is None:
+                    why = f"The dead letters in {info.name} could not be read in time."
+                    raise RequestTimeout(why + self._cluster.absent())
+                for batch in fetched[1]:
+                    for record in batch.records():
+                        letter = self._letter_in(partition, record, batch.appended_ms)
+                        if letter is not None and record.offset < end:
+                            yield letter, record
+        finally:
+            await fetcher.close()
+
+    def _letter_in(
+        self, partition: TopicPartition, record: Record, appended_ms: int | None
+    ) -> DeadLetter | None:
+        texts = {name: (text or b"").decode(errors="replace") for name, text in record.headers}
+        if (texts.get(letter_headers.TOPIC), texts.get(letter_headers.SUBSCRIPTION)) != (
+            self._calls.key
+        ):
+            return None
+        try:
+            number, offset, deliveries = (int(texts[name]) for name in _NUMBERS)
+        except (KeyError, ValueError):
+            return None
+        readable = record._replace(headers=true_headers(record.value, list(record.headers)))
+        return DeadLetter(
+            number,
+            offset,
+            deliveries,
+            texts.get(letter_headers.ERROR, ""),
+            texts.get(letter_headers.TRACEBACK, ""),
+            from_ms(appended_ms or record.timestamp_ms),
+            from_record(*partition, readable),
+        )
+
+    async def _fresh(self, page: _Page) -> list[_Stored]:
+        if not versions.may_write(versions.DEAD_LETTER_STATES, self._cluster.metadata.release):
+            return page.letters
+        offsets = await self._ask(page, [stored.written() for stored in page.letters], 0)
+        return [stored for stored in page.letters if stored.record.offset in offsets]
+
+    async def _ask(
+        self, page: _Page, letters: Sequence[WrittenLetter], number: int, *identity: int
+    ) -> set[int]:
+        request = ReplayLetters(
+            *self._calls.key, self._session, number, page.log, page.start, tuple(letters), *identity
+        )
+        return set((await self._calls.ask(request, self._deadline_of())).offsets)
+
+    # ---- sending back
+
+    async def _replay(self, page: _Page, replayed: Replayed) -> None:
+        if not await self._cluster.may_write(versions.DEAD_LETTER_STATES, self._deadline_of()):
+            raise versions.not_finalized("Replays of dead letters", self._cluster.metadata.release)
+        info = await self._cluster.topic(self._calls.topic, self._deadline_of())
+        ends = await list_offsets(self._cluster, info.name, self._deadline_of())
+        present, gone = [], []
+        for stored in page.letters:
+            if (original := await self._original(info, ends, stored)) is not None:
+                present.append(stored.written(original))
+            elif info.settings.compacts or letter_headers.LOST in stored.letter.message.headers:
+                replayed.skipped += 1  # publishing it would replace a later value of its key
+            else:
+                gone.append(stored)
+        if present:
+            replayed.count += len(await self._ask(page, present, next(self._numbers)))
+        if gone:
+            published = await self._publish(info, page._replace(letters=gone))
+            replayed.count += published
+            replayed.published += published
+
+    async def _original(
+        self, info: TopicInfo, ends: Mapping[int, FoundOffsets], stored: _Stored
+    ) -> Start | None:
+        """Where the message of a letter is. A new topic of the same name may have another there."""
+        number, offset = stored.letter.partition, stored.letter.offset
+        if number not in ends or not ends[number].log_start <= offset < ends[number].high_watermark:
+            return None
+        log = info.partitions[number].log_id
+        records = await self._reader.read(log, offset, offset + 1, self._deadline_of())
+        is_same = bool(records) and records[0][1:4] == stored.record[1:4]
+        return Start(log, offset) if is_same else None
+
+    async def _publish(self, info: TopicInfo, page: _Page) -> int:
+        """Publish letters again as the messages that they were. Returns their number."""
+        rows = {stored.record.offset: _as_message(stored, info) for stored in page.letters}
+        granted: set[int] = set()
+
+        async def settle(identity: Identity) -> list[tuple[int, Row]]:
+            letters = [stored.written() for stored in page.letters]
+            granted.update(await self._ask(page, letters, next(self._numbers), *identity))
+            return [row for offset, row in rows.items() if offset in granted]
+
+        partitions = {partition for partition, _ in rows.values()}
+        await transact(self._calls, "replay", info, partitions, settle, self._deadline_of())
+        return len(granted)
+
+
+def _as_message(stored: _Stored, info: TopicInfo) -> tuple[int, Row]:
+    _, time_ms, key, value, headers = stored.record
+    own = [header for header in headers if not header[0].startswith(letter_headers.PREFIX)]
+    count = len(info.partitions)
+    partition = stored.letter.partition % count if key is None else partition_for(key, count)
+    return partition, (time_ms, key, value, own)

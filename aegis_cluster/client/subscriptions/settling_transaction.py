@@ -1,0 +1,89 @@
+"""A transaction that writes records, and changes a subscription with the same commit."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.client.publish import transaction_calls
+from aegis_cluster.client.publish.accumulator import Accumulator
+from aegis_cluster.client.publish.batches import InTransaction, ProducerOptions
+from aegis_cluster.errors import AegisError, TransactionAborted
+from aegis_cluster.ids import TopicPartition
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
+
+    from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
+    from aegis_cluster.wire.batch import Row
+    from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.messages.transactions import Identity
+
+WRITE_S: Final = 20.0
+ABORT_S: Final = 5.0
+NAME_CHARS: Final = 100
+
+
+def transactional_id(calls: SubscriptionCalls, token: str) -> str:
+    """The transactional id for the dead letters of a subscription."""
+    return f"dead-letters/{calls.topic[:NAME_CHARS]}/{calls.name[:NAME_CHARS]}/{token}"
+
+
+async def transact(
+    calls: SubscriptionCalls,
+    token: str,
+    info: TopicInfo,
+    partitions: Iterable[int],
+    settle: Callable[[Identity], Awaitable[Sequence[tuple[int, Row]]]],
+    deadline: float,
+) -> None:
+    """Take over a transactional id, and write to some of these partitions of a topic. After an
+    error the transaction is aborted, at once or by its timeout.
+
+    settle: adds the change of the subscription, and returns the rows with their partitions.
+    """
+    cluster, name = calls.cluster, transactional_id(calls, token)
+    identity = await transaction_calls.begin_producer(
+        cluster, name, timeout_ms=round(WRITE_S * 1000), client=calls.client, deadline=deadline
+    )
+    joined = {TopicPartition(info.name, partition) for partition in partitions}
+    joined.add(await calls.home(deadline))
+    await transaction_calls.join(cluster, name, identity, joined, deadline)
+    try:
+        rows = await settle(identity)
+        await _write(calls, InTransaction(name, *identity, _joined, {}), info, rows, deadline)
+    except AegisError:
+        with suppress(AegisError):  # otherwise the next writer or the timeout ends it
+            until = cluster.now() + ABORT_S
+            await transaction_calls.end(cluster, name, identity, committed=False, deadline=until)
+        raise
+    outcome = await transaction_calls.end(
+        cluster, name, identity, committed=bool(rows), deadline=deadline
+    )
+    if rows and not outcome.committed:
+        raise TransactionAborted(f"The transaction {name} was aborted: {outcome.reason}")
+
+
+async def _joined(partitions: list[TopicPartition]) -> None:
+    """Do nothing, because all partitions are registered already."""
+
+
+async def _write(
+    calls: SubscriptionCalls,
+    within: InTransaction,
+    info: TopicInfo,
+    rows: Sequence[tuple[int, Row]],
+    deadline: float,
+) -> None:
+    accumulator = Accumulator(calls.cluster, ProducerOptions(), within=within)
+    try:
+        await accumulator.sender.start(deadline)
+        stored = {
+            (await accumulator.add(info, partition, row, deadline))[0]: None
+            for partition, row in rows
+        }
+        accumulator.close_batches()
+        await asyncio.gather(*(batch.waiter(0) for batch in stored))
+    finally:
+        await accumulator.close()
