@@ -53,6 +53,8 @@ class Keyed:
     def __init__(self):
         self.world = None
         self.keys = {"admin"}
+        self.owners = {}
+        """The owner of the key of each connection."""
 
     def start(self, user, work):
         """Start `work(engine)` in a program of this user. Returns its task."""
@@ -103,7 +105,8 @@ class Keyed:
 
 @contextmanager
 def keyed(seed=0, **options):
-    cluster, owners = Keyed(), {}
+    cluster = Keyed()
+    owners = cluster.owners
     context, requested, request = (
         Machine.context,
         SimulatedProcess.requested,

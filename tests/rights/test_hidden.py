@@ -1,0 +1,131 @@
+"""A user with rights on one topic learns nothing of another, not even its name."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from aegis_cluster.cli.explain import gather
+from aegis_cluster.client.connection.status import cluster_status
+from aegis_cluster.errors import AegisError, Forbidden
+from aegis_cluster.testing.simulator.network import Network
+from aegis_cluster.wire.protocol import Api
+from tests.rights import native
+from tests.rights.test_gate import send
+from tests.rights.world import allow, keyed
+
+pytestmark = pytest.mark.simulation
+SECRET = "merger"
+
+
+async def work_in_secret(engine):
+    """Use the name for all kinds of things, also within those that the other user may see."""
+    await engine.publish(SECRET, SECRET)
+    await engine.publish(SECRET, SECRET, delay="1h")
+    async with (
+        engine.subscribe([SECRET, "t"], group="g", start="earliest") as shared,
+        engine.subscribe(f"{SECRET}*", group=SECRET),
+        engine.persistent_subscription(SECRET, "s"),
+        engine.persistent_subscription("t", SECRET),
+        engine.persistent_subscription("t", "s", dead_letter=f"{SECRET}.dead"),
+        engine.producer(transactional_id=SECRET) as hidden,
+        engine.producer(transactional_id="x") as producer,
+        hidden.transaction(),
+        producer.transaction(),
+    ):
+        await (await anext(aiter(shared))).ack()
+        await hidden.send("t", "uncommitted")
+        await producer.send(SECRET, SECRET)
+        await asyncio.sleep(20)
+        await engine.create_topic(f"{SECRET}-new")
+        await engine.delete_topic(f"{SECRET}-old")
+        await asyncio.sleep(25)
+
+
+async def look_around(engine, bootstrap, logs):
+    def look():
+        return cluster_status(bootstrap, 10)
+
+    async def follow_all(**group):
+        async with engine.subscribe("*", start="earliest", **group) as subscriber:
+            await subscriber.poll(timeout=2)
+
+    assert await engine.list_topics() == ["t"]
+    assert [group.name for group in await engine.list_groups()] == ["g"]
+    assert [(row.topic, row.name) for row in await engine.list_subscriptions()] == [("t", "s")]
+    assert len(await engine.list_transactions()) == 1
+    assert (await engine.group("g").describe()).members
+    await engine.describe_transaction("x")
+    await engine.count_waiting()
+    await gather.topic(engine, look, "t")
+    await gather.group(engine, look, "g", 0.1)
+    await gather.transaction(engine, look, "x")
+    await follow_all()
+    await follow_all(group="own")
+    for call in (
+        lambda: gather.partition(look, "none"),
+        lambda: gather.subscription(engine, look, "s", 0.1),
+        engine.persistent_subscription("t", "s", dead_letter="t").__aenter__,
+    ):
+        with suppress(AegisError):
+            await call()
+    for log in logs:
+        for case in native.cases(log):
+            if log == logs[0] or case.request not in [c.request for c in native.cases(logs[0])]:
+                with suppress(AegisError):
+                    await send(engine.cluster, *case.request)
+    await send(engine.cluster, Api.GROUP_OFFSETS, ["g", None])
+    await asyncio.sleep(25)
+    assert await engine.list_topics() == ["t"]
+
+
+def test_no_reply_to_a_user_has_a_name_that_it_may_not_see(monkeypatch):
+    received, reply = [], Network.reply
+    with keyed(nodes=1) as cluster:
+        cluster.topics("t", SECRET, f"{SECRET}-old", partitions=1)
+        cluster.enforce(
+            allow("ann", "read write", "topic", "t")
+            + allow("ann", "describe", "group", "g")
+            + allow("ann", "read", "group", "own")
+            + allow("ann", "read", "queue", "s")
+            + allow("ann", "describe", "transactional_id", "x")
+            + allow("ann", "describe", "topic", "none")
+        )
+        secret = cluster.start("admin", work_in_secret)
+        cluster.sleep(8)
+
+        def note(network, origin, boot, message):
+            if cluster.owners.get(origin) == "ann":
+                received.extend(map(bytes, message))
+            return reply(network, origin, boot, message)
+
+        monkeypatch.setattr(Network, "reply", note)
+        table = cluster.shards[0].table
+        logs = [0, *(topic.partitions[0].log_id for topic in table.topics.values())]
+        cluster.run("ann", lambda engine: look_around(engine, cluster.world.bootstrap, logs))
+        cluster.finish(secret)
+    assert len(received) > 200
+    assert [part for part in received if SECRET.encode() in part] == []
+
+
+def test_a_hidden_topic_is_refused_just_like_one_that_does_not_exist():
+    async def errors(engine, name):
+        said = []
+        for call in (
+            engine.describe_topic,
+            engine.create_topic,
+            engine.delete_topic,
+            engine.offsets,
+        ):
+            with pytest.raises(Forbidden) as caught:
+                await call(name)
+            said.append(f"{caught.value} {caught.value.details}".replace(name, "NAME"))
+        return said
+
+    with keyed(nodes=1) as cluster:
+        cluster.topics(SECRET)
+        cluster.enforce()
+        hidden = cluster.run("ann", lambda engine: errors(engine, SECRET))
+        assert hidden == cluster.run("ann", lambda engine: errors(engine, "missing"))

@@ -1,0 +1,146 @@
+"""Rights are given and withdrawn while nodes fail."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import suppress
+
+import pytest
+
+from aegis_cluster.broker.rights.gate import Gate
+from aegis_cluster.client.connection.rights import change_rules
+from aegis_cluster.errors import AegisError, Refused
+from tests.planted import find
+from tests.rights.world import allow, keyed
+
+pytestmark = pytest.mark.usefixtures("quiet")
+
+FAULTS = dict.fromkeys(("kill", "power", "pause", "cut_node", "cut_leader", "reset"), 1)
+RIGHTS = allow("ann", "read", "topic", "news") + allow("ann", "write", "topic", "notes")
+GRACE_S = 3.0
+ROUNDS = 3
+
+
+class History:
+    """All times are those of the simulation."""
+
+    def __init__(self, world, seed):
+        self.world, self.rng, self.is_over = world, random.Random(seed), False
+        self.without = []
+        """The spans in which the rights were certainly withdrawn."""
+        self.read = []
+        """For each delivery: when its record was sent, and when it came."""
+        self.written = {}
+        """By number: when it was sent, when it was answered, and whether it is stored."""
+
+    async def change(self, engine, added, removed):
+        while True:
+            with suppress(AegisError):
+                return await change_rules(engine.cluster, added, removed, engine.deadline(10))
+            await asyncio.sleep(0.1)
+
+    async def administer(self, engine):
+        for _ in range(ROUNDS):
+            await asyncio.sleep(self.rng.uniform(1, 4))
+            await self.change(engine, [], RIGHTS)
+            begun = self.world.now
+            await asyncio.sleep(GRACE_S + self.rng.uniform(1, 3))
+            self.without.append((begun + GRACE_S, self.world.now))
+            await self.change(engine, RIGHTS, [])
+
+    async def tell(self, engine):
+        while not self.is_over:
+            with suppress(AegisError):
+                await engine.publish("news", self.world.now, timeout=5)
+            await asyncio.sleep(0.3)
+
+    async def listen(self, engine):
+        while True:
+            with suppress(AegisError):
+                async with engine.subscribe("news") as subscriber:
+                    async for message in subscriber:
+                        self.read.append((message.payload, self.world.now))
+            await asyncio.sleep(0.3)
+
+    async def write(self, engine):
+        while not self.is_over:
+            number, sent, is_stored = len(self.written), self.world.now, None
+            try:
+                await engine.publish("notes", number, timeout=5)
+                is_stored = True
+            except Refused:
+                is_stored = False
+            except AegisError:
+                pass
+            self.written[number] = sent, self.world.now, is_stored
+            await asyncio.sleep(0.3)
+
+    def is_without(self, first, last):
+        return any(begun <= first and last <= ended for begun, ended in self.without)
+
+    def faults(self, stored, healed):
+        faults = [f"read at {at}" for sent, at in self.read if self.is_without(sent, at)]
+        for number, (sent, answered, is_stored) in self.written.items():
+            if is_stored and self.is_without(sent, answered):
+                faults.append(f"wrote {number} without the right")
+            if stored.count(number) not in {True: [1], False: [0], None: [0, 1]}[is_stored]:
+                faults.append(f"{number} is stored {stored.count(number)} times")
+        if not any(sent > healed for sent, _ in self.read):
+            faults.append("reads nothing in the end")
+        if not any(sent > healed and is_stored for sent, _, is_stored in self.written.values()):
+            faults.append("writes nothing in the end")
+        return faults
+
+
+def faults_of(seed):
+    with keyed(seed, nodes=3, shards=1 + seed % 2) as cluster:
+        world = cluster.world
+        cluster.topics("news", "notes", partitions=1)
+        cluster.enforce(RIGHTS)
+        history = History(world, seed)
+        writers = [cluster.start("admin", history.tell), cluster.start("ann", history.write)]
+        cluster.start("ann", history.listen)
+        administrator = cluster.start("admin", history.administer)
+        cluster.sleep(0.5)
+        world._adversary = world._new_adversary(FAULTS)
+        cluster.finish(administrator, timeout=1_000)
+        world.heal()
+        healed = world.now
+        cluster.sleep(12)
+        history.is_over = True
+        for writer in writers:
+            cluster.finish(writer)
+        stored = cluster.run("admin", lambda engine: engine.history("notes", 10_000))
+        assert all(set(RIGHTS) <= set(shard.table.rights.rules) for shard in cluster.shards)
+        return history.faults([message.payload for message in stored], healed)
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize("seed", range(3))
+def test_a_user_reads_and_writes_only_while_it_has_the_right(seed):
+    assert faults_of(seed) == []
+
+
+def a_gate_remembers_withdrawn_rights(patch):
+    class Kept(set):
+        def clear(self):
+            pass
+
+    begin = Gate.__init__
+
+    def keeping(gate, *arguments):
+        begin(gate, *arguments)
+        gate._allowed = Kept()
+
+    patch.setattr(Gate, "__init__", keeping)
+
+
+@pytest.mark.mistakes
+def test_a_gate_that_remembers_withdrawn_rights_is_found(monkeypatch):
+    a_gate_remembers_withdrawn_rights(monkeypatch)
+    find(
+        a_gate_remembers_withdrawn_rights,
+        lambda seed: any(fault.startswith("read at") for fault in faults_of(seed)),
+        seeds=10,
+    )
