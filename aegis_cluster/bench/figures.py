@@ -94,7 +94,7 @@ class Scenario:
     """One thing to measure. goals: by durability; it is measured only with those.
 
     apart: it takes minutes and disturbs the nodes. So it gets its own nodes, and runs once and only
-    if it is named. kafka: these nodes serve Kafka's clients too.
+    if it is named. kafka: these nodes serve Kafka's clients too. secure: they have keys.
     """
 
     name: str
@@ -104,6 +104,7 @@ class Scenario:
     prepare: Callable[[Stage], Awaitable[None]] | None = None
     apart: bool = False
     kafka: bool = False
+    secure: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ import os
 import platform
 import subprocess
 import time
+from contextlib import AsyncExitStack, chdir
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -94,10 +95,19 @@ async def run(
             tell(f"starting three nodes, durability = {durability}")
             folder = directory / f"{durability}-{number}"
             folder.mkdir()
+            kafka, secure = group[0].kafka, group[0].secure
             nodes = running_stage(
-                folder, durability, plan.partitions, probe=probe, kafka=group[0].kafka
+                folder.absolute(),
+                durability,
+                plan.partitions,
+                probe=probe,
+                kafka=kafka,
+                secure=secure,
             )
-            async with nodes as stage:
+            async with AsyncExitStack() as stack:
+                if secure:  # the client finds its keys in the aegis.toml there
+                    stack.enter_context(chdir(folder))
+                stage = await stack.enter_async_context(nodes)
                 for scenario in group:
                     samples = await _repeat(stage, scenario, plan, tell)
                     report.figures += figures_of(scenario, durability, samples, limits)

@@ -16,6 +16,7 @@ from aegis_cluster.bench import (
     metadata,
     pipeline,
     readers,
+    rules,
     scale,
     stream,
 )  # fmt: skip
@@ -63,6 +64,9 @@ GROWTH: Final = (
     Scenario("new_topics", "a new topic beside 10,000 partitions", metadata.new_topics, {
         FSYNC: (Goal(metadata.GROWTH, None, 2.0), Goal(FAILED_TOPICS, None, 0.0)),
     }, apart=True, kafka=True),
+    Scenario("rules", "a record under 10,000 rules", rules.many_rules, {
+        FSYNC: (Goal(rules.SINGLE, None, 1.05), Goal(rules.BATCHES, None, 1.05)),
+    }, apart=True, secure=True),
 )
 """They show that work follows what has changed, and not all that there is."""
 

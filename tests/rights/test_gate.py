@@ -14,8 +14,8 @@ from aegis_cluster.rights.guard import Outcome
 from aegis_cluster.rights.model import Caller, Mode
 from aegis_cluster.security.key_owner import KeyOwner
 from aegis_cluster.wire.batch import encode_batch
-from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.codes import error_from_reply
+from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.protocol import Api, encode_request
 from tests.broker.harness import Client, Cluster, batch, hello
 from tests.rights.world import HOST, allow, everything, keyed
@@ -138,13 +138,17 @@ def test_a_batch_cannot_enter_the_transaction_of_another_user(cluster):
     log = log_of(cluster, "mine")
 
     async def stay_open(engine):
-        async with engine.producer(transactional_id="ann") as producer, producer.transaction():
-            await producer.send("mine", "x")
+        async with (
+            engine.producer(transactional_id="ann") as producer,
+            producer.transaction() as open_,
+        ):
+            await open_.send("mine", "x")
             await producer.flush()
             await asyncio.sleep(10)
 
     owner = cluster.start("ann", stay_open)
     cluster.sleep(4)
+    assert not owner.done(), owner.result()
     partition = cluster.shards[0].env.partitions[log]
     ((producer, (epoch, _)),) = partition.state.producers.open_transactions.items()
 
@@ -235,7 +239,7 @@ def test_the_pattern_of_a_member_follows_its_users_rights(cluster):
     async def read(engine):
         async with engine.subscribe("*", group="g", start="earliest") as subscriber:
             async for message in subscriber:
-                got.append(message.topic)
+                got.append(message.topic)  # noqa: PERF401 - it never ends
 
     for topic in ("mine", "theirs"):
         cluster.run("admin", publish(topic))
@@ -244,8 +248,8 @@ def test_the_pattern_of_a_member_follows_its_users_rights(cluster):
     assert got == ["mine"]
     cluster.change(allow("ann", "read", "topic", "theirs"))
     cluster.sleep(2)
+    assert not reader.done(), reader.result()
     assert got == ["mine", "theirs"]
-    assert not reader.done()
 
 
 def test_dead_letters_need_no_rule_for_their_transaction(cluster):

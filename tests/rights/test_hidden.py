@@ -32,12 +32,12 @@ async def work_in_secret(engine):
         engine.persistent_subscription("t", "s", dead_letter=f"{SECRET}.dead"),
         engine.producer(transactional_id=SECRET) as hidden,
         engine.producer(transactional_id="x") as producer,
-        hidden.transaction(),
-        producer.transaction(),
+        hidden.transaction() as first,
+        producer.transaction() as second,
     ):
         await (await anext(aiter(shared))).ack()
-        await hidden.send("t", "uncommitted")
-        await producer.send(SECRET, SECRET)
+        await first.send("t", "uncommitted")
+        await second.send(SECRET, SECRET)
         await asyncio.sleep(20)
         await engine.create_topic(f"{SECRET}-new")
         await engine.delete_topic(f"{SECRET}-old")
@@ -67,7 +67,7 @@ async def look_around(engine, bootstrap, logs):
     for call in (
         lambda: gather.partition(look, "none"),
         lambda: gather.subscription(engine, look, "s", 0.1),
-        engine.persistent_subscription("t", "s", dead_letter="t").__aenter__,
+        engine.persistent_subscription("t", "s", max_deliveries=99).__aenter__,
     ):
         with suppress(AegisError):
             await call()
@@ -95,6 +95,7 @@ def test_no_reply_to_a_user_has_a_name_that_it_may_not_see(monkeypatch):
         )
         secret = cluster.start("admin", work_in_secret)
         cluster.sleep(8)
+        assert not secret.done(), secret.result()
 
         def note(network, origin, boot, message):
             if cluster.owners.get(origin) == "ann":

@@ -17,7 +17,7 @@ _SIGN: Final = "\0"
 
 
 def with_reader(topics: Sequence[str], reader: Caller) -> tuple[str, ...]:
-    return (f"{_SIGN}{reader.host}{_SIGN}{reader.user}", *without_reader(topics))
+    return (f"{_SIGN}{reader.host}{_SIGN}{reader.user}", *topics)
 
 
 def without_reader(topics: Sequence[str]) -> tuple[str, ...]:

@@ -16,7 +16,7 @@ import msgspec
 
 from aegis_cluster import versions
 from aegis_cluster.basics.names import is_pattern
-from aegis_cluster.broker.groups.readers import with_reader
+from aegis_cluster.broker.groups.readers import with_reader, without_reader
 from aegis_cluster.broker.later.checks import read_batch
 from aegis_cluster.broker.majority import not_caught_up
 from aegis_cluster.broker.network.clients import UNKNOWN
@@ -245,8 +245,10 @@ class Gate:
     def _follow(self, exchange: Exchange, request: Request[Any], declared: Declared) -> None:
         caller = exchange.client.caller
         is_enforced = self._env.table.rights.mode is Mode.ENFORCE
-        if isinstance(request, Beat) and is_enforced and any(map(is_pattern, request.topics)):
-            request.topics = with_reader(request.topics, caller)
+        if isinstance(request, Beat):
+            request.topics = without_reader(request.topics)
+            if is_enforced and any(map(is_pattern, request.topics)):
+                request.topics = with_reader(request.topics, caller)
         if declared.waits:
             self._waiting[exchange] = request
             exchange.on_answer = partial(self._answered, exchange, exchange.on_answer)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.names import is_pattern
+from aegis_cluster.broker.groups.readers import without_reader
 from aegis_cluster.broker.rights import screens
 from aegis_cluster.ids import TRANSACTIONAL_TOPICS
 from aegis_cluster.rights.model import ANY, CLUSTER_NAME, Kind, Need, Operation
@@ -100,7 +101,7 @@ def _queue(operation: Operation, on_topic: Operation = READ) -> tuple[On, On]:
 
 
 def _named_topics(request: groups.Beat) -> Iterable[str]:
-    return (topic for topic in request.topics if not is_pattern(topic))
+    return (topic for topic in without_reader(request.topics) if not is_pattern(topic))
 
 
 def _positioned(request: groups.CommitOffsets) -> Iterable[str | int]:

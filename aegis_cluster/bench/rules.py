@@ -1,0 +1,75 @@
+"""Measures what enforced rules add to the processor time of a record that is written and read.
+
+One cluster with keys takes short turns with its rules off and on, so that the machine's swings are
+in both figures.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.bench.figures import Sample
+from aegis_cluster.bench.scale import WAIT_S
+from aegis_cluster.bench.stage import Clock
+from aegis_cluster.client.connection.rights import change_rules, set_mode
+from aegis_cluster.rights.model import Effect, Kind, Mode, Operation, Pattern, Rule, principal_of
+
+if TYPE_CHECKING:
+    from aegis_cluster.bench.stage import Stage
+
+SINGLE: Final = "times the processor time without rules, one at a time"
+BATCHES: Final = "times the processor time without rules, in batches"
+RULES: Final = 10_000
+USER: Final = principal_of("client")
+"""The owner of the key that a local cluster makes for its clients."""
+TURNS_PER_S: Final = 24
+_TURN: Final = {SINGLE: (150, 1), BATCHES: (40, 1_000)}
+"""The calls of one turn, and the records of each."""
+_VALUE: Final = bytes(100)
+
+
+async def many_rules(stage: Stage, seconds: float) -> Sample:
+    """Write and read the same records in both modes."""
+    engine, turns = stage.engine, max(2, round(seconds * TURNS_PER_S))
+    await change_rules(engine.cluster, _rules(), (), engine.deadline(WAIT_S))
+    spent_s: defaultdict[tuple[str, Mode], float] = defaultdict(float)
+    async with stage.topic(1) as topic, engine.subscribe(topic) as subscriber:
+
+        async def cost(calls: int, records: int) -> float:
+            with Clock(stage) as clock:
+                for _ in range(calls):
+                    await engine.publish_many(topic, [_VALUE] * records)
+                    left = records
+                    while left:
+                        left -= len(await subscriber.poll(timeout=WAIT_S))
+            return clock.client_cpu_s + clock.nodes_cpu_s
+
+        for turn in range(turns):
+            for mode in (Mode.OFF, Mode.ENFORCE)[:: 1 if turn % 2 else -1]:
+                await set_mode(engine.cluster, mode, engine.deadline(WAIT_S))
+                for figure, sizes in _TURN.items():
+                    spent_s[figure, mode] += await cost(*sizes)
+    # Sums, because the system counts processor time in steps that are large for one turn.
+    figures = {name: spent_s[name, Mode.ENFORCE] / spent_s[name, Mode.OFF] for name in _TURN}
+    extra = {f"processor s, {mode}, {name}": spent for (name, mode), spent in spent_s.items()}
+    return Sample(turns, seconds, figures, extra=extra)
+
+
+def _rules() -> list[Rule]:
+    """Half of them are the client's own, about other topics."""
+    needed = [
+        Rule(USER, Effect.ALLOW, Operation.ALL, Kind.CLUSTER),
+        Rule(USER, Effect.ALLOW, Operation.ALL, Kind.TOPIC, "bench-", Pattern.PREFIXED),
+    ]
+    return needed + [
+        Rule(
+            USER if number % 2 else principal_of(f"user-{number % 1_000}"),
+            Effect.ALLOW if number % 5 else Effect.DENY,
+            Operation.READ if number % 3 else Operation.WRITE,
+            Kind.TOPIC,
+            f"team-{number}",
+            Pattern.LITERAL if number % 7 else Pattern.PREFIXED,
+        )
+        for number in range(RULES - len(needed))
+    ]
