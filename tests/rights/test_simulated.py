@@ -11,6 +11,8 @@ import pytest
 from aegis_cluster.broker.rights.gate import Gate
 from aegis_cluster.client.connection.rights import change_rules
 from aegis_cluster.errors import AegisError, Refused
+from aegis_cluster.wire.messages.base import read_result
+from aegis_cluster.wire.messages.records import Fetch, FetchItem, FetchResult
 from tests.planted import find
 from tests.rights.world import allow, keyed
 
@@ -31,6 +33,10 @@ class History:
         """The spans in which the rights were certainly withdrawn."""
         self.read = []
         """For each delivery: when its record was sent, and when it came."""
+        self.sent = {}
+        """By offset, when a record was sent."""
+        self.fetched = []
+        """For each fetch that was served: the newest offset, and when the answer came."""
         self.written = {}
         """By number: when it was sent, when it was answered, and whether it is stored."""
 
@@ -52,7 +58,8 @@ class History:
     async def tell(self, engine):
         while not self.is_over:
             with suppress(AegisError):
-                await engine.publish("news", self.world.now, timeout=5)
+                sent = self.world.now
+                self.sent[(await engine.publish("news", sent, timeout=5)).offset] = sent
             await asyncio.sleep(0.3)
 
     async def listen(self, engine):
@@ -61,6 +68,20 @@ class History:
                 async with engine.subscribe("news") as subscriber:
                     async for message in subscriber:
                         self.read.append((message.payload, self.world.now))
+            await asyncio.sleep(0.3)
+
+    async def fetch_by_id(self, engine):
+        """Ask every node for the log, as a client that does not care what its metadata says."""
+        cluster = engine.cluster
+        log = (await cluster.topic("news", engine.deadline(None))).partitions[0].log_id
+        while True:
+            for node in list(cluster.metadata.nodes.values()):
+                endpoint = cluster.metadata.routes.data(node, node.shard_of(log))
+                with suppress(AegisError):
+                    asked = Fetch(0, [FetchItem(log, 0, 1)])
+                    (result,) = (await cluster.ask(endpoint, asked, engine.deadline(0.5))).results
+                    newest = read_result(FetchResult, result).high_watermark - 1
+                    self.fetched.append((newest, self.world.now))
             await asyncio.sleep(0.3)
 
     async def write(self, engine):
@@ -80,7 +101,8 @@ class History:
         return any(begun <= first and last <= ended for begun, ended in self.without)
 
     def faults(self, stored, healed):
-        faults = [f"read at {at}" for sent, at in self.read if self.is_without(sent, at)]
+        read = self.read + [(self.sent.get(offset, 0), at) for offset, at in self.fetched]
+        faults = [f"read at {at}" for sent, at in read if self.is_without(sent, at)]
         for number, (sent, answered, is_stored) in self.written.items():
             if is_stored and self.is_without(sent, answered):
                 faults.append(f"wrote {number} without the right")
@@ -101,6 +123,7 @@ def faults_of(seed):
         history = History(world, seed)
         writers = [cluster.start("admin", history.tell), cluster.start("ann", history.write)]
         cluster.start("ann", history.listen)
+        cluster.start("ann", history.fetch_by_id)
         administrator = cluster.start("admin", history.administer)
         cluster.sleep(0.5)
         world._adversary = world._new_adversary(FAULTS)
@@ -142,5 +165,5 @@ def test_a_gate_that_remembers_withdrawn_rights_is_found(monkeypatch):
     find(
         a_gate_remembers_withdrawn_rights,
         lambda seed: any(fault.startswith("read at") for fault in faults_of(seed)),
-        seeds=10,
+        seeds=30,
     )
