@@ -514,6 +514,8 @@ class NodeConfig:
     """The id that the cluster has given it, for the case that its directory is lost."""
     http_users: bool = setting(BOOLEAN, default=False)
     """Whether clients of HTTP must log in as a user of the cluster."""
+    http_data: bool = setting(BOOLEAN, default=False)
+    """Whether clients of HTTP can publish and read messages and events."""
     http_metrics: HostPort | None = setting(SERVED_AT, default=None)
     """An address at which it serves only metrics and health, and asks for no login."""
 

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from aegis_cluster.config import HostPort
     from aegis_cluster.ids import NodeId
     from aegis_cluster.network.gateway_arguments import GatewayArguments
+    from aegis_cluster.rights.model import Caller
     from aegis_cluster.security.keys import LinkKeys
 
 
@@ -50,14 +51,15 @@ class GatewayStart:
         return RenewedContext(TlsFiles(given.certificate, given.certificate_key, clients))
 
 
-def cluster_of(given: GatewayArguments) -> ClusterClient:
-    """A gateway's client of the cluster, for the running event loop."""
+def cluster_of(given: GatewayArguments, caller: Caller | None = None) -> ClusterClient:
+    """A gateway's client of the cluster, for the running event loop. caller: for whom it acts."""
     return ClusterClient(
         given.nodes,
         routes=OneNodeRoutes(given.nodes[0], given.data) if given.data else None,
         keys=_link_keys(given) if given.key else None,
         insecure=given.insecure,
         cluster_id=given.cluster_id,
+        caller=caller,
     )
 
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.connection.retries import outlast
-from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.read.fetcher import BUFFER_BYTES_MAX, Fetcher
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.names import check_stream
 from aegis_cluster.wire.event_frames import SYSTEM_PREFIX
@@ -150,6 +150,8 @@ class EventSubscription:
         self._ahead: deque[_Piece] = deque()
         """Pieces that were read already and come after `_ready`."""
         self._closed = False
+        self.buffer_bytes_max = BUFFER_BYTES_MAX
+        """How much it fetches ahead; it counts if it is set before the first event is read."""
 
     @property
     def position(self) -> Position:
@@ -330,6 +332,7 @@ class EventSubscription:
 
     async def _follow(self, info: TopicInfo, begin: Mapping[int, int]) -> AsyncGenerator[_Piece]:
         fetcher = self._fetcher = Fetcher(self._store.engine.cluster, required=[info.name])
+        fetcher.buffer_bytes_max = self.buffer_bytes_max
         try:
             fetcher.add(info, begin)
             left = set(begin)

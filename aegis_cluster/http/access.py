@@ -101,9 +101,9 @@ class Visit(NamedTuple):
     def allows(self, need: Need, *instead: Need) -> bool:
         return self.guard.allows(self.caller, self.request, need, *instead)
 
-    def require(self, need: Need) -> None:
+    def require(self, need: Need, *instead: Need) -> None:
         """Raises `Forbidden`."""
-        self.guard.require(self.caller, self.request, need)
+        self.guard.require(self.caller, self.request, need, *instead)
 
     def done(self, detail: str) -> None:
         """Report that the request has changed something."""
@@ -113,6 +113,14 @@ class Visit(NamedTuple):
 def visit_of(request: Request) -> Visit:
     visit: Visit = request.state.visit
     return visit
+
+
+async def still_admitted(request: Request) -> None:
+    """For an answer that goes on. Raises `Refusal` and `Forbidden`, as the gate does."""
+    visit, entrance = visit_of(request), request.app.state.entrance
+    await entrance.caller_of(request)
+    if not visit.guard.permits(visit.caller, visit.need):
+        visit.require(visit.need)
 
 
 class Gate:
@@ -161,7 +169,7 @@ class Entrance(NamedTuple):
         """Give the request its `Visit`. Raises `Refusal`, `Forbidden`, `Unavailable`."""
         if needs is Open.TO_ALL:
             return
-        caller, rights = await self._caller(request), self.gate.rights
+        caller, rights = await self.caller_of(request), self.gate.rights
         need = needs.need(request) if isinstance(needs, Right) else SEE_NODES
         visit = request.state.visit = Visit(rights.guard, caller, name, need, self.is_monitor)
         if needs is not Open.TO_MONITORS:
@@ -174,7 +182,7 @@ class Entrance(NamedTuple):
         if needs is not Open.TO_USERS and rights.is_known:
             visit.require(need)
 
-    async def _caller(self, request: Request) -> Caller:
+    async def caller_of(self, request: Request) -> Caller:
         host = plain_host(request.client.host) if request.client else ""
         header = request.headers.get("authorization", "")
         if not self.has_users or (self.is_monitor and not header):

@@ -31,6 +31,7 @@ REQUEST_S: Final = 30.0
 REQUESTS_MAX: Final = 512
 """The requests that are handled at a time, not counting `PROBES`."""
 PROBES: Final = ("/health", "/ready")
+_LIMIT: Final = "aegis.limit"
 READING: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
@@ -78,7 +79,7 @@ class Guards:
             return
         self._requests += 1
         try:
-            async with asyncio.timeout(REQUEST_S):
+            async with asyncio.timeout(REQUEST_S) as scope[_LIMIT]:
                 await self._app(scope, _limited(receive), sent)
         except TimeoutError:
             if started:
@@ -86,6 +87,11 @@ class Guards:
             await _error(503, "The request took too long.")(scope, receive, send)
         finally:
             self._requests -= 1
+
+
+def lift_time_limit(scope: Scope) -> None:
+    """For a handler that has limits of its own from here on."""
+    scope[_LIMIT].reschedule(None)
 
 
 def refused(

@@ -24,6 +24,8 @@ from aegis_cluster.http.schemas.examiner import Examiner
 from aegis_cluster.http.schemas.workers import Workers
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from starlette.types import ASGIApp
 
     from aegis_cluster.client.gateway_start import GatewayStart
@@ -56,10 +58,16 @@ class Connection(H11Protocol):
         return self.cycle is None or self.cycle.response_complete
 
     def _close_if_idle(self) -> None:
-        if self._is_idle:
+        if self._is_idle or self.transport.is_closing():
             self.transport.abort()
-        else:  # `Guards` limits the time of a request
-            self._idle = self.loop.call_later(IDLE_S, self.transport.abort)
+        else:  # `Guards` or the handler limits the time of a request
+            self._idle = self.loop.call_later(IDLE_S, self._close_if_idle)
+
+    def shutdown(self) -> None:
+        """An answer that goes on would never end by itself."""
+        super().shutdown()
+        if not self._is_idle and self.cycle.response_started:
+            self.transport.abort()
 
     def on_response_complete(self) -> None:
         self._idle.cancel()
@@ -86,6 +94,18 @@ class Door:
         self.gate = Gate(session)
         self._has_users = given.users
         self._routes = routes(session, OwnNode(given.node, given.shards), examiner)
+        self._close: list[Callable[[], Awaitable[None]]] = [self.gate.close]
+        if given.serves_data:  # only then is the engine loaded
+            from aegis_cluster.http.data.engines import Engines
+            from aegis_cluster.http.data.routes import DataRoutes
+
+            engines = Engines(partial(cluster_of, given))
+            self._routes += DataRoutes(engines).routes()
+            self._close.append(engines.close)
+
+    async def close(self) -> None:
+        for close in self._close:
+            await close()
 
     def configured(self, host: str, *, is_monitor: bool = False) -> uvicorn.Config:
         """The application and limits of an address at this host."""
@@ -135,6 +155,6 @@ async def serve(start: GatewayStart) -> None:
         await server.serve(sockets=[start.listener])
     finally:
         await tasks.close()
-        await door.gate.close()
+        await door.close()
         await workers.close()
         await session.close()

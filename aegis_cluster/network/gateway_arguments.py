@@ -60,6 +60,8 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """The public key of its own node."""
     users: bool = False
     """Whether clients must log in."""
+    serves_data: bool = False
+    """Whether HTTP has the routes of messages and events."""
     first_join_ms: int = 0
     """How long an empty group waits for more members before it assigns partitions."""
     create_topics: bool = True

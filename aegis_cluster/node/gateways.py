@@ -93,9 +93,13 @@ def warnings_of(config: NodeConfig) -> Iterator[str]:
             f" reaches its own ports at {config.listens_at} can read and write everything, and add"
             " users. Give it keys (`[node.security]`)."
         )
+    anything, schemas = (
+        "read and write everything",
+        "read the metrics, and change and delete schemas",
+    )
     for key, name, at, acts in (
-        ("http_users", "HTTP", config.http, "read the metrics, and change and delete schemas"),
-        ("kafka_users", "Kafka's port", config.kafka, "read and write everything"),
+        ("http_users", "HTTP", config.http, anything if config.http_data else schemas),
+        ("kafka_users", "Kafka's port", config.kafka, anything),
     ):
         if at and not getattr(config, key) and (logins or config.has_keys):
             who = "on this machine" if is_loopback(at.host) else "on the network"
@@ -117,6 +121,7 @@ def arguments_of(config: NodeConfig, cluster_id: str = "") -> GatewayArguments:
         cluster_id=cluster_id,
         shards=tuple(config.control_endpoint(ShardId(shard)) for shard in range(config.shards)),
         insecure=config.insecure,
+        serves_data=config.http_data,
         first_join_ms=config.kafka_first_join_ms,
         create_topics=config.kafka_create_topics,
         partitions=config.kafka_partitions,

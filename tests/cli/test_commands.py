@@ -38,18 +38,15 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def all_commands() -> Iterator[tuple[str, click.Command]]:
-    context = click.Context(app.app)
-    for name in app.app.list_commands(context):
-        command = app.app.get_command(context, name)
+def all_commands(group: click.Group = app.app, *path: str) -> Iterator[tuple[str, click.Command]]:
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
         assert command is not None
         if isinstance(command, click.Group):
-            for inner in command.list_commands(context):
-                found = command.get_command(context, inner)
-                assert found is not None
-                yield f"{name} {inner}", found
+            yield from all_commands(command, *path, name)
         else:
-            yield name, command
+            yield " ".join((*path, name)), command
 
 
 ALL_COMMANDS = list(all_commands())

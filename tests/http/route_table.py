@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from aegis_cluster.event import Event, EventStore
 from aegis_cluster.http.access import Open, Right
 from aegis_cluster.http.app import routes
+from aegis_cluster.http.data.routes import DataRoutes
 from aegis_cluster.rights.model import Kind, Operation
 from aegis_cluster.rights.rules import IMPLIED_BY
 from tests.http.visitors import EVERYTHING
 
 SCHEMA = {"schema": '"string"', "metadata": {"properties": {"a": "b"}}}
 BODIES = {"/config": {"compatibility": "NONE"}, "/mode": {"mode": "READWRITE"}}
+BODIES |= {"/messages": {"payload": 1}, "/{stream}": {"type": "Opened"}}
 ROWS = [
     (method, route.path, needs)
-    for route in routes(None, None, None)
+    for route in routes(None, None, None) + DataRoutes(None).routes()
     for method, needs in route.needs.items()
 ]
 
@@ -35,8 +38,14 @@ async def check_every_route(site):
         for setting, body in BODIES.items():
             if path.startswith(setting):
                 await admin(f"PUT {setting}/{name}", body)
-        line = f"{method} {path.format(subject=name, version=1, id=schema_id)}"
-        body = None if method == "GET" else BODIES.get("/" + path.split("/")[1], SCHEMA)
+        if "/streams" in path or "/events" in path:
+            await EventStore(site.engine, name, partitions=1).append("a", Event("Opened"))
+        elif "{topic}" in path:
+            await site.engine.create_topic(name, partitions=1)
+        line = path.format(subject=name, version=1, id=schema_id, topic=name, stream="a")
+        line = f"{method} {line}"
+        bodies = (body for part, body in BODIES.items() if part in path)
+        body = None if method == "GET" else next(bodies, SCHEMA)
         expected = [(site.nobody, 200 if needs is Open.TO_ALL else 401)]
         right, refusal = needs, 403
         if needs is Open.TO_MONITORS:
@@ -56,6 +65,8 @@ async def check_every_route(site):
         for visitor, status in expected:
             answer = await visitor(line, body)
             assert answer.status == status, (line, answer.text)
-            assert status != 403 or answer.json["error_code"] == 40301
+            assert status != 403 or answer.json["error_code"] == (
+                403 if "/topics" in path else 40301
+            )
             judged += 1
     return judged

@@ -145,7 +145,7 @@ def test_every_route_of_real_nodes_with_keys_is_refused_or_served_as_declared(tm
             await site.allow("client", *EVERYTHING)
             await check_every_route(site)
 
-    nodes = GatewayNodes(tmp_path, HTTP + "http_users = true\n", 3)
+    nodes = GatewayNodes(tmp_path, HTTP + "http_users = true\nhttp_data = true\n", 3)
     try:
         nodes.run("cluster", "up", "--secure", "--timeout", "120s")
         asyncio.run(check())

@@ -39,6 +39,8 @@ def test_what_changes_or_names_something_needs_a_right_to_it():
             assert isinstance(needs, Right), path
         if "{subject}" in path:
             assert needs.part == "subject", path
+        if "{topic}" in path:
+            assert needs.part == "topic", path
 
 
 @pytest.mark.simulation

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from base64 import b64encode
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -70,9 +70,21 @@ class Visitor(NamedTuple):
     async def __call__(self, line, body=None, **headers):
         reader, writer = await self.send(line, body, **headers)
         with closing(writer):
-            head, _, text = (await reader.read()).decode().partition("\r\n\r\n")
-        first, *lines = head.split("\r\n")
-        return Answer(int(first.split()[1]), dict(line.split(": ", 1) for line in lines), text)
+            first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
+            headers = dict(line.split(": ", 1) for line in lines)
+            goes_on = "event-stream" in headers["content-type"]
+            text = await (reader.readuntil(b"\n\n") if goes_on else reader.read())
+        return Answer(int(first.split()[1]), headers, text.decode())
+
+    async def follow(self, path, **headers):
+        """Yield the fields of each block of Server-Sent Events, until the door ends them."""
+        reader, writer = await self.send(f"GET {path}", accept="text/event-stream", **headers)
+        with closing(writer), suppress(asyncio.IncompleteReadError):
+            head = await reader.readuntil(b"\r\n\r\n")
+            assert head.split()[1] == b"200", await reader.read()
+            while block := await reader.readuntil(b"\n\n"):
+                fields = dict(line.split(": ", 1) for line in block.decode().split("\n") if line)
+                yield fields | {"data": json.loads(fields.get("data", "null"))}
 
 
 class Site:
@@ -119,5 +131,7 @@ def visit(test, *, nodes=1, seed=1, **arguments):
     with simulated(seed, nodes=nodes) as world:
         for node in world.nodes:
             door = node.gateways[-1]
-            door._arguments = replace(door._arguments, **{"users": True, **arguments})
+            door._arguments = replace(
+                door._arguments, **{"users": True, "serves_data": True} | arguments
+            )
         world.run(main())

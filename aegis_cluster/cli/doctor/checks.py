@@ -115,13 +115,13 @@ def _door(door: Facts) -> Check:
     if door["has_login"]:
         what = f"{name} at {at} is not encrypted, so the network sees logins and messages."
         return Check("doors", "problem", "door_plain", what, "Set `[node.tls]` in the node's file.")
-    if kind == "http":
+    if kind == "http" and not door.get("has_data"):
         what = f"Whoever reaches HTTP at {at} can read the metrics, and change and delete schemas."
         do = (
             "Set `http_users = true` and `[node.tls]`, or offer only `http_metrics` to the network."
         )
         return Check("doors", "warning", "door_open", what, do)
-    do = "Set `kafka_users = true` and `[node.tls]`"
+    do = f"Set `{kind}_users = true` and `[node.tls]`"
     if kind == "native":
         do = "Give the node keys (`[node.security]`, `aegis keys`)"
     what = f"{name} at {at} asks for no login: whoever reaches it can read and write everything."

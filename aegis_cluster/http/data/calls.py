@@ -1,0 +1,138 @@
+"""What the routes of data share: parameters, bodies, and the statuses of errors.
+
+The rule it protects: 504 means that a write may have happened, and every other error that it has
+not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+from starlette.responses import Response
+
+from aegis_cluster import errors
+from aegis_cluster.http.answers import JSON_TYPE, Refusal, in_path
+from aegis_cluster.http.data.shapes import Problem
+from aegis_cluster.http.guards import lift_time_limit
+from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.wire.messages.records import AskMetadata
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from starlette.requests import Request
+
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+UNKNOWN: Final = 504
+STATUSES: Final[dict[type[Exception], int]] = {
+    errors.OutcomeUnknown: UNKNOWN,
+    errors.Forbidden: 403,
+    errors.TopicNotFound: 404,
+    errors.ProducerFenced: 409,
+    errors.OutOfOrderSequence: 409,
+    errors.InvalidTopic: 409,
+    errors.OffsetOutOfRange: 410,
+    errors.StreamDeleted: 410,
+    errors.WrongExpectedVersion: 412,
+    errors.MessageTooLarge: 413,
+    errors.Throttled: 429,
+    errors.DiskFull: 507,
+    errors.Unauthorized: 503,  # it is the door's key that a node does not accept
+    errors.WrongCluster: 503,
+    errors.Misuse: 400,
+}
+KEY_CHARS_MAX: Final = 255
+
+
+class Turns:
+    """Lets one request at a time do a piece of work, so that the loop goes round between any two
+    pieces, however many requests there are. Probes are answered in those rounds."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+
+    async def wait(self) -> None:
+        async with self._lock:
+            await asyncio.sleep(0)
+
+
+class Call(NamedTuple):
+    """A request that has passed the gate, with the engine of its user."""
+
+    request: Request
+    engine: StreamingEngine
+    turns: Turns
+
+    @property
+    def topic_name(self) -> str:
+        """Raises `TopicNotFound` for one of the cluster's own."""
+        name = in_path(self.request, "topic")
+        if is_internal_topic(name):
+            raise errors.TopicNotFound(f"There is no topic {name!r} that HTTP serves.")
+        return name
+
+    async def topic(self) -> TopicInfo:
+        """The topic as it is now. Raises `TopicNotFound`, `Unavailable`."""
+        name, cluster, deadline = self.topic_name, self.engine.cluster, self.engine.deadline(None)
+        await cluster.catch_up([name], deadline)
+        if name not in cluster.metadata.topics:  # clients take 404 as final, and this node may lag
+            newest = await cluster.ask_controller(AskMetadata(0, []), deadline)
+            await cluster.refresh([name], deadline, newest.index)
+        return cluster.metadata.topic(name)
+
+    def choice(self, name: str, *allowed: str) -> str:
+        """A parameter of the query; without it, the first value. Raises `Refusal`."""
+        value = self.request.query_params.get(name, allowed[0]).lower()
+        if value not in allowed:
+            raise Refusal(400, f"`{name}` is {value[:40]!r}; allowed: {', '.join(allowed)}.")
+        return value
+
+    def number(self, name: str) -> int | None:
+        text = self.request.query_params.get(name)
+        return None if text is None else whole(text, name)
+
+    def key(self, header: str) -> str:
+        """A header that names a request or a producer; "" without it. Raises `Refusal`."""
+        value = self.request.headers.get(header)
+        if value is not None and not 1 <= len(value) <= KEY_CHARS_MAX:
+            raise Refusal(400, f"`{header}` has 1 to {KEY_CHARS_MAX} characters.")
+        return value or ""
+
+    async def written(self, shape: Any) -> list[Any]:
+        """The items in the body of a write. Raises `Refusal`."""
+        body = await self.request.body()
+        lift_time_limit(self.request.scope)  # it would end the write without an outcome
+        await self.turns.wait()
+        try:
+            items = msgspec.json.decode(body, type=shape)
+        except (ValueError, RecursionError, msgspec.DecodeError) as error:
+            why = "It is nested too deeply" if isinstance(error, RecursionError) else error
+            raise Refusal(400, f"The body is not the JSON of this route. {why!s:.300}.") from None
+        return items if isinstance(items, list) else [items]
+
+
+def whole(text: str, name: str) -> int:
+    if not (text.isascii() and text.isdecimal() and len(text) <= 18):
+        raise Refusal(400, f"`{name}` is {text[:40]!r}; give a whole number from 0 on.")
+    return int(text)
+
+
+def answer(value: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
+    return Response(msgspec.json.encode(value), status, headers, JSON_TYPE)
+
+
+def problem_of(error: errors.AegisError | Refusal, *, is_write: bool = False) -> Problem:
+    if isinstance(error, Refusal):
+        return Problem(error.status, str(error))
+    status = next((STATUSES[kind] for kind in type(error).__mro__ if kind in STATUSES), None)
+    if status is None and isinstance(error, errors.Refused):
+        status = 503 if error.retriable else 400
+    elif status is None:
+        status = UNKNOWN if is_write else 500
+    elif status == UNKNOWN and not is_write:
+        status = 503
+    return Problem(status, str(error), type(error).__name__)

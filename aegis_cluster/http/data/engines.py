@@ -1,0 +1,85 @@
+"""The engines of a door, one for each user that has lately sent a request."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.basics.tasks import Tasks
+from aegis_cluster.config import StreamingConfig
+from aegis_cluster.engine import StreamingEngine
+from aegis_cluster.errors import Throttled
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.rights.model import Caller
+
+CLUSTER_S: Final = 10.0
+IDLE_S: Final = 60.0
+ENGINES_MAX: Final = 64
+"""Each has links to the shards, and so needs files and threads."""
+
+
+@dataclass(slots=True)
+class _Kept:
+    engine: StreamingEngine
+    used_at: float = 0.0
+
+
+class Engines:
+    """connect: returns a client of the cluster that acts for a user."""
+
+    def __init__(self, connect: Callable[[Caller], ClusterClient]) -> None:
+        self._connect = connect
+        self._kept: dict[Caller, _Kept] = {}
+        self._using: Counter[Caller] = Counter()
+        self._tasks = Tasks()
+        self._closing = Tasks()
+
+    @contextmanager
+    def of(self, caller: Caller) -> Iterator[StreamingEngine]:
+        """The engine of a user, which stays open during the block. Raises `Throttled`."""
+        kept = self._kept.get(caller) or self._open(caller)
+        self._using[caller] += 1
+        try:
+            yield kept.engine
+        finally:
+            self._using -= Counter([caller])
+            kept.used_at = asyncio.get_running_loop().time()
+
+    def _open(self, caller: Caller) -> _Kept:
+        if len(self._kept) >= ENGINES_MAX:
+            idle = self._idle()
+            if not idle:
+                raise Throttled(f"This door serves {ENGINES_MAX} users at a time; try again.")
+            self._close(min(idle, key=idle.__getitem__))
+        engine = StreamingEngine(config=StreamingConfig(), request_timeout=CLUSTER_S)
+        engine.session.use(self._connect(caller), partial(self._connect, caller))
+        kept = self._kept[caller] = _Kept(engine)
+        self._tasks.once("idle", self._close_idle)
+        return kept
+
+    def _idle(self) -> dict[Caller, float]:
+        return {who: kept.used_at for who, kept in self._kept.items() if who not in self._using}
+
+    async def _close_idle(self) -> None:
+        while self._kept:
+            await asyncio.sleep(IDLE_S)
+            for caller, used_at in self._idle().items():
+                if used_at + IDLE_S <= asyncio.get_running_loop().time():
+                    self._close(caller)
+
+    def _close(self, caller: Caller) -> None:
+        self._closing.start(self._kept.pop(caller).engine.session.close())
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        for caller in list(self._kept):
+            self._close(caller)
+        await self._closing.wait()

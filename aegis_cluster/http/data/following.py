@@ -1,0 +1,173 @@
+"""Server-Sent Events, whose ids are positions in a topic, so a reader can go on at any node.
+
+The rules it protects: a reader that resumes misses and repeats nothing, or is told so by 410. It
+has its first id before its first message. It gets nothing more once its login or right has gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import aclosing, contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import msgspec
+from starlette.responses import Response
+
+from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.errors import AegisError, Misuse, OffsetOutOfRange, Throttled
+from aegis_cluster.event.subscription import Position
+from aegis_cluster.http.access import still_admitted
+from aegis_cluster.http.answers import Refusal
+from aegis_cluster.http.data.calls import problem_of
+from aegis_cluster.http.guards import REQUESTS_MAX, lift_time_limit
+from aegis_cluster.limits import MIB
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Iterator
+
+    from starlette.types import Receive, Scope, Send
+
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.shapes import Problem
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+Items: TypeAlias = "AsyncGenerator[tuple[str, Any]]"
+"""Items, each with the id after it. The item None means that no more is at hand; it comes first,
+and then at least every `LOOK_S`."""
+
+MEDIA_TYPE: Final = "text/event-stream"
+LOOK_S: Final = 1.0
+BEAT_S: Final = 15.0
+"""Proxies close a connection that is silent for long."""
+STALLED_S: Final = 60.0
+PIECE_BYTES: Final = 32 * 1_024
+BUFFER_BYTES: Final = 1 * MIB
+PARTITIONS_MAX: Final = 256
+"""Each id has the offsets of all that are read."""
+READERS_MAX: Final = REQUESTS_MAX // 2
+READERS_OF_A_USER_MAX: Final = 200
+"""Their fetches wait on the same links, for which a shard has a limit."""
+_RETRY: Final = b"retry: 1000\n"
+
+
+def id_of(info: TopicInfo, position: object) -> str:
+    """With the log, so that it does not fit a later topic of this name."""
+    return f"{info.partitions[0].log_id}/{position}"
+
+
+def last_id(call: Call) -> str:
+    """Browsers send the header when they connect again, and then it is the newer one."""
+    request = call.request
+    return request.headers.get("last-event-id") or request.query_params.get("last_event_id", "")
+
+
+async def resumed(call: Call, info: TopicInfo, text: str) -> Position:
+    """The position in an id. Raises `Refusal`, `OffsetOutOfRange`."""
+    log, slash, rest = text.partition("/")
+    try:
+        position = Position.parse(rest if slash and log.isdecimal() else "?")
+    except Misuse:
+        raise Refusal(400, f"{text[:60]!r} is not an id that this route has sent.") from None
+    if log != str(info.partitions[0].log_id):
+        raise OffsetOutOfRange("This id is of another topic, or of an earlier one with this name.")
+    ends = await list_offsets(call.engine.cluster, info.name, call.engine.deadline(None))
+    for partition, offset in position.offsets:
+        end = ends.get(partition)
+        if end is None or not end.log_start <= offset <= end.high_watermark:
+            raise OffsetOutOfRange(
+                f"{info.name}/{partition} does not have the offset {offset}, or no longer. Begin"
+                " again without an id."
+            )
+    return position
+
+
+def check_width(count: int) -> None:
+    if count > PARTITIONS_MAX:
+        raise Misuse(f"One request follows up to {PARTITIONS_MAX} partitions, not {count}.")
+
+
+def try_again(problem: Problem) -> Response:
+    """An `EventSource` gives up for ever at any status but 200, so a passing error is an event."""
+    return Response(_RETRY + _event_of(problem), media_type=MEDIA_TYPE)
+
+
+def _event_of(problem: Problem) -> bytes:
+    return b"event: problem\ndata: %b\n\n" % msgspec.json.encode(problem)
+
+
+class Readers:
+    """Counts the readers of a door, which must leave room for other requests."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[str] = Counter()
+
+    @contextmanager
+    def of(self, user: str) -> Iterator[None]:
+        """Raises `Throttled`."""
+        if self._counts.total() >= READERS_MAX or self._counts[user] >= READERS_OF_A_USER_MAX:
+            raise Throttled("This door has too many readers; try again, or at another node.")
+        self._counts[user] += 1
+        try:
+            yield
+        finally:
+            self._counts -= Counter([user])
+
+
+class Following(Response):
+    """The answer that goes on. opened: is closed at its end."""
+
+    media_type = MEDIA_TYPE
+
+    def __init__(self, call: Call, items: Items, opened: Any) -> None:
+        self.status_code = 200
+        self.init_headers({"x-accel-buffering": "no"})  # nginx would hold events back
+        self._call, self._items, self._opened = call, items, opened
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        lift_time_limit(scope)
+        with self._opened:
+            await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
+            async with meanwhile(self._send_all(send), _until_gone(receive)) as tasks:
+                ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                for task in ended:
+                    task.result()
+
+    async def _send_all(self, send: Send) -> None:
+        async def write(data: bytes, *, more: bool = True) -> None:
+            async with asyncio.timeout(STALLED_S):
+                await send({"type": "http.response.body", "body": data, "more_body": more})
+
+        with suppress(TimeoutError):  # the server then closes the connection
+            last = b""
+            try:
+                async with aclosing(self._items), aclosing(self._pieces()) as pieces:
+                    async for piece in pieces:
+                        await write(piece)
+            except (AegisError, Refusal) as error:
+                last = _event_of(problem_of(error))
+            await write(last, more=False)
+
+    async def _pieces(self) -> AsyncGenerator[bytes]:
+        now = asyncio.get_running_loop().time
+        piece, beat_at, look_at = bytearray(_RETRY), 0.0, now() + LOOK_S
+        async for event_id, item in self._items:
+            if item is not None:
+                piece += b"id: %b\ndata: %b\n\n" % (event_id.encode(), msgspec.json.encode(item))
+                if len(piece) < PIECE_BYTES:
+                    continue
+            elif now() >= beat_at:
+                piece += b"id: %b\n\n" % event_id.encode()  # without data, it is no event
+            if now() >= look_at:
+                await still_admitted(self._call.request)
+                look_at = now() + LOOK_S
+            if piece:
+                yield bytes(piece)
+                piece, beat_at = bytearray(), now() + BEAT_S
+            await self._call.turns.wait()
+
+
+async def _until_gone(receive: Receive) -> None:
+    while (await receive())["type"] != "http.disconnect":
+        continue

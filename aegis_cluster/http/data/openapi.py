@@ -1,0 +1,124 @@
+"""The OpenAPI description of the routes of data, made from their table and their shapes."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from aegis_cluster import versions
+from aegis_cluster.http.access import Right
+from aegis_cluster.http.answers import JSON_TYPE
+from aegis_cluster.http.data.following import MEDIA_TYPE
+from aegis_cluster.http.data.shapes import ITEMS_MAX, Problem
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from aegis_cluster.http.access import Needs
+    from aegis_cluster.http.data.calls import Call
+
+_TEXT: Final = {"type": "string"}
+_NUMBER: Final = {"type": "integer", "minimum": 0}
+PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = {
+    "topic": (_TEXT, "The name of the topic."),
+    "stream": (_TEXT, "The name of the stream."),
+    "Idempotency-Key": (_TEXT, "A repeat with the same key and body stores nothing."),
+    "Producer-Id": (_TEXT, "A name that no other producer of this user has had, such as a UUID."),
+    "Producer-Seq": (_NUMBER, "Higher for each new request of the producer, the same in a repeat."),
+    "If-Match": (_TEXT, 'The version that the stream must have, such as "3"; *: it must exist.'),
+    "If-None-Match": (_TEXT | {"enum": ["*"]}, "The stream must not exist."),
+    "Last-Event-ID": (_TEXT, "Go on after the event with this id."),
+    "last_event_id": (_TEXT, "The same, for the first request of a browser."),
+    "from": (_TEXT | {"enum": ["earliest", "latest"]}, "Where to begin without an id."),
+    "partitions": (_TEXT, "Only these, such as 0,2."),
+    "bytes": (_TEXT | {"enum": ["base64", "text"]}, "text: bytes that are UTF-8 become `payload`."),
+    "streams": (_TEXT, "The name of a stream, or a prefix and *."),
+    "type": ({"type": "array", "items": _TEXT}, "Only events of these types."),
+    "prefix": (_TEXT, "Only streams whose names begin so."),
+    "position": (_TEXT, "`next` of the page before."),
+    "from_version": (_NUMBER, "The version of the first event."),
+    "limit": (_NUMBER, f"The most events; a page has up to {ITEMS_MAX}."),
+    "backwards": ({"type": "boolean"}, "The newest event first."),
+}
+"""Those with a capital letter are headers."""
+_ERRORS: Final = {
+    "4XX": "Refused; nothing is stored. 410: data is gone. 412: the stream has another version.",
+    "503": "Nothing is stored; try again.",
+    "507": "Nothing is stored, because a disk is full.",
+    "504": "It is not known whether all is stored. Repeat the request with the same key or ids.",
+}
+
+
+class Described(NamedTuple):
+    """A route. line: its method and path. gives, takes: the shapes of its answer and its body.
+    is_followed: the answer is Server-Sent Events, whose data has that shape."""
+
+    name: str
+    line: str
+    needs: Needs
+    handler: Callable[[Call], Awaitable[Any]]
+    summary: str
+    gives: Any
+    parameters: tuple[str, ...] = ()
+    takes: Any = None
+    is_followed: bool = False
+
+
+def description_of(table: Sequence[Described]) -> dict[str, Any]:
+    shapes = [Problem, *(shape for row in table for shape in (row.gives, row.takes))]
+    (problem, *schemas), components = msgspec.json.schema_components(
+        shapes, ref_template="#/components/schemas/{name}"
+    )
+    paths: dict[str, dict[str, Any]] = {}
+    for row, gives, takes in zip(table, schemas[::2], schemas[1::2], strict=True):
+        method, path = row.line.split()
+        paths.setdefault(path, {})[method.lower()] = _operation(row, gives, takes, problem)
+    logins = {name: {"type": "http", "scheme": name} for name in ("basic", "bearer")}
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "Aegis Cluster", "version": versions.PROGRAM},
+        "paths": paths,
+        "components": {"schemas": components, "securitySchemes": logins},
+        "security": [*({name: []} for name in logins), {}],
+    }
+
+
+def _operation(row: Described, gives: Any, takes: Any, problem: Any) -> dict[str, Any]:
+    in_path = re.findall(r"{(\w+)}", row.line)
+    done = {"description": "Done.", "content": {JSON_TYPE: {"schema": gives}}}
+    if row.is_followed:
+        done = {
+            "description": "Server-Sent Events with this data. A last one of the type `problem`"
+            " says why they end.",
+            "content": {MEDIA_TYPE: {"schema": gives}},
+        }
+    failed = {
+        status: {"description": text, "content": {JSON_TYPE: {"schema": problem}}}
+        for status, text in _ERRORS.items()
+        if row.takes or status in ("4XX", "503")
+    }
+    operation = {
+        "operationId": row.name,
+        "summary": row.summary,
+        "parameters": [_parameter(name, name in in_path) for name in (*in_path, *row.parameters)],
+        "responses": {"200": done, **failed},
+    }
+    if isinstance(row.needs, Right):
+        operation["description"] = f"It needs the right `{row.needs.operation}` on the topic."
+    if row.takes:
+        operation["requestBody"] = {"required": True, "content": {JSON_TYPE: {"schema": takes}}}
+    return operation
+
+
+def _parameter(name: str, is_in_path: bool) -> dict[str, Any]:
+    schema, text = PARAMETERS[name]
+    where = "path" if is_in_path else "query" if name.islower() else "header"
+    return {
+        "name": name,
+        "in": where,
+        "required": is_in_path,
+        "schema": schema,
+        "description": text,
+    }

@@ -1,0 +1,144 @@
+"""The routes of messages and events: what each needs, takes and answers."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import ExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from starlette.responses import Response
+
+from aegis_cluster.errors import AegisError
+from aegis_cluster.http.access import Declared, Open, Right, visit_of
+from aegis_cluster.http.answers import Refusal
+from aegis_cluster.http.data import following, shapes, streams, topics
+from aegis_cluster.http.data.calls import Call, Turns, answer, problem_of
+from aegis_cluster.http.data.openapi import Described, description_of
+from aegis_cluster.http.data.publishing import Publishing
+from aegis_cluster.http.guards import may_be_a_strangers, name_in
+from aegis_cluster.rights.model import Kind, Operation
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+
+    from aegis_cluster.http.access import Entrance, Handler, Needs
+    from aegis_cluster.http.data.engines import Engines
+
+PASSING: Final = (429, 503)
+_SEE, _READ, _WRITE = (
+    Right(operation, Kind.TOPIC, "topic")
+    for operation in (Operation.DESCRIBE, Operation.READ, Operation.WRITE)
+)
+_RESUME: Final = ("from", "Last-Event-ID", "last_event_id")
+_STREAM: Final = "/topics/{topic}/streams/{stream}"
+
+
+def _table(publishing: Publishing) -> list[Described]:
+    return [
+        Described(
+            "list_topics", "GET /topics", Open.TO_USERS, topics.names,
+            "The names of the topics that the user may see.", list[str],
+        ),
+        Described(
+            "describe_topic", "GET /topics/{topic}", _SEE, topics.describe,
+            "The partitions of a topic, with their offsets.", shapes.Topic,
+        ),
+        Described(
+            "publish", "POST /topics/{topic}/messages", _WRITE, publishing.publish,
+            "Publish a message, or a list of them.", shapes.Published,
+            ("Idempotency-Key", "Producer-Id", "Producer-Seq"), shapes.NewMessages,
+        ),
+        Described(
+            "follow_messages", "GET /topics/{topic}/messages", _READ, topics.follow,
+            "Follow the committed messages; without `from`, the new ones.", shapes.StoredMessage,
+            (*_RESUME, "partitions", "bytes"), is_followed=True,
+        ),
+        Described(
+            "list_streams", "GET /topics/{topic}/streams", _READ, streams.names,
+            "A page of the streams in an event store.", shapes.Streams, ("prefix", "position"),
+        ),
+        Described(
+            "load", f"GET {_STREAM}", _READ, streams.load,
+            "A page of a stream's events. `ETag` has the stream's version.", shapes.Loaded,
+            ("from_version", "limit", "backwards"),
+        ),
+        Described(
+            "append", f"POST {_STREAM}", _WRITE, streams.append,
+            "Append an event, or a list of them, all or none.", shapes.Appended,
+            ("If-Match", "If-None-Match", "Idempotency-Key"), shapes.NewEvents,
+        ),
+        Described(
+            "follow_events", "GET /topics/{topic}/events", _READ, streams.follow,
+            "Follow events; without `from`, the stored ones first.", shapes.StoredEvent,
+            (*_RESUME, "streams", "type"), is_followed=True,
+        ),
+    ]  # fmt: skip
+
+
+class DataRoutes:
+    """The routes of one door."""
+
+    def __init__(self, engines: Engines) -> None:
+        self._engines = engines
+        self._turns = Turns()
+        self._readers = following.Readers()
+        self.table = _table(Publishing())
+
+    def routes(self) -> list[Declared]:
+        paths: defaultdict[str, dict[str, tuple[Needs, Handler]]] = defaultdict(dict)
+        for row in self.table:
+            method, path = row.line.split()
+            paths[path][method] = row.needs, partial(self._handle, row)
+        paths["/openapi.json"]["GET"] = Open.TO_USERS, self._description
+        return [_DataRoute(path, methods) for path, methods in paths.items()]
+
+    async def _description(self, _: Request) -> Response:
+        return answer(description_of(self.table))
+
+    async def _handle(self, row: Described, request: Request) -> Response:
+        entrance: Entrance = request.app.state.entrance
+        caller = entrance.gate.rights.caller_on_links(visit_of(request).caller)
+        with ExitStack() as opened:
+            if row.is_followed:
+                opened.enter_context(self._readers.of(caller.user))
+            call = Call(request, opened.enter_context(self._engines.of(caller)), self._turns)
+            result: Any = await row.handler(call)
+            if isinstance(result, Response):
+                return result
+            if request.method == "HEAD":
+                return Response(media_type=following.MEDIA_TYPE)
+            return following.Following(call, result, opened.pop_all())
+
+
+class _DataRoute(Declared):
+    """Gives errors their statuses. A handler that has begun to write does so itself."""
+
+    async def _respond(self, request: Request) -> Response:
+        try:
+            _keep_other_sites_out(request)
+            return await super()._respond(request)
+        except (AegisError, Refusal) as error:
+            problem = problem_of(error)
+            headers = error.headers if isinstance(error, Refusal) else {}
+        if problem.error_code in PASSING:
+            if following.MEDIA_TYPE in request.headers.get("accept", ""):
+                return following.try_again(problem)
+            headers = {"retry-after": "1"}
+        return answer(problem, problem.error_code, headers)
+
+
+def _keep_other_sites_out(request: Request) -> None:
+    """`Guards` lets every GET pass. Here it would tell a page which topics exist, and keep a reader
+    busy. Raises `Refusal`."""
+    headers, entrance = request.headers, request.app.state.entrance
+    is_foreign = headers.get("sec-fetch-site") in ("cross-site", "same-site")
+    if (
+        is_foreign and headers.get("sec-fetch-dest") != "document"
+    ):  # which is a link that is followed
+        raise Refusal(403, "A web page of another origin must not read anything here.")
+    if not entrance.has_users and may_be_a_strangers(name_in(headers.get("host", ""))):
+        raise Refusal(
+            403,
+            "Without `http_users`, data is only served at an IP address or a name without dots.",
+        )

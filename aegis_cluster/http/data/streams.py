@@ -1,0 +1,224 @@
+"""Appends to the streams of an event store, and lists, loads and follows them.
+
+A stream's version is its `ETag`, so HTTP's conditions are the expected version of an append.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+import uuid
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from aegis_cluster.basics.tasks import together
+from aegis_cluster.errors import (
+    AegisError,
+    InvalidTopic,
+    Misuse,
+    StreamDeleted,
+    TopicNotFound,
+    WrongExpectedVersion,
+)
+from aegis_cluster.event import Event, EventStore, ExpectedVersion
+from aegis_cluster.event.names import check_stream
+from aegis_cluster.event.subscription import Position
+from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.answers import Refusal, in_path
+from aegis_cluster.http.data import following, shapes
+from aegis_cluster.http.data.calls import answer, problem_of
+from aegis_cluster.http.data.publishing import WRITE_S
+from aegis_cluster.limits import MIB
+from aegis_cluster.rights.model import Kind, Need, Operation
+
+if TYPE_CHECKING:
+    from starlette.responses import Response
+
+    from aegis_cluster.event.subscription import EventSubscription
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+PAGE_BYTES: Final = 4 * MIB
+LIST_S: Final = 2.0
+LIST_NAMES: Final = 500
+_TAG: Final = re.compile(r'(?:W/)?"?(\d{1,18})"?', re.ASCII)
+"""Proxies that compress an answer make its tag a weak one, and shells lose the quotes."""
+
+
+async def _store(call: Call) -> tuple[EventStore, TopicInfo]:
+    """Never creates the topic, as the store itself would. Raises `TopicNotFound`."""
+    info = await call.topic()
+    if not info.settings.holds_events:
+        raise InvalidTopic(f"Topic {info.name!r} holds messages, not streams of events.")
+    return EventStore(call.engine, info.name), info
+
+
+# ---- one stream
+
+
+async def append(call: Call) -> Response:
+    items, visit = await call.written(shapes.NewEvents), visit_of(call.request)
+    stream, expected = in_path(call.request, "stream"), _expected(call)
+    check_stream(stream)
+    seed = uuid.uuid4()
+    if key := call.key("Idempotency-Key"):
+        said = repr((visit.caller.user, stream, key)).encode() + await call.request.body()
+        seed = uuid.UUID(bytes=hashlib.sha256(said).digest()[:16])
+    events = [
+        Event(item.type, item.data, item.metadata, item.id or uuid.uuid5(seed, str(number)))
+        for number, item in enumerate(items)
+    ]
+    try:
+        store, _ = await _store(call)
+    except TopicNotFound:
+        store = EventStore(call.engine, call.topic_name)
+        creating = Need(Operation.CREATE, Kind.TOPIC, store.topic)
+        visit.require(creating, Need(Operation.CREATE, Kind.CLUSTER))
+        await store.info()
+        visit._replace(need=creating).done("an event store")
+    try:
+        done = await store.append(stream, events, expected_version=expected, timeout=WRITE_S)
+    except AegisError as error:
+        problem = problem_of(error, is_write=True)
+        has_version = isinstance(error, WrongExpectedVersion) and error.actual >= 0
+        return answer(
+            problem, problem.error_code, _tag(error.details["actual"]) if has_version else {}
+        )
+    return answer(shapes.Appended(done.first_version, done.version), 200, _tag(done.version))
+
+
+def _expected(call: Call) -> int:
+    match, none = (call.request.headers.get(name) for name in ("if-match", "if-none-match"))
+    if none is None and match in (None, "*"):
+        return ExpectedVersion.ANY if match is None else ExpectedVersion.EXISTS
+    if (match, none) == (None, "*"):
+        return ExpectedVersion.NO_STREAM
+    if none is None and (tag := _TAG.fullmatch(match or "")):
+        return int(tag[1])
+    raise Misuse('Give one condition: `If-Match: "VERSION"`, `If-Match: *` or `If-None-Match: *`.')
+
+
+def _tag(version: int) -> dict[str, str]:
+    return {"etag": f'"{version}"'}
+
+
+async def load(call: Call) -> Response:
+    start, backwards = (
+        call.number("from_version"),
+        call.choice("backwards", "false", "true") == "true",
+    )
+    limit = call.number("limit")
+    limit = shapes.ITEMS_MAX if limit is None else min(limit, shapes.ITEMS_MAX)
+    (store, _), stream = await _store(call), in_path(call.request, "stream")
+    head = await store.describe(stream)
+    if head.tombstone:
+        raise StreamDeleted(f"The stream {stream!r} is deleted for ever.")
+    if not head.exists:
+        raise Refusal(404, f"There is no stream {stream!r}.")
+    if backwards:  # the tag is to stand for exactly the events that its client has seen
+        start = head.version if start is None else min(start, head.version)
+    events: list[shapes.StoredEvent] = []
+    size, rest = 0, None
+    async for event in store.read(stream, from_version=start, backwards=backwards, limit=limit + 1):
+        shaped = _stored(event)
+        if shaped.version > head.version:
+            break
+        if len(events) == limit or size >= PAGE_BYTES:
+            rest = shaped.version
+            break
+        events.append(shaped)
+        size += len(msgspec.json.encode(shaped))
+    await call.turns.wait()
+    return answer(shapes.Loaded(head.version, events, rest), 200, _tag(head.version))
+
+
+def _stored(event: Event) -> shapes.StoredEvent:
+    shaped = shapes.StoredEvent(
+        event.aggregate_id or "",
+        event.version or 0,
+        event.event_id,
+        event.event_type,
+        event.timestamp,
+        event.metadata,
+    )
+    if isinstance(event.data, bytes):
+        shaped.data_base64 = event.data
+    elif event.subject is None:  # a door has no keys of persons
+        shaped.data = event.data
+    return shaped
+
+
+# ---- many streams
+
+
+async def _subscription(
+    call: Call, streams: str, text: str, *, from_now: bool = False, live: bool = True
+) -> tuple[EventStore, TopicInfo, EventSubscription]:
+    store, info = await _store(call)
+    following.check_width(len(info.partitions))
+    position = await following.resumed(call, info, text) if text else None
+    subscription = store.subscribe(
+        streams,
+        event_types=call.request.query_params.getlist("type") or None if live else None,
+        position=position if position and position.offsets else None,
+        from_now=from_now and not text,
+        live=live,
+    )
+    subscription.buffer_bytes_max = following.BUFFER_BYTES
+    return store, info, await subscription.__aenter__()
+
+
+async def follow(call: Call) -> following.Items:
+    streams = call.request.query_params.get("streams", "*")
+    from_now = call.choice("from", "earliest", "latest") == "latest"
+    last_id = following.last_id(call)
+    store, info, events = await _subscription(call, streams, last_id, from_now=from_now)
+    only = None if streams.endswith("*") else await store.partition_of(streams)
+
+    def event_id() -> str:
+        """Without partitions that are not read: retention would pass their offsets."""
+        read = (pair for pair in events.position.offsets if only in (None, pair[0]))
+        return following.id_of(info, Position(tuple(read)))
+
+    async def items() -> following.Items:
+        async with events:
+            event = None
+            while True:
+                yield event_id(), event and _stored(event)
+                event = await events.next(following.LOOK_S if event is None else 0)
+
+    return items()
+
+
+async def names(call: Call) -> Response:
+    """No node has the names in order, so this reads a part of the log. A stream is listed with the
+    part that has its oldest event."""
+    query = call.request.query_params
+    pattern, text = query.get("prefix", "") + "*", query.get("position", "")
+    store, info, events = await _subscription(call, pattern, text, live=False)
+    seen: dict[str, range] = {}
+    is_complete = False
+    async with events:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LIST_S):
+                async for event in events:
+                    name, offset = event.aggregate_id or "", event.offset or 0
+                    seen[name] = range(seen[name].start if name in seen else offset, offset + 1)
+                    if len(seen) >= LIST_NAMES:
+                        break
+                else:
+                    is_complete = True
+
+    async def listed(name: str) -> shapes.Stream | None:
+        oldest = await store.load(name, limit=1)
+        if not oldest or oldest[0].offset not in seen[name]:
+            return None
+        return shapes.Stream(name, (await store.describe(name)).version)
+
+    streams = [stream for stream in await together(listed, sorted(seen), 16) if stream is not None]
+    return answer(
+        shapes.Streams(streams, None if is_complete else following.id_of(info, events.position))
+    )

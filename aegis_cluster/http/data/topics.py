@@ -1,0 +1,115 @@
+"""Lists and describes topics, and follows their messages."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec import UNSET
+
+from aegis_cluster.client.message import from_ms, header_from
+from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.errors import CorruptRecord, Misuse
+from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.data import following
+from aegis_cluster.http.data.calls import answer, whole
+from aegis_cluster.http.data.shapes import Partition, StoredMessage, Topic, looks_binary, to_shape
+from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.rights.model import Kind, Operation
+from aegis_cluster.wire.payload import RESERVED_HEADERS, decode_key, decode_payload
+
+if TYPE_CHECKING:
+    from starlette.responses import Response
+
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.records import Record
+
+
+async def names(call: Call) -> Response:
+    cluster, visit = call.engine.cluster, visit_of(call.request)
+    await cluster.catch_up(None, call.engine.deadline(None))
+    listed = (name for name in sorted(cluster.metadata.topics) if not is_internal_topic(name))
+    return answer([name for name in listed if visit.permits(Operation.DESCRIBE, Kind.TOPIC, name)])
+
+
+async def describe(call: Call) -> Response:
+    info = await call.topic()
+    ends = await list_offsets(call.engine.cluster, info.name, call.engine.deadline(None))
+    partitions = [Partition(n, end.log_start, end.high_watermark) for n, end in ends.items()]
+    return answer(Topic(info.name, info.settings.kind, partitions))
+
+
+async def follow(call: Call) -> following.Items:
+    from_now = call.choice("from", "latest", "earliest") == "latest"
+    as_text = call.choice("bytes", "base64", "text") == "text"
+    info, listed = await call.topic(), call.request.query_params.get("partitions")
+    chosen = None if listed is None else {whole(part, "partitions") for part in listed.split(",")}
+    if chosen and max(chosen) >= len(info.partitions):
+        raise Misuse(f"{info.name} has the partitions 0 to {len(info.partitions) - 1}.")
+    following.check_width(len(chosen or info.partitions))
+    if text := following.last_id(call):
+        offsets = (await following.resumed(call, info, text)).as_dict()
+    elif from_now:
+        ends = await list_offsets(call.engine.cluster, info.name, call.engine.deadline(None))
+        offsets = {number: end.last_stable_offset for number, end in ends.items()}
+    else:
+        offsets = {}
+    offsets = {number: at for number, at in offsets.items() if not chosen or number in chosen}
+    return _messages(call, info, chosen, offsets, as_text=as_text)
+
+
+async def _messages(
+    call: Call, info: TopicInfo, chosen: set[int] | None, offsets: dict[int, int], *, as_text: bool
+) -> following.Items:
+    """A partition without an offset, such as a new one, is read from its beginning."""
+    cluster, name = call.engine.cluster, info.name
+    parts = {number: f"{number}:{offset}" for number, offset in offsets.items()}
+
+    def event_id() -> str:
+        return following.id_of(info, ",".join(parts.values()))
+
+    fetcher = Fetcher(cluster, required=[name])
+    fetcher.buffer_bytes_max = following.BUFFER_BYTES
+    try:
+        fetcher.add(info, offsets)
+        while True:
+            known = await cluster.topic(name, call.engine.deadline(None))
+            if known.partitions[0].log_id != info.partitions[0].log_id:
+                raise cluster.topic_gone(name)
+            if len(parts) < len(wanted := chosen or range(len(known.partitions))):
+                following.check_width(len(wanted))
+                ends = await list_offsets(cluster, name, call.engine.deadline(None))
+                new = {number: ends[number].log_start for number in wanted if number not in parts}
+                fetcher.add(known, new)
+                parts |= {number: f"{number}:{offset}" for number, offset in new.items()}
+            yield event_id(), None
+            if fetched := await fetcher.next_batches(cluster.deadline_in(following.LOOK_S)):
+                source, number = fetched[0], fetched[0].partition
+                for record in (record for batch in fetched[1] for record in batch.records()):
+                    parts[number] = f"{number}:{record.offset + 1}"
+                    yield event_id(), _stored(name, number, record, as_text=as_text)
+                parts[number] = f"{number}:{fetcher.position(source)}"
+    finally:
+        await fetcher.close()
+
+
+def _stored(topic: str, partition: int, record: Record, *, as_text: bool) -> StoredMessage:
+    offset, time_ms, raw_key, value, headers = record
+    try:
+        key, payload = decode_key(raw_key, headers), decode_payload(value, headers)
+    except CorruptRecord:  # its headers are wrong about it, and its bytes are all that is known
+        key, payload = raw_key, value
+    shown = {name: to_shape(header_from(c)) for name, c in headers if name not in RESERVED_HEADERS}
+    if as_text and isinstance(payload, bytes):
+        payload = header_from(payload)
+    return StoredMessage(
+        topic,
+        partition,
+        offset,
+        from_ms(time_ms),
+        None if key is None else to_shape(key),
+        shown,
+        to_shape(payload) if isinstance(payload, bytes) else payload,
+        "json" if looks_binary(payload) else UNSET,
+    )
