@@ -236,7 +236,7 @@ class Gate:
             raise PeerViolation("A request needs one raw part for each batch that it names.")
         parts[:] = [part for slot, part in enumerate(parts) if slot not in refused]
         kept = [item for slot, item in enumerate(items) if slot not in refused]
-        setattr(request, declared.items, kept)
+        setattr(request, declared.items, type(items)(kept))
         exchange.edit = partial(_with_refusals, refused, len(items))
         return True
 
