@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.consumer_group import GroupListing as GroupListing
     from aegis_cluster.client.read.consumer_group import MemberDescription as MemberDescription
     from aegis_cluster.client.read.filters import EventFilter as EventFilter
+    from aegis_cluster.client.read.search import FoundMessage as FoundMessage
     from aegis_cluster.client.read.subscribe_config import AckMode as AckMode
     from aegis_cluster.client.read.subscribe_config import DeliveryMode as DeliveryMode
     from aegis_cluster.client.read.subscribe_config import SubscribeConfig as SubscribeConfig
@@ -111,6 +112,7 @@ _names, _find = later(
         "client.read.consumer_group": "ConsumerGroup GroupDescription GroupListing"
         " MemberDescription",
         "client.read.filters": "EventFilter",
+        "client.read.search": "FoundMessage",
         "client.read.subscribe_config": "AckMode DeliveryMode SubscribeConfig",
         "client.read.subscriber": "MessageBatch Subscriber",
         "client.subscriptions.persistent": "LeasedMessage ParkedMessage PersistentConfig"

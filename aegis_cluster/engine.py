@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.backup.summary import BackupInfo
     from aegis_cluster.basics.payload_types import ModelT, TypeOf
-    from aegis_cluster.basics.quantities import Seconds, Timeout
+    from aegis_cluster.basics.quantities import Seconds, Span, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.health import Health
     from aegis_cluster.client.location import Location
@@ -72,7 +72,9 @@ if TYPE_CHECKING:
     )
     from aegis_cluster.client.read.consumer_group import ConsumerGroup, GroupListing
     from aegis_cluster.client.read.filters import EventFilter
-    from aegis_cluster.client.read.history import History
+    from aegis_cluster.client.read.history import History, Messages
+    from aegis_cluster.client.read.scan import OnProgress
+    from aegis_cluster.client.read.search import FoundMessage, Since
     from aegis_cluster.client.read.subscribe_config import (
         ReadingOptions,
         SubscribeConfig,
@@ -608,8 +610,7 @@ class StreamingEngine(EarlierCalls):
         from aegis_cluster.backup.location import open_archive
         from aegis_cluster.backup.summary import summary_of
 
-        if on_progress is not None and not callable(on_progress):
-            raise Misuse(f"on_progress is {on_progress!r}; give a function of two numbers.")
+        on_progress = _progress(on_progress)
         manifest = await create_backup(
             self.cluster,
             open_archive(location),
@@ -954,6 +955,89 @@ class StreamingEngine(EarlierCalls):
             lambda: messages_after(self.cluster, topic, time_ms, self.deadline(timeout), typed)
         )
 
+    # ---- searching and asking
+
+    def find(
+        self,
+        topic: str,
+        *,
+        key: str | bytes | None = None,
+        headers: Mapping[str, str | bytes | None] | None = None,
+        text: str | None = None,
+        fields: Mapping[str, Any] | None = None,
+        start: Since = "earliest",
+        until: datetime | Span | None = None,
+        partition: int | None = None,
+        offset: int | None = None,
+        last: int | None = None,
+        on_progress: OnProgress | None = None,
+        timeout: Timeout = None,
+    ) -> Messages[FoundMessage]:
+        """The stored messages that meet all conditions: `await engine.find("orders", key="o-1")`.
+
+        headers: names with their values; None is any value. text: a part of the key, the payload or
+        a header, in any case. fields: paths in a JSON payload with their values, such as
+        `{"customer.id": 7}`. start, until: a time, or how long ago (`"1h"`). last: only so many of
+        the newest. on_progress: gets the number of offsets that were read, and of all. timeout: the
+        longest wait for a node, not for the whole search.
+
+        `await` it for a list, or use `async for`. Raises `TopicNotFound`, `RequestTimeout`.
+        """
+        from aegis_cluster.client.read.history import Messages
+        from aegis_cluster.client.read.search import Conditions, Searcher, search_of
+        from aegis_cluster.http.schemas.payloads import Payloads
+
+        conditions = Conditions(key, headers or {}, text, fields or {})
+        search = search_of(
+            topic, conditions, start=start, until=until, partition=partition, offset=offset,
+            last=last,
+        )  # fmt: skip
+        deadline, tell = partial(self.deadline, timeout), _progress(on_progress)
+        payloads = partial(Payloads, self.session, deadline)
+        return Messages(lambda: Searcher(self.cluster, search, payloads(), deadline, tell).run())
+
+    async def sql(
+        self,
+        query: str,
+        parameters: Sequence[Any] | Mapping[str, Any] | None = None,
+        *,
+        on_progress: OnProgress | None = None,
+        timeout: Timeout = None,
+    ) -> Any:
+        """The result of a query in DuckDB's SQL, in which topics are tables, as a `pyarrow.Table`.
+
+        parameters: the values of its `?` or `$name`. on_progress, timeout: as in `find`. It needs
+        the extra `sql`. Raises `QueryFailed`, `TopicNotFound`, `RequestTimeout`.
+        """
+        from aegis_cluster.query.calls import answer
+
+        tell = _progress(on_progress)
+        return await answer(self.session, query, parameters, timeout, tell, lambda r: r.read_all())
+
+    async def to_arrow(
+        self,
+        topic: str,
+        columns: Sequence[str] | None = None,
+        *,
+        start: Since = "earliest",
+        on_progress: OnProgress | None = None,
+        timeout: Timeout = None,
+    ) -> Any:
+        """The stored messages as a `pyarrow.Table`, for pandas and Polars, with the columns that
+        the topic has in `sql`. The other arguments are those of `find`.
+
+        It needs the extra `sql`. Raises `TopicNotFound`, `RequestTimeout`.
+        """
+        from aegis_cluster.query.calls import table_of
+
+        return await table_of(self.session, topic, columns, start, timeout, _progress(on_progress))
+
+
+def _progress(on_progress: OnProgress | None) -> OnProgress | None:
+    if on_progress is not None and not callable(on_progress):
+        raise Misuse(f"on_progress is {on_progress!r}; give a function of two numbers.")
+    return on_progress
+
 
 def _on_topic(
     call: Callable[Concatenate[StreamingEngine, str, P], T],
@@ -990,6 +1074,8 @@ class Channel(Generic[PayloadT]):
     publish = _on_topic(StreamingEngine.publish)
     publish_many = _on_topic(StreamingEngine.publish_many)
     list_waiting = _on_topic(StreamingEngine.list_waiting)
+    find = _on_topic(StreamingEngine.find)
+    to_arrow = _on_topic(StreamingEngine.to_arrow)
     offsets = _on_topic(StreamingEngine.offsets)
     alter = _on_topic(StreamingEngine.alter_topic)
     describe = _on_topic(StreamingEngine.describe_topic)

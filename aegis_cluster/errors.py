@@ -309,6 +309,10 @@ class ProcessingFailed(AegisError):
     """
 
 
+class QueryFailed(AegisError):
+    """DuckDB cannot answer a query: a column does not exist, or a value cannot be converted."""
+
+
 class PeerViolation(AegisError):
     """The other side did not follow the protocol, so the connection is closed."""
 

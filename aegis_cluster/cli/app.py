@@ -85,6 +85,8 @@ COMMANDS: Final = {
     "topic": ("topic_commands:topic", "Create, list, describe, alter and delete topics."),
     "publish": ("publish:publish", "Publish the rows of a file to a topic."),
     "consume": ("consume:consume", "Print the messages of a topic."),
+    "find": ("find:find", "Search the stored messages of a topic."),
+    "sql": ("sql:sql", "Ask topics in SQL."),
     "group": ("group_commands:group", "List, describe, reset and delete consumer groups."),
     "subscription": ("subscription_commands:subscription", "Manage persistent subscriptions."),
     "worker": ("worker.command:worker", "Handle the jobs of queues until Ctrl-C or SIGTERM."),

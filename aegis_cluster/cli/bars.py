@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sys
+import time
 from typing import TYPE_CHECKING, Any, Self
 
 from aegis_cluster.basics.printable import visible
+from aegis_cluster.cli.terminal import note, overwrite, terminal_width
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -60,3 +62,43 @@ class Bars:
         """Remove all bars."""
         while self._progress is not None and self._tasks:
             self._progress.remove_task(self._tasks.popitem()[1])
+
+
+class Meter:
+    """How far work is that prints between its steps, and is often over at once.
+
+    After a second it is one line on a terminal; elsewhere, a line every ten seconds.
+    """
+
+    def __init__(self, doing: str, unit: str) -> None:
+        self._doing, self._unit = visible(doing), unit
+        self._is_terminal = sys.stderr.isatty()
+        self._due = time.monotonic() + (1 if self._is_terminal else 10)
+        self._width = 0
+        self.done = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.hide()
+
+    def show(self, done: int, total: int) -> None:
+        self.done = done
+        if time.monotonic() < self._due:
+            return
+        self._due = time.monotonic() + (0.2 if self._is_terminal else 10)
+        line = f"{self._doing}: {done / max(total, 1):.0%}, {done:,} of {total:,} {self._unit}"
+        if not self._is_terminal:
+            note(line)
+            return
+        self.hide()
+        line = line[1 - (terminal_width(err=True) or 0) :]
+        self._width = len(line)
+        overwrite(line)
+
+    def hide(self) -> None:
+        """Make room for a line of output."""
+        if self._width:
+            overwrite(" " * self._width)
+            self._width = 0

@@ -23,6 +23,7 @@ from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.tables import size
 from aegis_cluster.cli.terminal import note, say, write_json
 from aegis_cluster.errors import RequestTimeout, SourceError
+from aegis_cluster.wire.descriptions import FEED_KIND
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -36,7 +37,6 @@ LOOK_S: Final = 0.2
 AGAIN: Final = Backoff(1.0, 60.0)
 """The pauses before a mirror or a publisher that has failed is started again."""
 SKIPPED_SHOWN: Final = 10
-FEED_KIND: Final = "cdc"
 
 
 @click.group()

@@ -6,19 +6,19 @@ and does not wait until nothing more comes.
 
 from __future__ import annotations
 
-import base64
-import json
-from contextlib import suppress
-from datetime import UTC
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.printable import visible
 from aegis_cluster.cli.connection import on_cluster
-from aegis_cluster.cli.start import START_HELP, both_readings, parse_start
+from aegis_cluster.cli.find import condition_options, print_found
+from aegis_cluster.cli.message_lines import as_fields, as_json, format_options
+from aegis_cluster.cli.start import SINCE_HELP, both_readings, parse_since
 from aegis_cluster.cli.terminal import note, write
+from aegis_cluster.client.read.search import Conditions, FoundMessage
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
+from aegis_cluster.http.schemas.payloads import Payloads
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,11 +33,10 @@ POLL_SECONDS: Final = 0.5
 @click.argument("topic")
 @click.option(
     "--from",
-    "start",
-    callback=parse_start,
+    "since",
+    callback=parse_since,
     metavar="POSITION",
-    default="latest",
-    help=START_HELP,
+    help=f"{SINCE_HELP}  [default: latest]",
 )
 @click.option(
     "--group",
@@ -48,18 +47,19 @@ POLL_SECONDS: Final = 0.5
 @click.option("--count", type=click.IntRange(min=1), help="Stop after this many messages.")
 @click.option("--to-end", is_flag=True, help="Stop at the present end of the topic.")
 @click.option(
-    "--format",
-    "kind",
-    type=click.Choice(["text", "json"]),
-    default="text",
-    help="text: partition, offset, key, payload; json: one object per line, with all fields.",
+    "--decode", is_flag=True, help="Decode Avro, Protobuf and JSON Schema by the registry."
 )
-@click.option("--json", "is_json", is_flag=True, help="The same as --format json.")
+@format_options
+@condition_options
 @on_cluster(with_json=False)
 async def consume(
     engine: StreamingEngine,
     topic: str,
-    start: Offset,
+    start: Offset | None,
+    conditions: Conditions,
+    partition: int | None,
+    last: int | None,
+    decode: bool,
     group: str | None,
     count: int | None,
     to_end: bool,
@@ -68,29 +68,59 @@ async def consume(
 ) -> None:
     """Print the messages of TOPIC until Ctrl-C, --count or --to-end.
 
-    Without --from, only messages that arrive from now on are printed.
+    Without --from, only messages that arrive from now on are printed. `aegis find` searches those
+    that are stored.
 
     \b
     Examples:
       aegis consume flights --from earliest --to-end --format json
       aegis consume orders --from 2026-01-31T12:00:00Z --count 10
+      aegis consume orders --from 1h --field status=failed
       aegis consume orders --group billing --from earliest --to-end
     """
-    from aegis_cluster import AckMode, SubscribeConfig
+    from aegis_cluster import AckMode, Offset, SubscribeConfig
 
-    render: Callable[[ReceivedMessage], str | tuple[str, ...]]
-    render = as_json if is_json or kind == "json" else as_fields
+    is_json, is_filtered = is_json or kind == "json", conditions != Conditions()
+    if group is not None and (is_filtered or partition is not None or last):
+        raise click.UsageError("A group reads all messages; leave out --group to choose some.")
+    if last is not None:
+        where: Any = {"start": start or "earliest", "partition": partition, "last": last}
+        await print_found(
+            engine, topic, conditions, count, is_json=is_json, decodes=decode, **where
+        )
+        return
+    render: Callable[[ReceivedMessage], str | tuple[str, ...]] = as_json if is_json else as_fields
+    start = start or Offset.LATEST
     config = SubscribeConfig(
-        start=start, group_id=group, ack_mode=AckMode.MANUAL if group else None
+        start=start if partition is None else Offset.LATEST,
+        group_id=group,
+        ack_mode=AckMode.MANUAL if group else None,
     )
+    payloads = None
+    if decode or is_filtered:
+        payloads = Payloads(engine.session, partial(engine.deadline, None))
+
+    async def chosen(messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
+        if partition is not None:  # it may have got further ones
+            messages = [message for message in messages if message.partition == partition]
+        if payloads is None:
+            return messages
+        shown = [FoundMessage(message, await payloads.decoded(message)) for message in messages]
+        return [each if decode else each.stored for each in shown if conditions.matches(each)]
+
     with both_readings(start):
         async with engine.subscribe(topic, config) as subscriber:
+            if partition is not None:
+                await subscriber.seek(partition, start)
+                subscriber.pause(subscriber.positions.keys() - {partition})
             ends = await _ends(engine, topic, subscriber) if to_end else None
+            if ends is not None and partition is not None:
+                ends = {partition: ends[partition]}
             others: dict[int, int] = {}
             is_silent = True
             while count != 0 and not _reached(subscriber, others, ends):
                 polled = await subscriber.poll(POLL_RECORDS, POLL_SECONDS)
-                wanted = [message for message in polled if _within(message, ends)][:count]
+                wanted = (await chosen([each for each in polled if _within(each, ends)]))[:count]
                 write(*(render(message) for message in wanted))
                 if is_silent and not (polled or to_end) and await _is_at_end(subscriber):
                     note(f"Waiting for messages in {topic}; Ctrl-C stops.", *_hints(start, group))
@@ -102,7 +132,9 @@ async def consume(
                         await message.ack()
                     others = await _positions(engine, group, topic) if not polled else others
             if is_silent and ends is not None:
-                if any(ends.values()):
+                if is_filtered:
+                    note(f"No message of {topic} matches.", *_hints(start, group))
+                elif any(ends.values()):
                     note(f"There is nothing new in {topic}.", *_hints(start, group))
                 else:
                     note(f"There are no messages in {topic}.")
@@ -165,50 +197,3 @@ def _reached(subscriber: Subscriber, others: dict[int, int], ends: dict[int, int
 def _within(message: ReceivedMessage, ends: dict[int, int] | None) -> bool:
     """Whether the message was there when the command started."""
     return ends is None or message.offset < ends.get(message.partition, message.offset)
-
-
-def as_fields(message: ReceivedMessage) -> tuple[str, ...]:
-    """Partition and offset, key, payload; text as it is, also in bytes, and other values as JSON.
-
-    The payload is last, so its tabs may stay.
-    """
-    key = "-" if message.key is None else _text(message.key)
-    return f"{message.partition}/{message.offset}", key, *_text(message.payload).split("\t")
-
-
-def readable(value: Any) -> Any:
-    """A value for a person: bytes that are UTF-8 become text."""
-    if isinstance(value, bytes):
-        with suppress(UnicodeDecodeError):
-            return value.decode()
-    return value
-
-
-def _text(value: Any) -> str:
-    value = readable(value)
-    return value if isinstance(value, str) else json.dumps(_jsonable(value), ensure_ascii=False)
-
-
-def as_json(message: ReceivedMessage, *, is_exact: bool = True) -> str:
-    """All fields of a message; bytes as {"base64": …}. is_exact: False: UTF-8 as text."""
-    key, payload = message.key, message.payload
-    if not is_exact:
-        key, payload = readable(key), readable(payload)
-    assert message.timestamp is not None
-    time = message.timestamp.astimezone(UTC).isoformat(timespec="milliseconds")
-    fields = {
-        "topic": message.topic,
-        "partition": message.partition,
-        "offset": message.offset,
-        "key": _jsonable(key),
-        "payload": _jsonable(payload),
-        "headers": {name: _jsonable(content) for name, content in message.headers.items()},
-        "timestamp": time.replace("+00:00", "Z"),
-    }
-    return visible(json.dumps(fields, ensure_ascii=False))
-
-
-def _jsonable(value: Any) -> Any:
-    if isinstance(value, bytes):
-        return {"base64": base64.b64encode(value).decode("ascii")}
-    return value

@@ -239,7 +239,7 @@ def _opened(output: str, node_dir: Path | None) -> Iterator[TextIO]:
 
 
 def _write(file: TextIO, messages: Iterator[ReceivedMessage]) -> None:
-    from aegis_cluster.cli.consume import as_json
+    from aegis_cluster.cli.message_lines import as_json
 
     for message in messages:
         file.write(as_json(message) + "\n")

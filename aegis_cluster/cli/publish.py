@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import codecs
+import json
+from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import click
@@ -39,6 +42,8 @@ if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine, TopicDescription
 
 SEPARATORS = {"comma": ",", "semicolon": ";", "tab": "\t", "pipe": "|"}
+
+MESSAGES = "messages"
 
 _GROWTH = 8
 """A message is at most this many times as large as its row: field names and escapes add to it."""
@@ -79,9 +84,10 @@ def _columns(_context: click.Context, _option: click.Parameter, value: str | Non
 @click.option(
     "--format",
     "kind",
-    type=click.Choice([*FORMATS, AUTO]),
+    type=click.Choice([*FORMATS, MESSAGES, AUTO]),
     default=AUTO,
-    help="auto: by the file's name and first lines; standard input is read as lines.",
+    help="auto: by the file's name and first lines; standard input is read as lines. messages:"
+    " what `aegis consume --json` prints, with keys, headers and times.",
 )
 @click.option(
     "--separator",
@@ -142,6 +148,9 @@ def publish(
     if name is not None and file is not None:
         raise click.UsageError("Give one file, or - for standard input, not both.")
     file = name or file or STANDARD_INPUT
+    if kind == MESSAGES and key is not None:
+        raise click.UsageError("--format messages has keys of its own; leave out --key.")
+    are_messages, kind = kind == MESSAGES, "jsonl" if kind == MESSAGES else kind
     tally = Tally(first)
     try:
         with open_source(file, encoding) as source, Bars("bytes") as bars:
@@ -153,6 +162,7 @@ def publish(
                 )
             sign = SEPARATORS.get(separator or "")
             rows = read_rows(source, kind, separator=sign, first=first, columns=columns)
+            rows = map(_as_message, rows) if are_messages else _with_hint(rows)
             keys = KeyField(key, none_values)
             engine = connect(bootstrap, timeout_ms / 1000)
 
@@ -190,6 +200,30 @@ def publish(
     return summary, show
 
 
+def _as_message(row: Row) -> Row:
+    from aegis_cluster.client.message_json import message_from_json
+
+    try:
+        return row._replace(value=message_from_json(row.value))
+    except ValueError as error:
+        raise row.bad(str(error)) from error
+
+
+def _with_hint(rows: Iterator[Row]) -> Iterator[Row]:
+    """Say so if the input looks like the output of `aegis consume`."""
+    from aegis_cluster.client.message_json import is_message
+
+    for row in islice(rows, 1):
+        value = row.value
+        if isinstance(value, str):
+            with suppress(ValueError, RecursionError):
+                value = json.loads(value)
+        if is_message(value):
+            note("Each line becomes a payload. With --format messages, keys and headers are kept.")
+        yield row
+    yield from rows
+
+
 async def _publish(
     engine: StreamingEngine,
     topic: str,
@@ -218,7 +252,8 @@ def _messages(rows: Iterator[Row], keys: KeyField, topic: TopicDescription) -> I
     needs_key = topic.settings.compacts
     size_max = topic.settings.max_message_bytes
     for row in rows:
-        key = keys.of(row)
+        is_whole = isinstance(row.value, Message)
+        key = row.value.key if is_whole else keys.of(row)
         if needs_key and key is None:
             raise row.bad(f"has no key, which {topic.name} needs: it is compacted")
         if row.size * _GROWTH > size_max and (size := _size(key, row.value)) > size_max:
@@ -227,9 +262,9 @@ def _messages(rows: Iterator[Row], keys: KeyField, topic: TopicDescription) -> I
         yield row if keys.field is None else row._replace(value=Message(key, row.value))
 
 
-def _size(key: str | None, payload: object) -> int:
+def _size(key: str | bytes | None, payload: object) -> int:
     """The size of a message in bytes, as its topic counts it."""
-    from aegis_cluster.client.message import Message, to_row
+    from aegis_cluster.client.message import to_row
     from aegis_cluster.client.publish.columns import row_bytes
 
-    return row_bytes(to_row(Message(key, payload), 0)) - BUFFERED_RECORD_EXTRA_BYTES
+    return row_bytes(to_row(payload, 0, key)) - BUFFERED_RECORD_EXTRA_BYTES

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+import re
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -11,7 +12,7 @@ import click
 
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.terminal import write
-from aegis_cluster.errors import OffsetOutOfRange
+from aegis_cluster.errors import Misuse, OffsetOutOfRange
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -19,7 +20,52 @@ if TYPE_CHECKING:
     from aegis_cluster import Offset, TopicPartition
     from aegis_cluster.cli.connection import Output
 
-START_HELP: Final = "earliest, latest, an offset, or a time (UTC unless it has a zone)."
+START_HELP: Final = (
+    "earliest, latest, an offset, a time (UTC unless it has a zone), or how long ago, such as 1h."
+)
+SINCE_HELP: Final = f"{START_HELP} PARTITION/OFFSET reads only that partition."
+
+
+def parse_position(text: str) -> tuple[int, int] | None:
+    """Convert PARTITION/OFFSET, as commands print it."""
+    numbers = re.fullmatch(r"([0-9]{1,9})/([0-9]{1,18})", text)
+    return None if numbers is None else (int(numbers[1]), int(numbers[2]))
+
+
+def parse_since(
+    context: click.Context, option: click.Parameter, value: str | None
+) -> tuple[int | None, Offset] | None:
+    """As `parse_start`; also PARTITION/OFFSET. Returns the partition, or None for all."""
+    from aegis_cluster import Offset
+
+    if value is None:
+        return None
+    if position := parse_position(value):
+        return position[0], Offset.at(position[1])
+    return None, parse_start(context, option, value)
+
+
+def parse_until(
+    _context: click.Context, _option: click.Parameter, value: str | None
+) -> datetime | None:
+    """Convert a time, or how long ago. Raises `BadParameter`."""
+    time = None if value is None else _time(value)
+    if value is not None and time is None:
+        raise click.BadParameter(
+            f'"{value}" is no time; write 2026-01-31T12:00:00Z, or 1h for an hour ago'
+        )
+    return time
+
+
+def _time(text: str) -> datetime | None:
+    from aegis_cluster.client.read.search import moment
+
+    with suppress(Misuse):
+        return moment(text, "the time")
+    with suppress(ValueError):
+        time = datetime.fromisoformat(text)
+        return time if time.tzinfo else time.replace(tzinfo=UTC)
+    return None
 
 
 def parse_start(_context: click.Context, _option: click.Parameter, value: str) -> Offset:
@@ -30,14 +76,12 @@ def parse_start(_context: click.Context, _option: click.Parameter, value: str) -
         return Offset.of(value)
     if value.isdecimal():
         return Offset.at(int(value))
-    try:
-        time = datetime.fromisoformat(value)
-    except ValueError:
+    if (time := _time(value)) is None:
         raise click.BadParameter(
             f'"{value}" is no position to start at; allowed: earliest, latest, an offset such as'
-            " 42, or a time such as 2026-01-31T12:00:00Z"
-        ) from None
-    return Offset.at_time(time if time.tzinfo else time.replace(tzinfo=UTC))
+            " 42, a time such as 2026-01-31T12:00:00Z, or 1h for an hour ago"
+        )
+    return Offset.at_time(time)
 
 
 start_option = click.option(

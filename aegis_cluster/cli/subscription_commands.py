@@ -11,9 +11,9 @@ import click
 
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.cli.connection import Output, json_option, on_cluster
-from aegis_cluster.cli.consume import as_json as message_as_json
 from aegis_cluster.cli.explain.findings import are, counted
 from aegis_cluster.cli.lags import LAG_S, total_lags
+from aegis_cluster.cli.message_lines import as_json as message_as_json
 from aegis_cluster.cli.replay_commands import dead, replay
 from aegis_cluster.cli.start import both_readings, positions_output, start_option
 from aegis_cluster.cli.tables import amount, show

@@ -13,11 +13,14 @@ import json
 import os
 import re
 import sys
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from aegis_cluster.basics.printable import visible
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 _COLUMNS: Final = 80
 """The width of a terminal that does not tell its own."""
@@ -59,6 +62,19 @@ def write(*records: str | tuple[str, ...], err: bool = False) -> None:
         line = visible(record) if isinstance(record, str) else "\t".join(map(visible, record))
         stream.write(f"{line}\n")
     stream.flush()
+
+
+def write_data(lines: Iterable[str]) -> None:
+    """Print the lines of a file. A pipe gets them exactly, for the program that reads them."""
+    if sys.stdout.isatty():
+        write(*(line.rstrip("\r\n") for line in lines))
+    else:
+        sys.stdout.writelines(lines)
+
+
+def overwrite(line: str) -> None:
+    """Show a line on standard error, which the next one replaces."""
+    click.echo(f"{visible(line)}\r", nl=False, err=True)
 
 
 def write_json(

@@ -18,7 +18,14 @@ from aegis_cluster.errors import CorruptRecord, MessageTooLarge, Misuse, Unsuppo
 from aegis_cluster.event.model import Event
 from aegis_cluster.event.subjects import ERASED
 from aegis_cluster.limits import BATCH_BYTES_MAX, RECORD_EXTRA_BYTES_MAX
-from aegis_cluster.wire.event_frames import EVENT_ID_BYTES, decode_annotation
+from aegis_cluster.wire.event_frames import (
+    EVENT_ID_BYTES,
+    ID_HEADER,
+    METADATA_HEADER,
+    SUBJECT_HEADER,
+    TYPE_HEADER,
+    decode_annotation,
+)
 from aegis_cluster.wire.payload import PAYLOAD_HEADER, decode_payload, encode_payload
 
 if TYPE_CHECKING:
@@ -29,10 +36,6 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import Headers, Record, RecordColumns
 
-TYPE_HEADER: Final = "event-type"
-ID_HEADER: Final = "event-id"
-METADATA_HEADER: Final = "event-metadata"
-SUBJECT_HEADER: Final = "event-subject"
 SEALED_HEADER: Final = "event-sealed"
 """Replaces the header with the type of a payload in encrypted events, so that readers without the
 key get the data as bytes."""

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.payload_types import TypeOf
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.publish.posts import Queue
+    from aegis_cluster.client.read.search import FoundMessage
     from aegis_cluster.client.read.subscribe_config import ReadingOptions, SubscribeConfig
     from aegis_cluster.client.read.subscriber import MessageBatch
     from aegis_cluster.client.subscriptions.persistent import PersistentConfig, PersistentOptions
@@ -177,6 +178,10 @@ class ReceivedMessage(message.ReceivedMessage[PayloadT]):
 
 def _of_history(portal: Portal, inner: message.ReceivedMessage) -> ReceivedMessage:
     return ReceivedMessage(portal.loose, inner)
+
+
+def _as_it_is(_: Portal, inner: FoundMessage) -> FoundMessage:
+    return inner
 
 
 class Settled:
@@ -437,6 +442,8 @@ class Channel(Blocking[engine.Channel], Generic[PayloadT]):
     publish = made(_receipt, engine.Channel.publish)
     list_waiting = blocking(engine.Channel.list_waiting)
     publish_many = blocking(engine.Channel.publish_many)
+    find = each(_as_it_is, engine.Channel.find)
+    to_arrow = blocking(engine.Channel.to_arrow)
     offsets = blocking(engine.Channel.offsets)
     alter = blocking(engine.Channel.alter)
     describe = blocking(engine.Channel.describe)
@@ -544,6 +551,9 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
     cancel = blocking(engine.StreamingEngine.cancel)
     count_waiting = blocking(engine.StreamingEngine.count_waiting)
     list_waiting = blocking(engine.StreamingEngine.list_waiting)
+    find = each(_as_it_is, engine.StreamingEngine.find)
+    sql = blocking(engine.StreamingEngine.sql)
+    to_arrow = blocking(engine.StreamingEngine.to_arrow)
     producer = lasting(Producer, engine.StreamingEngine.producer)
     group = lasting(ConsumerGroup, engine.StreamingEngine.group)
     register_schema = blocking(engine.StreamingEngine.register_schema)

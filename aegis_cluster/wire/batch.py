@@ -368,7 +368,7 @@ def decode_batch(batch: Bytes, *, codec: CompiledCodec | None = None) -> list[Re
 def decode_columns(batch: Bytes, *, codec: CompiledCodec | None = None) -> RecordColumns:
     """Decode a stored batch into columns, for callers that need only some of them."""
     header = batch_header(batch)
-    _check_stored(header, batch)
+    check_stored(header, batch)
     padded = uncompressed(header, batch)
     size = len(padded) - PADDING_BYTES
     if codec is None and record_scan.IS_COMPILED:
@@ -392,7 +392,8 @@ def decode_columns(batch: Bytes, *, codec: CompiledCodec | None = None) -> Recor
     return records
 
 
-def _check_stored(header: BatchHeader, batch: Bytes) -> None:
+def check_stored(header: BatchHeader, batch: Bytes) -> None:
+    """Raise `CorruptRecord` unless this is one whole batch with the right checksum."""
     if header.magic != MAGIC or header.size != len(batch):
         raise CorruptRecord(
             "not one whole record batch v2", magic=header.magic, have=len(batch), want=header.size

@@ -26,6 +26,8 @@ Word = Annotated[str, Meta(max_length=100)]
 Configs = Annotated[tuple[tuple[Word, Word], ...], Meta(max_length=64)]
 EVENT_STORE: Final = "eventstore"
 """The kind of a topic whose records are events of streams."""
+FEED_KIND: Final = "cdc"
+"""The kind of a topic with the changes of a database."""
 FIRST_LISTENER: Final = ""
 """The name of the listener at the address `kafka` of a node's file."""
 

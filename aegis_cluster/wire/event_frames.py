@@ -27,6 +27,12 @@ EVENTS_KEY: Final = "e"
 COMMITTED_KEY: Final = "c"
 """Keys of the annotation's map."""
 
+TYPE_HEADER: Final = "event-type"
+ID_HEADER: Final = "event-id"
+METADATA_HEADER: Final = "event-metadata"
+SUBJECT_HEADER: Final = "event-subject"
+"""Names of the headers of an event's record."""
+
 ANY: Final = -2
 NO_STREAM: Final = -1
 EXISTS: Final = -4

@@ -165,6 +165,11 @@ CALLS: Final[dict[str, Call]] = {
     "StreamingEngine.history_after": lambda e, s: _all(
         aiter(e.history_after("t", _now(), timeout=s))
     ),
+    "StreamingEngine.find": lambda e, s: e.find("t", timeout=s),
+    "StreamingEngine.sql": lambda e, s: e.sql("FROM t", timeout=s),
+    "StreamingEngine.to_arrow": lambda e, s: e.to_arrow("t", timeout=s),
+    "Channel.find": lambda e, s: e.channel("t").find(timeout=s),
+    "Channel.to_arrow": lambda e, s: e.channel("t").to_arrow(timeout=s),
     "StreamingEngine.subscribe": _subscribed,
     "StreamingEngine.list_subscriptions": lambda e, s: e.list_subscriptions(timeout=s),
     "StreamingEngine.cancel": lambda e, s: e.cancel("t:1:1", timeout=s),

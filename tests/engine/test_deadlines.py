@@ -196,6 +196,8 @@ def _asking_commands() -> dict[str, click.Command]:
 ARGUMENTS: dict[str, list[str]] = {
     "backup create": ["backups"],
     "backup restore": ["backups", "--topic", "t"],
+    "find": ["t"],
+    "sql": ["FROM t"],
     "group delete": ["g"],
     "group describe": ["g"],
     "group reset": ["g", "--to", "earliest"],

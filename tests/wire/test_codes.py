@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 NEVER_SENT = {
     errors.ProcessingFailed, errors.StateDamaged, errors.SubjectErased, errors.TopologyChanged,
-    errors.WindowTooLarge, errors.BackupDamaged, errors.IncompatibleSchema,
+    errors.WindowTooLarge, errors.BackupDamaged, errors.IncompatibleSchema, errors.QueryFailed,
 }  # fmt: skip
 """Backups, event stores, processors and models raise these only in the program that uses them."""
 

@@ -6,8 +6,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.feeds.table import FeedTable
-from aegis_cluster.broker.records.produce import FEED_KIND, check_batch
+from aegis_cluster.broker.records.produce import check_batch
 from aegis_cluster.errors import InvalidTopic, Refused
+from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.messages.records import AppendToFeed, FenceFeed, ReadFeed
 
 if TYPE_CHECKING:

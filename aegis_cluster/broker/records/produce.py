@@ -11,7 +11,7 @@ The broker never decodes a record. It checks the header fields that it relies on
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.network.exchange import Results
 from aegis_cluster.errors import AegisError, InvalidTopic, MessageTooLarge, PeerViolation
@@ -23,6 +23,7 @@ from aegis_cluster.wire.batch import (
     check_client_batch,
     with_append_time,
 )
+from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.kafka_configs import stamps_append_time
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 from aegis_cluster.wire.messages import records as messages
@@ -43,9 +44,6 @@ if TYPE_CHECKING:
     Go = Callable[[AegisError | None], None]
     Admit = Callable[[Partition, BatchHeader, str | None, Go, bool], None]
     TakeLater = Callable[[Partition, bytes, BatchHeader], Stamp]
-
-FEED_KIND: Final = "cdc"
-"""The kind of topics that are change feeds."""
 
 
 class ProduceCall(Results):

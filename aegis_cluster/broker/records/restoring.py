@@ -9,10 +9,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from aegis_cluster import versions
-from aegis_cluster.broker.records.produce import FEED_KIND
 from aegis_cluster.errors import InvalidBatch, InvalidTopic
 from aegis_cluster.ids import AUDIT_TOPIC, SCHEMAS_TOPIC
 from aegis_cluster.wire.batch import check_client_batch
+from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.messages.records import RestoreBatches
 from aegis_cluster.wire.restored_batches import BATCHES_MAX, RESTORING, SEQUENCES
 

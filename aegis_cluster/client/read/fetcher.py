@@ -21,7 +21,7 @@ from bisect import bisect_left
 from collections import defaultdict, deque
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.backoff import Backoff
 from aegis_cluster.basics.seldom import Seldom
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.metadata import ShardAddress
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.layout import BatchHeader
+    from aegis_cluster.wire.layout import BatchHeader, Bytes
     from aegis_cluster.wire.protocol import Part
     from aegis_cluster.wire.records import RecordColumns
 
@@ -78,6 +78,13 @@ LASTING: Final = (OffsetOutOfRange, TopicNotFound, OutcomeUnknown)
 """Failures of a reader that another fetch cannot mend; the last is that of its own tasks."""
 
 log = logging.getLogger(__name__)
+
+
+class Stored(NamedTuple):
+    """A batch as it is stored, and the annotation of its frame."""
+
+    batch: Bytes
+    annotation: bytes
 
 
 @dataclass(slots=True, eq=False)
@@ -277,6 +284,26 @@ class Fetcher:
         `TopicNotFound`, `CorruptRecord`; again at every call, until `seek`. After any other refusal
         of a node, such as `CorruptLog`, the next call tries again.
         """
+        chunk = await self._next_chunk(deadline)
+        return None if chunk is None else (chunk.partition, self._decode(chunk))
+
+    async def next_stored(
+        self, deadline: float | None
+    ) -> tuple[TopicPartition, list[Stored]] | None:
+        """The same as `next_batches`, for a reader that decodes by itself. The first batch may
+        begin before its position."""
+        if (chunk := await self._next_chunk(deadline)) is None:
+            return None
+        frames, batches = chunk.frames, []
+        for position, header in iter_frames(frames, chunk.decoded):
+            if header.kind is FrameKind.DATA:
+                batch = frame_payload(frames, header, position)
+                if not is_hidden(batch_header(batch), chunk.aborted):
+                    batches.append(Stored(batch, bytes(frame_annotation(frames, header, position))))
+        self._finish(chunk)
+        return chunk.partition, batches
+
+    async def _next_chunk(self, deadline: float | None) -> _Chunk | None:
         if self._closed:
             return None
         if not self._chunks and self._failure is None:
@@ -287,8 +314,7 @@ class Fetcher:
             except TimeoutError:
                 return None
         if self._chunks:
-            chunk = self._chunks[0]
-            return chunk.partition, self._decode(chunk)
+            return self._chunks[0]
         if (failure := self._failure) is None:
             return None
         if not isinstance(failure, LASTING):
@@ -321,11 +347,15 @@ class Fetcher:
             if batches:
                 cursor.read_offset = batches[-1].last_offset + 1
             return batches
+        self._finish(chunk)
+        return batches
+
+    def _finish(self, chunk: _Chunk) -> None:
+        cursor = self._cursors[chunk.partition]
         self._chunks.popleft()
         cursor.chunks -= 1
         self._release(len(chunk.frames))
         cursor.read_offset = max(cursor.read_offset, chunk.position)
-        return batches
 
     def _decode_some(self, chunk: _Chunk, cursor: _Cursor, batches: list[RecordColumns]) -> None:
         """Decode the next frames of the chunk, up to about `DECODE_BYTES`, and add their

@@ -10,14 +10,15 @@ from __future__ import annotations
 from collections import defaultdict
 from contextlib import aclosing
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Generic
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.message import ReceivedMessage, from_record
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.message_batch import undecodable
 from aegis_cluster.client.read.offsets import list_offsets
-from aegis_cluster.errors import Corruption, RequestTimeout
+from aegis_cluster.client.read.scan import scan
+from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
@@ -28,22 +29,28 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import Record
 
+M = TypeVar("M", bound=ReceivedMessage)
 
-class History(Generic[ModelT]):
+
+class Messages(Generic[M]):
     """Stored messages. `await` it for a list, or use `async for`, which keeps only a few in memory
     at a time. Each use reads the messages again."""
 
-    def __init__(self, read: Callable[[], AsyncIterator[ReceivedMessage]]) -> None:
+    def __init__(self, read: Callable[[], AsyncIterator[M]]) -> None:
         self._read = read
 
-    def __aiter__(self) -> AsyncIterator[ReceivedMessage[ModelT]]:
+    def __aiter__(self) -> AsyncIterator[M]:
         return self._read()
 
-    def __await__(self) -> Generator[Any, None, list[ReceivedMessage[ModelT]]]:
+    def __await__(self) -> Generator[Any, None, list[M]]:
         return self._all().__await__()
 
-    async def _all(self) -> list[ReceivedMessage]:
+    async def _all(self) -> list[M]:
         return [message async for message in self]
+
+
+class History(Messages["ReceivedMessage[ModelT]"], Generic[ModelT]):
+    """The messages of `history` and `history_after`, by the type of their payloads."""
 
 
 async def last_messages(
@@ -118,28 +125,10 @@ async def _read(
 
     Raises `RequestTimeout` if the deadline passes before the ends are reached.
     """
-    left = {
-        TopicPartition(info.name, partition): end
-        for partition, (first, end) in ranges.items()
-        if first < end
-    }
-    fetcher = Fetcher(cluster, required=[info.name])
-    try:
-        fetcher.add(info, {number: ranges[number][0] for _, number in left})
-        while left:
-            fetched = await fetcher.next_batches(deadline)
-            if fetched is None or cluster.now() > deadline:
-                raise RequestTimeout(
-                    f"Reading {info.name} took longer than its timeout. Use a longer one."
-                    + cluster.absent()
-                )
-            partition, batches = fetched
-            end = left.get(partition, 0)
+    wanted = {partition: range(*ends) for partition, ends in ranges.items()}
+    pieces = scan(cluster, info, wanted, lambda: deadline, Fetcher.next_batches)
+    async with aclosing(pieces):
+        async for partition, offsets, batches in pieces:
             for record in chain.from_iterable(batch.records() for batch in batches):
-                if record.offset < end and record.timestamp_ms >= not_before_ms:
-                    yield partition.partition, record
-            if partition in left and fetcher.position(partition) >= end:
-                del left[partition]
-                fetcher.hold(partition, held=True)
-    finally:
-        await fetcher.close()
+                if record.offset in offsets and record.timestamp_ms >= not_before_ms:
+                    yield partition, record

@@ -24,7 +24,7 @@ from aegis_cluster.http.schemas.proto_types import link, messages_of, types_of
 from aegis_cluster.http.schemas.proto_writer import json_name, write_proto
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 _DESCRIPTOR: Final = "google/protobuf/descriptor.proto"
 
@@ -73,6 +73,15 @@ class ProtobufSchema:
         if not _is_descriptor(self._given):
             _forget_defaults(file)
         return b64encode(file.SerializeToString(deterministic=True)).decode()
+
+    def message_class(self, path: Sequence[int]) -> Any:
+        """The class of the message at these positions: in the file, in that message, and so on."""
+        names, inner = [self._file.package], self._file.message_type
+        for position in path:
+            names.append(inner[position].name)
+            inner = inner[position].nested_type
+        known = self._pool().FindMessageTypeByName(".".join(filter(None, names)))
+        return message_factory.GetMessageClass(known)
 
     def problems_reading(self, written: ProtobufSchema) -> list[str]:
         """The reasons why this schema cannot read messages of another one; none if it can."""

@@ -1,0 +1,114 @@
+"""`aegis sql`: ask topics in SQL, and print or store the result."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from itertools import islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from aegis_cluster.basics.printable import visible
+from aegis_cluster.cli import tables
+from aegis_cluster.cli.bars import Meter
+from aegis_cluster.cli.connection import on_cluster
+from aegis_cluster.cli.explain.findings import counted
+from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.cli.terminal import note, write_data
+from aegis_cluster.query.calls import answer
+from aegis_cluster.query.results import WRITERS, names_of, rows_of, text_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from aegis_cluster import StreamingEngine
+
+SHOWN_ROWS_MAX: Final = 1_000
+_SUFFIXES: Final = {".csv": "csv", ".parquet": "parquet", ".jsonl": "json", ".ndjson": "json"}
+
+
+@click.command()
+@click.argument("query")
+@click.option(
+    "--format",
+    "kind",
+    type=click.Choice(["table", *WRITERS]),
+    help="json: one object per line.  [default: table, or by the name of --output]",
+)
+@click.option("--json", "is_json", is_flag=True, help="The same as --format json.")
+@click.option(
+    "--output",
+    "-o",
+    type=UserPath(dir_okay=False, path_type=Path),
+    help="Write the result to this file: .csv, .parquet or .jsonl.",
+)
+@on_cluster(with_json=False)
+async def sql(
+    engine: StreamingEngine, query: str, kind: str | None, is_json: bool, output: Path | None
+) -> None:
+    """Run QUERY in DuckDB's SQL, in which topics are tables.
+
+    Their columns are partition, offset, time, key, and the fields of the payloads. It needs the
+    extra `sql`. --timeout applies to each answer of a node.
+
+    \b
+    Examples:
+      aegis sql "SELECT carrier, count(*) FROM flights GROUP BY 1"
+      aegis sql "DESCRIBE flights"
+      aegis sql "FROM orders WHERE time > now() - INTERVAL 1 HOUR" -o new.csv
+    """
+    kind = "json" if is_json else kind
+    if output is not None:
+        kind = kind or _SUFFIXES.get(output.suffix.lower())
+        if kind not in WRITERS:
+            raise click.UsageError("--output needs --format csv, json or parquet, or such a name.")
+    elif kind == "parquet":
+        raise click.UsageError("--format parquet needs --output.")
+
+    async def ask(take: Callable[[Any], Any]) -> Any:
+        with Meter("Reading", "offsets") as meter:
+            return await answer(engine.session, query, None, None, meter.show, take)
+
+    if kind not in WRITERS:
+        _show(*await ask(_first_rows))
+        return
+    # A query may fail late, or begin again, so nobody sees its result before it is whole.
+    target = None if output is None else Path(os.path.realpath(output))  # noqa: ASYNC240
+    is_replaced = target is not None and (target.is_file() or not target.exists())
+    beside = target.parent if target is not None and is_replaced else None
+    with TemporaryDirectory(prefix=".aegis-", dir=beside) as folder:
+        aside = Path(folder, "result")
+
+        def store(result: Any) -> int:
+            with aside.open("wb") as file:
+                return WRITERS[kind](result, file)
+
+        count = await ask(store)
+        _hand_over(aside, target, is_replaced=is_replaced)
+    if output is not None:
+        note(f"{counted(count, 'row')} in {output}.")
+
+
+def _hand_over(aside: Path, target: Path | None, *, is_replaced: bool) -> None:
+    if target is not None and is_replaced:
+        aside.replace(target)
+    elif target is not None:  # a pipe or a device
+        with aside.open("rb") as file, target.open("wb") as other:
+            shutil.copyfileobj(file, other)
+    else:
+        with aside.open(encoding="utf-8", newline="") as text:
+            write_data(text)
+
+
+def _first_rows(result: Any) -> tuple[list[str], list[tuple[Any, ...]]]:
+    return names_of(result), list(islice(rows_of(result), SHOWN_ROWS_MAX + 1))
+
+
+def _show(names: list[str], rows: list[tuple[Any, ...]]) -> None:
+    cells = ([None if v is None else text_of(v) for v in row] for row in rows[:SHOWN_ROWS_MAX])
+    tables.show(list(map(visible, names)), cells, empty="The result has no rows.")
+    if len(rows) > SHOWN_ROWS_MAX:
+        note(f"These are the first {SHOWN_ROWS_MAX:,} rows. --format csv or --output gives all.")

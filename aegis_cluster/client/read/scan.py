@@ -1,0 +1,92 @@
+"""Reads fixed ranges of offsets of a topic, each to its end."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeAlias, TypeVar
+
+from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.errors import OffsetOutOfRange, RequestTimeout
+from aegis_cluster.ids import TopicPartition
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+T = TypeVar("T")
+
+Ranges: TypeAlias = "Mapping[int, range]"
+"""Offsets by partition."""
+OnProgress: TypeAlias = "Callable[[int, int], None]"
+"""Gets the number of offsets that were read, and of all that are to be read."""
+
+log = logging.getLogger(__name__)
+
+
+class Piece(NamedTuple, Generic[T]):
+    """The batches with these offsets of a partition. They may have others at both ends."""
+
+    partition: int
+    offsets: range
+    batches: list[T]
+
+
+async def scan(
+    cluster: ClusterClient,
+    info: TopicInfo,
+    ranges: Ranges,
+    deadline: Callable[[], float],
+    take: Callable[[Fetcher, float], Awaitable[tuple[TopicPartition, list[T]] | None]],
+) -> AsyncGenerator[Piece[T]]:
+    """The pieces of these ranges, in order within each partition.
+
+    deadline: that of the next piece. take: `Fetcher.next_batches` or `Fetcher.next_stored`. Raises
+    `RequestTimeout`, `TopicNotFound`, `CorruptRecord`.
+    """
+    left = {TopicPartition(info.name, number): rest for number, rest in ranges.items() if rest}
+    fetcher = Fetcher(cluster, required=[info.name])
+    try:
+        fetcher.add(info, {partition.partition: rest.start for partition, rest in left.items()})
+        while left:
+            until = deadline()
+            try:
+                fetched = await take(fetcher, until)
+            except OffsetOutOfRange:
+                if (overtaken := fetcher.failure_of) is None:
+                    raise
+                if not await _skip_removed(cluster, fetcher, overtaken, until):
+                    raise
+                fetched = overtaken, []
+            if fetched is None or cluster.now() > until:
+                raise RequestTimeout(
+                    f"Reading {info.name} took longer than its timeout. Use a longer one."
+                    + cluster.absent()
+                )
+            partition, batches = fetched
+            rest = left[partition]
+            reached = min(fetcher.position(partition), rest.stop)
+            left[partition] = range(reached, rest.stop)
+            if reached == rest.stop:
+                del left[partition]
+                fetcher.remove_partitions([partition])
+            yield Piece(partition.partition, range(rest.start, reached), batches)
+    finally:
+        await fetcher.close()
+
+
+async def _skip_removed(
+    cluster: ClusterClient, fetcher: Fetcher, partition: TopicPartition, deadline: float
+) -> bool:
+    """Go on at the start of the log, if retention has overtaken the reader."""
+    offsets = await list_offsets(cluster, partition.topic, deadline)
+    position, start = fetcher.position(partition), offsets[partition.partition].log_start
+    if start <= position:
+        return False
+    log.warning(
+        "Offsets %d to %d of %s were removed before they were read.", position, start - 1, partition
+    )
+    fetcher.seek(partition, start)
+    return True

@@ -1,0 +1,112 @@
+"""The result of a query as JSON, CSV or Parquet.
+
+The rule it protects: text stays text. A sheet would run a cell such as `=1+1`, so CSV has an
+apostrophe before it.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import math
+import re
+from base64 import b64encode
+from datetime import date, time, timedelta
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
+
+from aegis_cluster.basics.printable import visible
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_FORMULA: Final = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n]")
+_NUMBER: Final = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?")
+
+
+def rows_of(result: Any) -> Iterator[tuple[Any, ...]]:
+    """The rows of a `RecordBatchReader`, with values that JSON has."""
+    for batch in result:
+        columns = (column.to_pylist(maps_as_pydicts="lossy") for column in batch.columns)
+        yield from zip(*(map(_plain, column) for column in columns), strict=True)
+
+
+def names_of(result: Any) -> list[str]:
+    """The names of the columns, all different."""
+    names: dict[str, None] = {}
+    for name in result.schema.names:
+        others = (f"{name}_{number}" for number in range(2, len(names) + 2))
+        names[next(each for each in (name, *others) if each not in names)] = None
+    return list(names)
+
+
+def _plain(value: Any) -> Any:
+    match value:
+        case None | bool() | int() | str():
+            return value
+        case float():
+            return value if math.isfinite(value) else str(value)
+        case Decimal():  # a sum of whole numbers is one
+            return int(value) if value.as_tuple().exponent == 0 else str(value)
+        case date() | time():
+            return value.isoformat().replace("+00:00", "Z")
+        case bytes():
+            return {"base64": b64encode(value).decode()}
+        case dict():
+            return {str(name): _plain(item) for name, item in value.items()}
+        case list():
+            return list(map(_plain, value))
+    if hasattr(value, "months"):  # an interval
+        rest = timedelta(days=value.days, microseconds=value.nanoseconds // 1000)
+        return f"{value.months} months, {rest}" if value.months else str(rest)
+    return str(value)
+
+
+def text_of(value: Any) -> str:
+    """A value of `rows_of` for a cell."""
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def _cell(value: Any) -> str:
+    text = "" if value is None else text_of(value)
+    return f"'{text}" if _FORMULA.match(text) and not _NUMBER.fullmatch(text) else text
+
+
+def write_csv(result: Any, file: BinaryIO) -> int:
+    """Returns the number of rows, as the others do."""
+    text = io.TextIOWrapper(file, "utf-8", newline="")
+    try:
+        writer, count = csv.writer(text), 0
+        writer.writerow(map(_cell, names_of(result)))
+        for row in rows_of(result):
+            writer.writerow(map(_cell, row))
+            count += 1
+        return count
+    finally:
+        text.detach()
+
+
+def write_json_lines(result: Any, file: BinaryIO) -> int:
+    names, count = names_of(result), 0
+    for row in rows_of(result):
+        line = json.dumps(dict(zip(names, row, strict=True)), ensure_ascii=False)
+        file.write(f"{visible(line)}\n".encode())
+        count += 1
+    return count
+
+
+def write_parquet(result: Any, file: BinaryIO) -> int:
+    import pyarrow as pa
+    from pyarrow import parquet
+
+    names, count = names_of(result), 0
+    schema = pa.schema(zip(names, result.schema.types, strict=True))
+    with parquet.ParquetWriter(file, schema) as writer:
+        for batch in result:
+            writer.write_batch(pa.RecordBatch.from_arrays(batch.columns, schema=schema))
+            count += len(batch)
+    return count
+
+
+WRITERS: Final = {"csv": write_csv, "json": write_json_lines, "parquet": write_parquet}

@@ -1,0 +1,112 @@
+"""Gives the batches of topics to threads that may block, from the event loop of an engine."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import CancelledError
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.client.read.scan import scan
+from aegis_cluster.errors import Misuse
+from aegis_cluster.http.schemas.payloads import Payloads
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+
+    from aegis_cluster.basics.quantities import Timeout
+    from aegis_cluster.client.read.fetcher import Stored
+    from aegis_cluster.client.read.scan import OnProgress, Piece, Ranges
+    from aegis_cluster.client.session import Session
+    from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.messages.records import FoundOffsets
+
+T = TypeVar("T")
+
+
+class Source:
+    """The cluster, for one query. timeout: the longest wait for an answer of a node."""
+
+    def __init__(self, session: Session, timeout: Timeout, on_progress: OnProgress | None) -> None:
+        self._cluster = session.cluster
+        self._deadline = partial(session.deadline, timeout)
+        self._on_progress = on_progress
+        self._payloads = Payloads(session, self._deadline)
+        self._has_registry = False
+        self._loop = asyncio.get_running_loop()
+        self._loops_thread = threading.get_ident()
+        self._calls: set[asyncio.Task[Any]] = set()
+        self._scans: list[AsyncGenerator[Piece[Stored]]] = []
+        self._is_closed = False
+        self._read = self._total = 0
+        self.interrupt: Callable[[], None] = lambda: None
+        """Ends the work of the thread, from another one."""
+
+    async def run(self, work: Callable[[], T]) -> T:
+        """Do the work in a thread. A cancellation ends it, too."""
+        await self._cluster.refresh([], self._deadline())
+        try:
+            return await asyncio.to_thread(work)
+        finally:
+            self._is_closed = True
+            self.interrupt()
+            for call in self._calls:
+                call.cancel()
+            await asyncio.gather(*self._calls, return_exceptions=True)
+            for pieces in self._scans:
+                await pieces.aclose()
+
+    def _call(self, call: Callable[[], Awaitable[T]]) -> T:
+        async def unless_closed() -> T:
+            task = asyncio.current_task()
+            assert task is not None
+            if self._is_closed:
+                raise asyncio.CancelledError
+            self._calls.add(task)
+            try:
+                return await call()
+            finally:
+                self._calls.remove(task)
+
+        if self._is_closed:
+            raise CancelledError
+        if threading.get_ident() == self._loops_thread:
+            raise Misuse("Tables and SQL need a thread, which a simulation does not have.")
+        return asyncio.run_coroutine_threadsafe(unless_closed(), self._loop).result()
+
+    # ---- for the thread
+
+    def topic(self, name: str) -> TopicInfo:
+        return self._call(lambda: self._cluster.topic(name, self._deadline()))
+
+    def offsets(self, topic: str, time_ms: int | None = None) -> dict[int, FoundOffsets]:
+        return self._call(
+            lambda: list_offsets(self._cluster, topic, self._deadline(), time_ms=time_ms)
+        )
+
+    def registry(self) -> Payloads:
+        if not self._has_registry:
+            self._call(self._payloads.load)
+            self._has_registry = True
+        return self._payloads
+
+    def pieces(
+        self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
+    ) -> Iterator[Piece[Stored]]:
+        """is_counted: it is part of the progress."""
+        pieces = scan(self._cluster, info, ranges, self._deadline, Fetcher.next_stored)
+        self._scans.append(pieces)
+        self._total += is_counted * sum(map(len, ranges.values()))
+
+        async def following() -> Piece[Stored] | None:
+            piece = await anext(pieces, None)
+            if piece is not None and is_counted and self._on_progress is not None:
+                self._read += len(piece.offsets)
+                self._on_progress(self._read, self._total)
+            return piece
+
+        while (piece := self._call(following)) is not None:
+            yield piece

@@ -1,0 +1,138 @@
+"""Runs a query in DuckDB, which reads topics as Arrow's data sets.
+
+DuckDB tells a data set which columns it needs and which conditions the rows have to meet. So only
+these fields are decoded, and only these offsets fetched.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from tempfile import TemporaryDirectory
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import duckdb
+import pyarrow as pa
+import pyarrow.dataset as ds
+
+from aegis_cluster.errors import InvalidTopic, Misuse, QueryFailed, TopicNotFound
+from aegis_cluster.query.bounds import Bounds, bounds_of, named_in
+from aegis_cluster.query.statement import parsed
+from aegis_cluster.query.table import Table, until_it_fits
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from aegis_cluster.query.source import Source
+    from aegis_cluster.query.statement import Statement
+
+T = TypeVar("T")
+
+_SETTINGS: Final = {
+    "autoinstall_known_extensions": False,  # it would download code
+    "python_enable_replacements": False,  # a name would find a variable of this module
+}
+_RESULT_ROWS: Final = 16_384
+
+
+class _DataSet(ds.Dataset):  # type: ignore[misc]  # pyarrow has no types
+    """A table with the two members of a data set that DuckDB uses."""
+
+    def __init__(self, table: Table) -> None:
+        self._table = table
+        self._schema = table.schema
+
+    @property
+    def schema(self) -> Any:
+        return self._schema
+
+    def scanner(self, columns: Sequence[str] | None = None, filter: Any = None) -> Any:
+        wanted = list(columns or self._schema.names)
+        needed = list(dict.fromkeys([*wanted, *named_in(filter, self._schema.names)]))
+        bounds = bounds_of(filter, self._schema, self._table.ranges)
+
+        def batches() -> Iterator[Any]:
+            for batch in self._table.batches(needed, bounds):
+                whole = pa.Table.from_batches([batch])
+                yield from (
+                    (whole if filter is None else whole.filter(filter)).select(wanted).to_batches()
+                )
+
+        schema = pa.schema([self._schema.field(name) for name in wanted])
+        # Arrow's own scanner reads ahead without a limit.
+        return SimpleNamespace(
+            to_reader=lambda: pa.RecordBatchReader.from_batches(schema, batches())
+        )
+
+
+def run_query(source: Source, text: str, parameters: Any, take: Callable[[Any], T]) -> T:
+    """Run a query in this thread, and return what `take` makes of its result.
+
+    take: gets a `RecordBatchReader`. If that fails, it may be called again, and begins anew.
+    Raises `Misuse`, `TopicNotFound`, `QueryFailed`, and the errors of reading.
+    """
+    with TemporaryDirectory(prefix="aegis-sql-") as spill:
+        settings: Any = _SETTINGS | {"temp_directory": spill}
+        with closing(duckdb.connect(config=settings)) as connection:
+            source.interrupt = lambda: _interrupt(connection)
+            try:
+                connection.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
+                statement = parsed(connection, text)
+                tables = _tables(source, statement)
+                return _result(connection, statement, tables, parameters, take)
+            except (duckdb.Error, OSError, pa.ArrowException) as error:
+                raise QueryFailed(f"The query has failed. {_sentence(error)}") from error
+
+
+def _interrupt(connection: Any) -> None:
+    with suppress(duckdb.ConnectionException):  # it has ended
+        connection.interrupt()
+
+
+def _tables(source: Source, statement: Statement) -> dict[str, Table]:
+    """The topics that the query names. Other names are its own, or files, or wrong."""
+    tables: dict[str, Table] = {}
+    for name in statement.tables:
+        try:
+            table = Table(source, name, statement.columns, wants_all=statement.has_star)
+        except (TopicNotFound, InvalidTopic):
+            continue
+        if twin := next((other for other in tables if other.lower() == name.lower()), None):
+            raise Misuse(
+                f"SQL cannot tell the topics {twin} and {name} apart. Ask for one of them."
+            )
+        tables[name] = table
+    return tables
+
+
+def _result(
+    connection: Any,
+    statement: Statement,
+    tables: dict[str, Table],
+    parameters: Any,
+    take: Callable[[Any], T],
+) -> T:
+    def read() -> T:
+        for name, table in tables.items():
+            connection.register(name, _DataSet(table))
+        return take(connection.sql(statement.text, params=parameters).to_arrow_reader(_RESULT_ROWS))
+
+    try:
+        if not statement.describes:
+            with suppress(duckdb.BinderException):  # older records may have that column or type
+                return until_it_fits(tables.values(), read)
+        for table in tables.values():
+            table.survey(Bounds())
+        return until_it_fits(tables.values(), read)
+    except duckdb.CatalogException as error:
+        for name in statement.tables:
+            if name in tables and "." in name:
+                raise Misuse(f'Write the name of this topic in double quotes: "{name}".') from error
+            if name not in tables and f"name {name} does not exist" in str(error):
+                raise TopicNotFound(f"There is no topic {name!r}.", topic=name) from error
+        raise
+
+
+def _sentence(error: Exception) -> str:
+    """DuckDB's words, without its copy of the query."""
+    return " ".join(str(error).split("\n\nLINE")[0].split())

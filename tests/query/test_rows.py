@@ -1,0 +1,80 @@
+"""Batches that NumPy takes apart have the records that the codec of all readers finds."""
+
+import random
+
+import pytest
+
+from aegis_cluster.errors import CorruptRecord
+from aegis_cluster.query import rows
+from aegis_cluster.wire.batch import decode_columns, encode_batch, with_append_time
+from aegis_cluster.wire.crc import crc32c
+
+
+def taken(batches):
+    return [
+        record
+        for part in rows.rows_of(batches)
+        for record in zip(
+            part.offsets.tolist(),
+            part.times.tolist(),
+            part.keys.array().to_pylist(),
+            part.values.array().to_pylist(),
+            strict=True,
+        )
+    ]
+
+
+def decoded(batches):
+    return [record[:4] for batch in batches for record in decode_columns(batch).records()]
+
+
+def some_batch(chance, count=40):
+    def some():
+        size = chance.choice([None, 0, 1, 50, 63, 64, 200, 8_190, 8_200])
+        return None if size is None else chance.randbytes(size)
+
+    records = [
+        (chance.choice([0, 5, 2**41]), some(), some(), [("h", some())] * chance.randrange(2))
+        for _ in range(chance.randrange(1, count))
+    ]
+    return bytes(encode_batch(records, compression=chance.choice(["none", "lz4", "zstd"])))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_both_find_the_same_records(seed, monkeypatch):
+    chance = random.Random(seed)
+    batches = [some_batch(chance) for _ in range(12)]
+    expected = decoded(batches)
+    with monkeypatch.context() as patch:
+        patch.delattr(rows, "decode_columns")
+        assert taken(batches) == expected
+    batches[3] = with_append_time(batches[3], 77)
+    assert taken(batches) == decoded(batches) != expected
+
+
+def test_a_wrong_checksum_is_an_error():
+    batch = bytearray(encode_batch([(1, b"k", b"value", [])]))
+    batch[-3] ^= 1
+    with pytest.raises(CorruptRecord, match="checksum"):
+        taken([batch])
+
+
+def test_changed_bytes_with_a_right_checksum_give_no_other_records():
+    whole = encode_batch([(n, b"key", b"value" * n, []) for n in (1, 30, 2)])
+    refused = 0
+    for at in range(61, len(whole)):
+        for byte in (0, 1, 0x7F, 0xFF):
+            batch = bytearray(whole)
+            batch[at] = byte
+            batch[17:21] = crc32c(bytes(batch[21:])).to_bytes(4)
+            try:
+                records = taken([batch])
+            except CorruptRecord:
+                refused += 1
+                continue
+            try:
+                expected = decoded([batch])
+            except CorruptRecord:  # for its headers, which only the codec reads
+                expected = decoded([whole])
+            assert records == expected, (at, byte)
+    assert refused > 10
