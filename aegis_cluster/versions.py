@@ -267,6 +267,9 @@ READERS: Final = Addition(
     3,
     True,
 )
+SHORT_SALTS: Final = Addition(
+    "users in `__cluster`, its snapshots and replies", "salts of less than 16 bytes", 3
+)
 NAMED_CALLERS: Final = Addition("greetings", "the user for whom a gateway acts", 3, True)
 RECOVERIES: Final = Addition(
     "`__cluster` and its snapshots, the terms of logs, requests",

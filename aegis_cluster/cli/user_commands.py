@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import functools
-import re
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from aegis_cluster.cli.connection import Output, on_cluster
 from aegis_cluster.cli.terminal import note
 from aegis_cluster.cli.token_commands import token
-from aegis_cluster.limits import PASSWORD_BYTES_MAX, USER_NAME_CHARS_MAX
+from aegis_cluster.limits import PASSWORD_BYTES_MAX
 from aegis_cluster.security.passwords import new_user
+from aegis_cluster.wire.messages.users import name_fault
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from aegis_cluster import StreamingEngine
-
-_NAME: Final = re.compile(rf"[\w.@+-]{{1,{USER_NAME_CHARS_MAX}}}", re.ASCII)
 
 
 @click.group()
@@ -32,10 +30,8 @@ user.add_command(token)
 
 
 def _checked(context: click.Context, _argument: click.Parameter, name: str) -> str:
-    if not context.resilient_parsing and not _NAME.fullmatch(name):
-        raise click.BadParameter(
-            f"a user's name has 1 to {USER_NAME_CHARS_MAX} letters, digits and signs of . _ - @ +"
-        )
+    if not context.resilient_parsing and (fault := name_fault(name)):
+        raise click.BadParameter(fault)
     return name
 
 

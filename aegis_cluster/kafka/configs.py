@@ -9,6 +9,7 @@ from aegis_cluster import limits
 from aegis_cluster.basics.tasks import together
 from aegis_cluster.config import HostPort
 from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.config_values import (
     BATCH_BYTES,
     CONFIGS,
@@ -46,10 +47,12 @@ from aegis_cluster.kafka.topics import (
     sourced_configs,
     stores_configs,
 )
+from aegis_cluster.rights.model import CLUSTER_NAME, Kind
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.messages.topics import DescribeConfigsResource
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -74,9 +77,16 @@ class _Wanted(NamedTuple):
     steps: Sequence[IncrementalAlterableConfig]
 
 
+def _resource(kind: int, name: str) -> tuple[Kind, str]:
+    """Return what a right for these configs is about."""
+    resource = {TOPIC: Kind.TOPIC, GROUP: Kind.GROUP}.get(kind)
+    return (Kind.CLUSTER, CLUSTER_NAME) if resource is None else (resource, name)
+
+
 async def describe_configs(
-    gateway: Gateway, _: Caller, request: DescribeConfigsRequest
+    gateway: Gateway, caller: Caller, request: DescribeConfigsRequest
 ) -> DescribeConfigsResponse:
+    access = access_of(gateway, caller, request)
     topics = NamedTopics(
         gateway, (row.resource_name for row in request.resources if row.resource_type == TOPIC)
     )
@@ -85,6 +95,7 @@ async def describe_configs(
     async def describe(asked: DescribeConfigsResource) -> DescribeConfigsResult:
         which = asked.resource_type, asked.resource_name
         try:
+            access.require(*_resource(*which))
             configs = await _configs(gateway, topics, *which)
         except (AegisError, Refusal) as error:
             return DescribeConfigsResult(*refusal_of(error), *which)
@@ -179,7 +190,7 @@ def _broker_configs(gateway: Gateway, broker: str) -> dict[str, object]:
 
 
 async def alter_configs(
-    gateway: Gateway, _: Caller, request: AlterConfigsRequest
+    gateway: Gateway, caller: Caller, request: AlterConfigsRequest
 ) -> AlterConfigsResponse:
     """The request has all configs of a topic: those that it leaves out get their defaults."""
     wanted = []
@@ -190,38 +201,42 @@ async def alter_configs(
         steps = [IncrementalAlterableConfig(name, DELETE) for name in left_out]
         steps += [IncrementalAlterableConfig(new.name, SET, new.value) for new in given]
         wanted.append(_Wanted(resource.resource_type, resource.resource_name, steps))
+    access = access_of(gateway, caller, request)
     return AlterConfigsResponse(
-        responses=await _alter_all(gateway, wanted, dry=request.validate_only)
+        responses=await _alter_all(gateway, access, wanted, dry=request.validate_only)
     )
 
 
 async def alter_incrementally(
-    gateway: Gateway, _: Caller, request: IncrementalAlterConfigsRequest
+    gateway: Gateway, caller: Caller, request: IncrementalAlterConfigsRequest
 ) -> IncrementalAlterConfigsResponse:
     wanted = [
         _Wanted(row.resource_type, row.resource_name, row.configs) for row in request.resources
     ]
-    responses = await _alter_all(gateway, wanted, dry=request.validate_only)
+    access = access_of(gateway, caller, request)
+    responses = await _alter_all(gateway, access, wanted, dry=request.validate_only)
     return IncrementalAlterConfigsResponse(responses=responses)
 
 
 async def _alter_all(
-    gateway: Gateway, wanted: Sequence[_Wanted], *, dry: bool
+    gateway: Gateway, access: Access, wanted: Sequence[_Wanted], *, dry: bool
 ) -> list[AlterConfigsResourceResponse]:
     topics = NamedTopics(gateway, (name for kind, name, _ in wanted if kind == TOPIC))
     await topics.look()
-    responses = await topics.each(lambda row: _alter(gateway, topics, row, dry=dry), wanted)
-    return responses
+    return await topics.each(lambda row: _alter(gateway, access, topics, row, dry=dry), wanted)
 
 
 async def _alter(
-    gateway: Gateway, topics: NamedTopics, wanted: _Wanted, *, dry: bool
+    gateway: Gateway, access: Access, topics: NamedTopics, wanted: _Wanted, *, dry: bool
 ) -> AlterConfigsResourceResponse:
     kind, name, steps = wanted
     try:
+        access.require(*_resource(kind, name))
         if kind == BROKER and steps and all(step.name in THROTTLES for step in steps):
             values = {s.name: None if s.config_operation == DELETE else s.value for s in steps}
             await throttle(gateway, values, dry=dry)
+            if not dry:
+                access.record(Kind.CLUSTER, detail=f"{values}")
             return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)
         if kind not in (TOPIC, GROUP):
             why = "Only topics and groups can be changed. A broker's settings are in its file."
@@ -234,7 +249,7 @@ async def _alter(
             if any(step.config_operation not in (SET, DELETE) for step in steps):
                 raise ConfigError("The configs of a group can only be set or deleted.")
             values = {s.name: None if s.config_operation == DELETE else s.value for s in steps}
-            await group_configs.alter(gateway, name, values, dry=dry)
+            await group_configs.alter(gateway, access, name, values, dry=dry)
             return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)
         if name == OFFSETS_TOPIC and steps and all(map(_is_throttle, steps)):
             return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)  # so it can move
@@ -244,6 +259,7 @@ async def _alter(
         changes = changes_for(name, info.settings, configs, stores=stores_configs(gateway))
         if changes and not dry:
             await topics.alter(name, None, changes)
+            access.record(Kind.TOPIC, name, f"{changes}")
     except (AegisError, Refusal) as error:
         return AlterConfigsResourceResponse(*refusal_of(error), kind, name)
     return AlterConfigsResourceResponse(ErrorCode.NONE, None, kind, name)

@@ -38,7 +38,7 @@ _REQUEST_HEADER: Final = struct.Struct(">hhih")
 """API, version, correlation id, and the length of the client's id."""
 _RESPONSE_HEADER: Final = struct.Struct(">ii")
 """Size and correlation id."""
-_BEFORE_LOGIN: Final = (ApiVersionsRequest, SaslHandshakeRequest, SaslAuthenticateRequest)
+BEFORE_LOGIN: Final = (ApiVersionsRequest, SaslHandshakeRequest, SaslAuthenticateRequest)
 _PIECES_MAX: Final = 1_024
 
 
@@ -179,7 +179,7 @@ class Connection:
         kind = self._kinds.get(key)
         if kind is None:
             raise PeerViolation(f"A request is for API {key}, which this broker does not offer.")
-        if self.peer.user is None and kind not in _BEFORE_LOGIN:
+        if self.peer.user is None and kind not in BEFORE_LOGIN:
             raise PeerViolation(f"A {kind.__name__} came before the client had logged in.")
         at = _REQUEST_HEADER.size + max(0, id_bytes)
         client_id = str(frame[_REQUEST_HEADER.size : at], "utf-8", "replace")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.errors import AegisError
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, refusal_of
 from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.kafka.messages.moves import (
@@ -21,6 +22,7 @@ from aegis_cluster.kafka.messages.moves import (
     ReplicaElectionResult,
 )
 from aegis_cluster.kafka.offsets_topic import own_names, visible
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.messages.moves import ROWS_MAX, Election, ElectPreferred
 
 if TYPE_CHECKING:
@@ -51,9 +53,18 @@ _NO_MAJORITY: Final = (
 
 
 async def elect_leaders(
-    gateway: Gateway, _: Caller, request: ElectLeadersRequest
+    gateway: Gateway, caller: Caller, request: ElectLeadersRequest
 ) -> ElectLeadersResponse:
-    asked = request.topic_partitions
+    asked, access = request.topic_partitions, access_of(gateway, caller, request)
+    if not access.may(Kind.CLUSTER):
+        code, why = refusal_of(access.refusal(Kind.CLUSTER))
+        refusals = [
+            ReplicaElectionResult(
+                row.topic, [PartitionResult(n, code, why) for n in row.partitions]
+            )
+            for row in asked or ()
+        ]
+        return ElectLeadersResponse(0, code, refusals)
     if request.election_type not in (PREFERRED, UNCLEAN):
         return ElectLeadersResponse(error_code=ErrorCode.INVALID_REQUEST)
     names = None if asked is None else own_names(row.topic for row in asked)
@@ -72,7 +83,10 @@ async def elect_leaders(
     results = defaultdict(list)
     for key in wanted:
         outcome = outcomes[known[key].log_id] if key in known else _UNKNOWN
-        if asked is not None or outcome != _NOT_NEEDED:  # as Kafka answers
+        if outcome == _ELECTED:
+            access.record(Kind.CLUSTER, detail=f"{key[0]}/{key[1]}")
+        is_news = outcome != _NOT_NEEDED and access.sees(Kind.TOPIC, key[0])
+        if asked is not None or is_news:  # as Kafka answers
             results[key[0]].append(PartitionResult(key[1], *outcome))
     return ElectLeadersResponse(0, 0, [ReplicaElectionResult(*row) for row in results.items()])
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.kafka import codec
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.fetch_sessions import FIRST_EPOCH, NO_EPOCH, NO_SESSION, Sessions
 from aegis_cluster.kafka.gateway import HangUp
@@ -36,6 +37,7 @@ from aegis_cluster.kafka.room import Room
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.fetch_sessions import Session
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.messages.records import FetchPartition
@@ -55,7 +57,7 @@ async def fetch(gateway: Gateway, caller: Caller, request: FetchRequest) -> Fetc
     request.max_bytes = gateway.state(Pacing).fetch_bytes(caller, request.max_bytes)
     reading, now = session.reading, gateway.cluster.now
     try:
-        answers = await _read(gateway, reading, request)
+        answers = await _read(gateway, access_of(gateway, caller, request), reading, request)
     except BaseException:
         reading.close()
         raise
@@ -136,7 +138,7 @@ def _change(reading: Reading, request: FetchRequest) -> None:
 
 
 async def _read(
-    gateway: Gateway, reading: Reading, request: FetchRequest
+    gateway: Gateway, access: Access, reading: Reading, request: FetchRequest
 ) -> dict[Cursor, PartitionData]:
     """Return the answers for the partitions that may have changed, as far as the gateway's memory
     has room for their records."""
@@ -145,7 +147,7 @@ async def _read(
     if not room.for_records():
         await room.wait_for_records(deadline - now())
     request.max_bytes = min(request.max_bytes, room.for_records())
-    await reading.read(request, deadline)
+    await reading.read(request, deadline, access)
     cursors, most = sorted(reading.changed, key=attrgetter("rank")), room.for_records()
     if sum(len(batch) for cursor in cursors for batch in cursor.batches) <= most:
         return _answers(request, cursors)

@@ -69,6 +69,8 @@ class Peer:
     is_closed: bool = False
     on_close: dict[object, Callable[[], None]] = field(default_factory=dict)
     """What ends with the connection, by its owner."""
+    hang_up: Callable[[str], None] | None = None
+    """Closes the connection at once, for this reason; None: it is closed."""
 
 
 class HangUp(Exception):

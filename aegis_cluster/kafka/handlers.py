@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.kafka import (
+    acls,
     configs,
     elections,
     fetch,
@@ -17,9 +18,10 @@ from aegis_cluster.kafka import (
     login,
     metadata,
     offsets,
+    quotas,
     reassignments,
-    rights,
     topics,
+    users,
 )
 from aegis_cluster.kafka.api_versions import api_versions
 from aegis_cluster.kafka.groups import membership
@@ -44,7 +46,9 @@ _OTHERS: Final[Handlers] = {
     **reassignments.HANDLERS,
     **elections.HANDLERS,
     **login.HANDLERS,
-    **rights.HANDLERS,
+    **acls.HANDLERS,
+    **quotas.HANDLERS,
+    **users.HANDLERS,
     **membership.HANDLERS,
     **group_offsets.HANDLERS,
     **group_queries.HANDLERS,

@@ -6,6 +6,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import AegisError
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.leaders import METADATA_S, Leaders
 from aegis_cluster.kafka.messages.topics import (
@@ -15,6 +16,7 @@ from aegis_cluster.kafka.messages.topics import (
     DescribeLogDirsResult,
     DescribeLogDirsTopic,
 )
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.messages.records import AskStatus
 from aegis_cluster.wire.topic_rules import is_topic_name
 
@@ -23,9 +25,11 @@ if TYPE_CHECKING:
 
 
 async def describe_log_dirs(
-    gateway: Gateway, _: Caller, request: DescribeLogDirsRequest
+    gateway: Gateway, caller: Caller, request: DescribeLogDirsRequest
 ) -> DescribeLogDirsResponse:
-    cluster = gateway.cluster
+    cluster, access = gateway.cluster, access_of(gateway, caller, request)
+    if not access.may(Kind.CLUSTER):
+        return DescribeLogDirsResponse(error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
     wanted = {(row.topic, number) for row in request.topics or () for number in row.partitions}
     try:
         await gateway.state(Leaders).topics([])
@@ -41,7 +45,8 @@ async def describe_log_dirs(
         topics = defaultdict(list)
         for replica in status.replicas:
             topic, number = partition = replica["topic"], replica["partition"]
-            if is_topic_name(topic) and (request.topics is None or partition in wanted):
+            is_wanted = request.topics is None or partition in wanted
+            if is_wanted and is_topic_name(topic) and access.sees(Kind.TOPIC, topic):
                 topics[topic].append(DescribeLogDirsPartition(number, replica["bytes"]))
         described = [DescribeLogDirsTopic(*sizes) for sizes in topics.items()]
         return DescribeLogDirsResult(ErrorCode.NONE, directory, described)

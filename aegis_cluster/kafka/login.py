@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from aegis_cluster.errors import AegisError, Unauthorized
+from aegis_cluster.kafka.access import Rules
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.gateway import HangUp
 from aegis_cluster.kafka.login_dialogues import WRONG, Challenge, read_opening, read_plain
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
 
 PLAIN: Final = "PLAIN"
 MECHANISMS: Final = (PLAIN, *passwords.DIGESTS)
-PLAIN_CHECKED_BY: Final = "SCRAM-SHA-256"
 USERS_ANSWER_S: Final = 5.0
 REFUSAL_S: Final = 0.1
 """The delay of a refusal, as in Kafka: a client with a wrong password tries again at once."""
@@ -66,7 +66,7 @@ class Logins:
             return last
         if state == PLAIN:
             name, password = read_plain(message)
-            credential = await self._credential(name, PLAIN_CHECKED_BY)
+            credential = await self._credential(name, PLAIN)
             if not await asyncio.to_thread(passwords.is_password, credential, password):
                 raise Unauthorized(WRONG, user=name)
             self._admit(peer, name, credential)
@@ -82,7 +82,10 @@ class Logins:
             users = await self._cluster.users(names, self._cluster.deadline_in(USERS_ANSWER_S))
         except AegisError as error:
             raise HangUp(f"Its login cannot be checked now. {error}") from error
-        known = (kept for user in users for kept in user.credentials if kept.mechanism == mechanism)
+        credentials = [kept for user in users for kept in user.credentials]
+        if mechanism == PLAIN:
+            return passwords.for_plain(credentials, name, self._secret)
+        known = (kept for kept in credentials if kept.mechanism == mechanism)
         return next(known, None) or passwords.decoy(mechanism, name, self._secret)
 
     def _admit(self, peer: Peer, name: str, credential: Credential) -> None:
@@ -90,7 +93,7 @@ class Logins:
         peer.sends_bare_tokens = False
 
     async def _keep_checking(self) -> None:
-        """Refuse the connections of users that were removed, or have another password."""
+        """Close the connections of users that were removed, or have another password."""
         while True:
             await asyncio.sleep(RECHECK_S)
             with contextlib.suppress(AegisError):  # the next round asks again
@@ -105,6 +108,8 @@ class Logins:
         for peer, (name, credential) in admitted.items():
             if credential not in credentials.get(name, ()):
                 peer.refusal = f"User {name!r} was removed, or has another password."
+                if peer.hang_up is not None:  # a fetch that waits would still get records
+                    peer.hang_up(peer.refusal)
                 del self._admitted[peer]
 
 
@@ -137,13 +142,17 @@ async def authenticate(
         peer.refusal = "A login must begin with SaslHandshake."
         return SaslAuthenticateResponse(ErrorCode.ILLEGAL_SASL_STATE, peer.refusal)
     try:
-        return SaslAuthenticateResponse(auth_bytes=await logins.step(peer, request.auth_bytes))
+        answer = await logins.step(peer, request.auth_bytes)
     except Unauthorized as error:
         await asyncio.sleep(REFUSAL_S)
         peer.refusal = str(error)
         if name := error.details.get("user"):
             peer.refusal += f" The name was {name[:USER_NAME_CHARS_MAX]!r}."
+        gateway.state(Rules).record_failed_login(peer, name or "")
         return SaslAuthenticateResponse(ErrorCode.SASL_AUTHENTICATION_FAILED, str(error))
+    if peer.user is not None:  # a program that starts after `aegis acl add` has its rights
+        await gateway.state(Rules).renew()
+    return SaslAuthenticateResponse(auth_bytes=answer)
 
 
 HANDLERS: Final[Handlers] = {

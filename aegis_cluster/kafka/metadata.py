@@ -9,7 +9,8 @@ from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, TRANSACTIONS_TOPIC
-from aegis_cluster.kafka.errors import ErrorCode
+from aegis_cluster.kafka.access import access_of
+from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.gateway import HangUp
 from aegis_cluster.kafka.in_sync import InSync
 from aegis_cluster.kafka.leaders import METADATA_S, Leaders
@@ -27,35 +28,43 @@ from aegis_cluster.kafka.messages.cluster import (
     MetadataResponsePartition,
     MetadataResponseTopic,
 )
-from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, own_names, visible
-from aegis_cluster.kafka.rights import ON_CLUSTER, ON_TOPICS
+from aegis_cluster.kafka.messages.topics import CreateTopicsRequest
+from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, kafkas_name, own_names, visible
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.kafka.topics import create_unasked
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.partitioner import partition_for
-from aegis_cluster.wire.topic_rules import is_topic_name
+from aegis_cluster.wire.topic_rules import is_audit_topic, is_topic_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from aegis_cluster.ids import LogId, NodeId
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.leaders import Lead
     from aegis_cluster.kafka.messages.cluster import MetadataRequestTopic
     from aegis_cluster.wire.descriptions import PartitionInfo, TopicInfo
 
 _HOMES: Final = {0: GROUPS_TOPIC, 1: TRANSACTIONS_TOPIC}
-"""The topic of the coordinators, by Kafka's type of key."""
+_KEYS: Final = {0: Kind.GROUP, 1: Kind.TRANSACTIONAL_ID}
+"""The topic of the coordinators, and what a key names, by Kafka's type of key."""
 _BROKERS: Final = 1
 """The type of endpoint that clients use; the other one is for Kafka's controllers."""
+_REFUSED: Final = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+_NAMELESS_SINCE: Final = 12
 CREATED_MAX: Final = 100
 """Topics that one request creates by naming them. The client asks again for the others."""
 
 
 async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -> MetadataResponse:
     asked = request.topics if request.topics or caller.version > 0 else None
+    access = access_of(gateway, caller, request)
     try:
         await gateway.brokers.ready()
-        topics = await (_all(gateway) if asked is None else _named(gateway, request))
+        topics = await (
+            _all(gateway, access) if asked is None else _named(gateway, access, request)
+        )
     except AegisError as error:
         # The response has no code for this, and a list without topics would say that none exists.
         raise HangUp(f"The cluster's topics are not known: {error}") from error
@@ -63,14 +72,17 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
     brokers = gateway.brokers.reached_by(listener)
     if len(brokers) < len(gateway.brokers.all()):
         _hide_leaders(topics, {node for node, _, _ in brokers}, caller.version)
+    for topic in topics if caller.version < _NAMELESS_SINCE else ():
+        topic.name = topic.name or ""
     for topic in topics if request.include_topic_authorized_operations else ():
-        topic.topic_authorized_operations = ON_TOPICS
+        if topic.name and topic.error_code != _REFUSED:
+            topic.topic_authorized_operations = access.operations(Kind.TOPIC, topic.name)
     return MetadataResponse(
         brokers=[MetadataResponseBroker(*broker, _rack(gateway, broker[0])) for broker in brokers],
         cluster_id=gateway.cluster.metadata.cluster_id,
         controller_id=_controller(gateway, listener),
         topics=topics,
-        cluster_authorized_operations=_operations(request),
+        cluster_authorized_operations=_operations(access, request),
     )
 
 
@@ -87,27 +99,35 @@ def _hide_leaders(topics: list[MetadataResponseTopic], reached: set[NodeId], ver
             partition.error_code, partition.leader_id = code, -1
 
 
-async def _all(gateway: Gateway) -> list[MetadataResponseTopic]:
+async def _all(gateway: Gateway, access: Access) -> list[MetadataResponseTopic]:
     """Tools ask for all topics, and often only once, so they wait for the replicas in sync."""
     in_sync = gateway.state(InSync)
     in_sync.renew()  # so that this wait is over by the end of an election
     topics, leads = await gateway.state(Leaders).look(None)
     await in_sync.wait()
-    return [_topic(gateway, info, leads) for info in visible(topics)]
+    seen = (info for info in visible(topics) if access.sees(Kind.TOPIC, info.name))
+    return [_topic(gateway, info, leads) for info in seen]
 
 
-async def _named(gateway: Gateway, request: MetadataRequest) -> list[MetadataResponseTopic]:
+async def _named(
+    gateway: Gateway, access: Access, request: MetadataRequest
+) -> list[MetadataResponseTopic]:
     leaders, asked = gateway.state(Leaders), request.topics or ()
     ids = gateway.state(TopicNames)
     if any(map(_is_by_id, asked)):
         await ids.renew()
     names = [ids.name_of(row.topic_id) if _is_by_id(row) else row.name or "" for row in asked]
-    valid = own_names(filter(None, names))
+    refused = access.refused(Kind.TOPIC, (name for name in names if name is not None))
+    valid = own_names(name for name in names if name and name not in refused)
     topics, leads = await leaders.look(valid)
     missing = sorted(set(valid) - {info.name for info in topics})
     creates = request.allow_auto_topic_creation and gateway.settings.create_topics
+    if creates:
+        creator = access.like(CreateTopicsRequest)
+        refused |= creator.refused(Kind.TOPIC, map(kafkas_name, missing))
+        missing = [name for name in missing if kafkas_name(name) not in refused]
     if missing and creates:
-        await create_unasked(gateway, missing[:CREATED_MAX])
+        await create_unasked(gateway, creator, missing[:CREATED_MAX])
         topics, leads = await leaders.look(valid)
     if topics:
         gateway.state(InSync).renew(topics)
@@ -119,6 +139,10 @@ async def _named(gateway: Gateway, request: MetadataRequest) -> list[MetadataRes
             answers[topic.topic_id] = MetadataResponseTopic(
                 ErrorCode.UNKNOWN_TOPIC_ID, "", topic.topic_id
             )
+        elif name in refused and _is_by_id(topic):
+            answers[topic.topic_id] = MetadataResponseTopic(_REFUSED, None, topic.topic_id)
+        elif name in refused:
+            answers[name] = MetadataResponseTopic(_REFUSED, name)
         elif name not in answers:
             answers[name] = MetadataResponseTopic(
                 _why_missing(gateway, name, creates=creates), name
@@ -141,7 +165,7 @@ def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:
 
 def _topic(gateway: Gateway, info: TopicInfo, leads: Mapping[LogId, Lead]) -> MetadataResponseTopic:
     partitions = [_partition(gateway, info, row, leads.get(row.log_id)) for row in info.partitions]
-    is_internal = info.name == OFFSETS_TOPIC
+    is_internal = info.name == OFFSETS_TOPIC or is_audit_topic(info)
     return MetadataResponseTopic(ErrorCode.NONE, info.name, topic_id(info), is_internal, partitions)
 
 
@@ -187,12 +211,14 @@ async def describe_cluster(
             DescribeClusterBroker(*broker, _rack(gateway, broker[0]))
             for broker in gateway.brokers.reached_by(listener)
         ],
-        cluster_authorized_operations=_operations(request),
+        cluster_authorized_operations=_operations(access_of(gateway, caller, request), request),
     )
 
 
-def _operations(request: MetadataRequest | DescribeClusterRequest) -> int:
-    return ON_CLUSTER if request.include_cluster_authorized_operations else UNKNOWN_OPERATIONS
+def _operations(access: Access, request: MetadataRequest | DescribeClusterRequest) -> int:
+    if not request.include_cluster_authorized_operations:
+        return UNKNOWN_OPERATIONS
+    return access.operations(Kind.CLUSTER) if access.sees(Kind.CLUSTER) else 0
 
 
 async def find_coordinator(
@@ -202,6 +228,13 @@ async def find_coordinator(
     coordinators = await _coordinators(
         gateway, request.key_type, list(keys), caller.connection.listener
     )
+    if (resource := _KEYS.get(request.key_type)) is not None:
+        access = access_of(gateway, caller, request)
+        for number, key in enumerate(keys):
+            try:
+                access.require(resource, key)
+            except Refusal as refusal:
+                coordinators[number] = _nobody(key, *refusal_of(refusal))
     if caller.version >= 4:
         return FindCoordinatorResponse(coordinators=coordinators)
     (only,) = coordinators

@@ -71,6 +71,10 @@ class NamedTopics:
             raise self._failure.with_traceback(None)
         return self._infos.get(name)
 
+    def is_missing(self, name: str) -> bool:
+        """Whether a node has said that there is no such topic."""
+        return self._failure is None and name not in self._infos
+
     def existing(self, name: str) -> TopicInfo:
         """Return a topic. Raises `TopicNotFound`, `Unavailable`."""
         info = self.find(name)

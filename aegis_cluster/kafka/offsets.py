@@ -9,6 +9,7 @@ from msgspec import UNSET
 from aegis_cluster.basics.tasks import together
 from aegis_cluster.errors import AegisError, CorruptRecord
 from aegis_cluster.ids import RecordOffset
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, fetch_code_of
 from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.kafka.messages.records import (
@@ -24,6 +25,7 @@ from aegis_cluster.kafka.messages.records import (
 from aegis_cluster.kafka.offsets_topic import is_offsets_partition
 from aegis_cluster.kafka.reading import READ_COMMITTED, SHARD_ANSWER_S, batches_in
 from aegis_cluster.kafka.shards import SubRequest, results_of, sub_requests_of
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.batch import decode_columns
 from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.messages.records import (
@@ -170,12 +172,15 @@ async def list_offsets(
 ) -> ListOffsetsResponse:
     search, stable = Search(gateway, caller.connection), request.isolation_level == READ_COMMITTED
     rows = [(topic.name, row) for topic in request.topics for row in topic.partitions]
+    refused = access_of(gateway, caller, request).refused(Kind.TOPIC, (name for name, _ in rows))
     ends = await search.ends([(name, row.partition_index) for name, row in rows])
 
     async def answer(number: int) -> ListOffsetsPartitionResponse:
         (name, asked), code, record = rows[number], ErrorCode.NONE, Timed()
         try:
-            if not is_offsets_partition(name, asked.partition_index):
+            if name in refused:
+                code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+            elif not is_offsets_partition(name, asked.partition_index):
                 record = await _offset(search, ends[number], asked.timestamp, stable=stable)
             elif asked.timestamp in (EARLIEST, LATEST):
                 record = Timed(offset=0)
@@ -198,10 +203,15 @@ async def offset_for_leader_epoch(
     """A consumer asks whether a new leader lacks records that it has read. It reads only committed
     ones, which every leader has, so the end of the log is the right answer for any epoch."""
     partitions = [(t.topic, row.partition) for t in request.topics for row in t.partitions]
+    refused = access_of(gateway, caller, request).refused(
+        Kind.TOPIC, (t.topic for t in request.topics)
+    )
     in_order = iter(await Search(gateway, caller.connection).ends(partitions))
 
     def answer(topic: str, partition: int, epoch: int) -> EpochEndOffset:
         known = next(in_order)
+        if topic in refused:
+            return EpochEndOffset(ErrorCode.TOPIC_AUTHORIZATION_FAILED, partition)
         if is_offsets_partition(topic, partition):
             return EpochEndOffset(ErrorCode.NONE, partition, epoch, 0)
         if isinstance(known, AegisError):

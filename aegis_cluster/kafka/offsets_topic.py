@@ -33,6 +33,11 @@ def own_names(names: Iterable[str]) -> list[str]:
     return sorted(GROUPS_TOPIC if name == OFFSETS_TOPIC else name for name in valid)
 
 
+def kafkas_name(name: str) -> str:
+    """Return the name by which clients know one of the cluster's topics."""
+    return OFFSETS_TOPIC if name == GROUPS_TOPIC else name
+
+
 def visible(topics: Iterable[TopicInfo]) -> list[TopicInfo]:
     """Return the topics that clients see, as they see them."""
     return [

@@ -27,6 +27,7 @@ from aegis_cluster.errors import (
     OutcomeUnknown,
     UnknownProducer,
 )
+from aegis_cluster.kafka.access import Rules
 from aegis_cluster.kafka.batch_checks import BadRecords, check
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, leader_code_of
 from aegis_cluster.kafka.gateway import HangUp
@@ -41,6 +42,7 @@ from aegis_cluster.kafka.messages.records import (
 from aegis_cluster.kafka.shards import results_of, sub_requests_of
 from aegis_cluster.kafka.transactions.first_batches import FirstBatches
 from aegis_cluster.kafka.write_rules import TopicRules
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, batch_header
 from aegis_cluster.wire.messages.records import Batch, Produce, Produced
 from aegis_cluster.wire.protocol import Acks
@@ -48,6 +50,7 @@ from aegis_cluster.wire.protocol import Acks
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.gateway import Gateway, Peer
     from aegis_cluster.kafka.leaders import Route
     from aegis_cluster.kafka.shards import SubRequest
@@ -105,6 +108,8 @@ class Writer:
         self._peer = peer
         self._leaders = gateway.state(Leaders)
         self._rules = gateway.state(TopicRules)
+        self._rights = gateway.state(Rules)
+        self._access: Access | None = None
         self._firsts = FirstBatches()
         self._checked_bytes = 0
         self._waiting: deque[Write] = deque()
@@ -125,7 +130,7 @@ class Writer:
     def _send_at_once(self, write: Write) -> bool:
         """The shortcut for `_send_waiting`, if there is nothing to wait for. Returns whether it has
         sent the write."""
-        if not self._rules.are_current(write.partitions):
+        if not self._rights.copy.is_known or not self._rules.are_current(write.partitions):
             return False
         routes = self._leaders.open_routes(write.partitions, self._peer)
         if not routes or not self._check(write, routes):
@@ -137,11 +142,14 @@ class Writer:
         while self._waiting:
             write = self._waiting[0]
             try:
+                await self._rights.ready()
                 routes = await self._open(write.partitions)
                 while not self._check(write, routes):
                     await asyncio.sleep(0)
                     self._checked_bytes = 0
                 self._send(write)
+            except HangUp as reason:
+                write.done(reason)
             except Exception:  # noqa: BLE001 - the writes behind it would wait for ever
                 _log.exception("A write could not be sent.")
                 write.done(HangUp())
@@ -164,10 +172,18 @@ class Writer:
         """Check further batches, until other connections have to go first. Returns whether all are
         checked."""
         release = self._gateway.cluster.metadata.release
+        access = self._access = self._access or self._rights.of(self._peer, ProduceRequest)
+        is_checked = access.is_checked
+        if is_checked and not write.routes:
+            _check_transaction(access, write)
         while len(write.routes) < len(write.items):
             if self._checked_bytes >= CHECKED_BYTES_MAX:
                 return False
             item, route = write.items[len(write.routes)], routes[len(write.routes)]
+            topic = write.partitions[len(write.routes)][0]
+            if is_checked and not access.may(Kind.TOPIC, topic):
+                _forbid(write, access.refusal(Kind.TOPIC, topic))
+                continue
             write.routes.append(route)
             if isinstance(route, AegisError):
                 _fail(item, route)
@@ -260,6 +276,25 @@ def _write_of(version: int, request: ProduceRequest, done: Done) -> Write:
             items.append(Item(partition.records or b"", row))
         topics.append(TopicProduceResponse(topic.name, rows))
     return Write(version, request, ProduceResponse(topics), partitions, items, done, [])
+
+
+def _check_transaction(access: Access, write: Write) -> None:
+    """Refuse all batches if one is of a transaction for whose id the user lacks the right."""
+    batches = (item.batch for item in write.items if len(item.batch) >= BATCH_HEADER_BYTES)
+    if any(batch_header(batch).is_transactional for batch in batches):
+        name = write.request.transactional_id or ""
+        if not access.may(Kind.TRANSACTIONAL_ID, name):
+            refusal = access.refusal(Kind.TRANSACTIONAL_ID, name)
+            for _ in write.items:
+                _forbid(write, refusal)
+
+
+def _forbid(write: Write, refusal: Refusal) -> None:
+    """Refuse the next batch that is not checked yet."""
+    item = write.items[len(write.routes)]
+    _fail(item, refusal)
+    item.response.log_start_offset = -1
+    write.routes.append(_REFUSED)
 
 
 def _joins(write: Write) -> bool:

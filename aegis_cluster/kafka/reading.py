@@ -24,6 +24,7 @@ from aegis_cluster.basics.waiting import is_set_within
 from aegis_cluster.client.read.sessions import FetchSessions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import RecordOffset
+from aegis_cluster.kafka.access import Rules
 from aegis_cluster.kafka.emptied import aborted_among, marker_for, offset_after, with_records_from
 from aegis_cluster.kafka.errors import ErrorCode, fetch_code_of
 from aegis_cluster.kafka.gateway import HangUp
@@ -31,6 +32,7 @@ from aegis_cluster.kafka.leaders import Leaders
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, code_of_fetch
 from aegis_cluster.kafka.room import Room
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
 from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.messages.records import FetchItem, FetchResult
@@ -39,6 +41,7 @@ from aegis_cluster.wire.protocol import Isolation
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.codec import Encoded
     from aegis_cluster.kafka.gateway import Gateway, Peer
     from aegis_cluster.kafka.leaders import Route
@@ -56,6 +59,7 @@ READ_ON_BYTES: Final = limits.MIB
 """The time for passing over batches that compaction has emptied, and the least size of a step."""
 _MOMENT_S: Final = 0.001
 """Shards count whole milliseconds."""
+_REFUSED: Final = ErrorCode.TOPIC_AUTHORIZATION_FAILED
 _EMPTY: Final = FetchResult(0, 0, 0, 0)
 
 
@@ -113,6 +117,7 @@ class Reading:
         self._peer = peer
         self._leaders = gateway.state(Leaders)
         self._room = gateway.state(Room)
+        self._rules = gateway.state(Rules)
         self._sessions = self._new_sessions()
         self._due: dict[Cursor, None] = {}
         """Those to ask for at the consumer's offset. What the shards say of them is outdated."""
@@ -123,6 +128,9 @@ class Reading:
         self._spent: dict[Cursor, None] = {}
         """Those that are due once the fetch has ended."""
         self._news = asyncio.Event()
+        self._access: Access | None = None
+        self._view: object = None
+        """The rights by which the partitions were asked for."""
         self._fetches = 0
         self._is_fetching = False
         self._size = 0
@@ -190,10 +198,11 @@ class Reading:
 
     # ---- one fetch
 
-    async def read(self, request: FetchRequest, deadline: float) -> None:
+    async def read(self, request: FetchRequest, deadline: float, access: Access) -> None:
         """Return once there is as much as the consumer wants, or at the deadline."""
         now = self._gateway.cluster.now
         self._fetches += 1
+        self._access = access
         self._is_fetching, self._must_end, self._size = True, False, 0
         self._bytes_max = max(1, min(request.max_bytes, limits.FETCH_BYTES_MAX))
         self._read_on_until = max(deadline, now()) + READ_ON_S
@@ -249,21 +258,23 @@ class Reading:
                 session.poll(wait_s, size)
 
     async def _wait(self, seconds: float | None) -> None:
-        """Wait for the end of a request to a shard, or for this time."""
+        """Wait for the end of a request to a shard, for other rules, or for this time."""
         held = self._size
         self._room.count(held, held)
         self._news.clear()
+        self._rules.waiting[self._news] = None
         try:
             await (self._news.wait() if seconds is None else is_set_within(self._news, seconds))
         finally:
             self._room.count(-held, -held)
+            del self._rules.waiting[self._news]
 
     # ---- asking the shards
 
     async def _ask_for_due(self) -> list[Cursor]:
         """Want the partitions that are due. Returns those that have a route."""
         asked: list[Cursor] = []
-        while self._due:
+        while self._has_other_rights() or self._due:
             cursors = sorted(self._due, key=attrgetter("rank"))
             for cursor, route in zip(cursors, await self._routes_of(cursors), strict=True):
                 del self._due[cursor]
@@ -283,6 +294,16 @@ class Reading:
                 asked.append(cursor)
         return asked
 
+    def _has_other_rights(self) -> bool:
+        """If the user's rights have changed, drop what was read, and ask for everything anew."""
+        assert self._access is not None
+        before, self._view = self._view, self._access.view
+        if self._view == before:
+            return False
+        for cursor in self.cursors.values():
+            self._ask_anew(cursor)
+        return True
+
     async def _routes_of(self, cursors: Sequence[Cursor]) -> list[Route | ErrorCode]:
         """Return where each partition is read, or else its code."""
         names: dict[Topic, str] = {c.topic: c.topic for c in cursors if isinstance(c.topic, str)}
@@ -292,12 +313,16 @@ class Reading:
                 names.update((await self._gateway.state(TopicNames).of(self._peer, ids)).items())
             except AegisError as error:
                 unknown = fetch_code_of(error)
+        assert self._access is not None
+        refused = self._access.refused(Kind.TOPIC, names.values())
+        codes = {topic: _REFUSED for topic, name in names.items() if name in refused}
+        names = {topic: name for topic, name in names.items() if name not in refused}
         keys = [(names[c.topic], c.number) for c in cursors if c.topic in names]
         routes = iter(await self._leaders.routes(keys))
         return [
             _checked(cursor, names[cursor.topic], next(routes))
             if cursor.topic in names
-            else unknown
+            else codes.get(cursor.topic, unknown)
             for cursor in cursors
         ]
 

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import versions
 from aegis_cluster.client.connection import moves
 from aegis_cluster.errors import AegisError
-from aegis_cluster.ids import GROUPS_TOPIC, NodeId
+from aegis_cluster.ids import NodeId
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.leaders import METADATA_S, Leaders
 from aegis_cluster.kafka.messages.moves import (
@@ -21,8 +22,9 @@ from aegis_cluster.kafka.messages.moves import (
     ReassignablePartitionResponse,
     ReassignableTopicResponse,
 )
-from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, own_names
+from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, kafkas_name, own_names
 from aegis_cluster.limits import REPLICATION_FACTOR_MAX
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.messages import moves as wire
 from aegis_cluster.wire.protocol import NUMBER_MAX
 from aegis_cluster.wire.topic_rules import is_topic_name
@@ -54,11 +56,12 @@ def deadline_of(gateway: Gateway, timeout_ms: int) -> float:
 
 
 async def alter(
-    gateway: Gateway, _: Caller, request: AlterPartitionReassignmentsRequest
+    gateway: Gateway, caller: Caller, request: AlterPartitionReassignmentsRequest
 ) -> AlterPartitionReassignmentsResponse:
     cluster, deadline = gateway.cluster, deadline_of(gateway, request.timeout_ms)
     may_resize = request.allow_replication_factor_change
     response = AlterPartitionReassignmentsResponse(allow_replication_factor_change=may_resize)
+    access = access_of(gateway, caller, request)
     asked: list[tuple[wire.Assignment, ReassignablePartitionResponse]] = []
     topics = []
     for topic in request.topics:
@@ -69,15 +72,22 @@ async def alter(
                 asked.append((_assignment(topic.name, wanted), row))
             except Refusal as refusal:
                 row.error_code, row.error_message = refusal_of(refusal)
+    if not access.may(Kind.CLUSTER):
+        code, why = refusal_of(access.refusal(Kind.CLUSTER))
+        for row in (row for topic in topics for row in topic.partitions):
+            row.error_code, row.error_message = code, why
+        return AlterPartitionReassignmentsResponse(0, True, code, why, topics)
     try:
         for start in range(0, len(asked), AT_ONCE):
             some = asked[start : start + AT_ONCE]
             reassign = wire.Reassign([assignment for assignment, _ in some], may_resize)
             done = await moves.ask(cluster, reassign, deadline)
-            for (_assigned, row), refused in zip(some, done.results, strict=True):
+            for (assigned, row), refused in zip(some, done.results, strict=True):
                 if refused:
                     row.error_code = _CODES.get(refused[0], ErrorCode.INVALID_REQUEST)
                     row.error_message = refused[-1]
+                else:
+                    access.record(Kind.CLUSTER, detail=f"{assigned}")
             await cluster.await_everybody(done.index, deadline)
     except AegisError as error:
         response.error_code, response.error_message = refusal_of(error)
@@ -96,27 +106,30 @@ def _assignment(topic: str, wanted: ReassignablePartition) -> wire.Assignment:
 
 
 async def list_reassignments(
-    gateway: Gateway, _: Caller, request: ListPartitionReassignmentsRequest
+    gateway: Gateway, caller: Caller, request: ListPartitionReassignmentsRequest
 ) -> ListPartitionReassignmentsResponse:
     wanted = {
         (row.name, number) for row in request.topics or () for number in row.partition_indexes
     }
     running: list[wire.MoveRow] = []
+    access = access_of(gateway, caller, request)
     try:
+        access.require(Kind.CLUSTER)
         if await _may_move(gateway):
             deadline = deadline_of(gateway, request.timeout_ms)
             running = (
                 await moves.ask(gateway.cluster, wire.AskMoves(is_brief=True), deadline)
             ).moves
-    except AegisError as error:
+    except (AegisError, Refusal) as error:
         return ListPartitionReassignmentsResponse(0, *refusal_of(error))
     topics = defaultdict(list)
     for row in running:
-        name = OFFSETS_TOPIC if row.topic == GROUPS_TOPIC else row.topic
+        name = kafkas_name(row.topic)
         adding = [node for node in row.target if node not in row.origin]
         removing = [node for node in row.origin if row.target and node not in row.target]
         is_wanted = request.topics is None or (name, row.partition) in wanted
-        if is_wanted and (adding or removing) and (name == OFFSETS_TOPIC or is_topic_name(name)):
+        is_shown = name == OFFSETS_TOPIC or is_topic_name(name)
+        if is_wanted and (adding or removing) and is_shown and access.sees(Kind.TOPIC, name):
             replicas = [*row.target, *removing]
             topics[name].append(
                 OngoingPartitionReassignment(row.partition, replicas, adding, removing)

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Final, cast
 
 from aegis_cluster import limits
 from aegis_cluster.errors import PeerViolation
-from aegis_cluster.kafka.connection import Connection
+from aegis_cluster.kafka.access import Rules
+from aegis_cluster.kafka.connection import BEFORE_LOGIN, Connection
 from aegis_cluster.kafka.gateway import HangUp, Peer
 from aegis_cluster.kafka.messages.records import ProduceRequest
 from aegis_cluster.kafka.outlet import Outlet
@@ -55,6 +56,7 @@ class Server:
         self.clients: set[Client] = set()
         self.room = gateway.state(Room)
         self.pacing = gateway.state(Pacing)
+        self.rules = gateway.state(Rules)
         self.read_bytes = READ_BYTES
         self._user = None if users else ""
         self._numbers = itertools.count()
@@ -128,6 +130,7 @@ class Client(asyncio.Protocol):
         self._outlet = Outlet(self._transport)
         host: str = (transport.get_extra_info("peername") or ("",))[0]
         self._peer.host = host.removeprefix("::ffff:")  # how a socket for IPv6 shows IPv4
+        self._peer.hang_up = self.drop
         self._timer = self._loop.call_later(GREETING_S, self._check_silence)
         self._server.clients.add(self)
         self._server.pacing.follow(self._server.clients)
@@ -175,6 +178,7 @@ class Client(asyncio.Protocol):
 
     def _forget(self) -> None:
         self._timer.cancel()
+        self._peer.hang_up = None
         self._server.clients.discard(self)
         self._room.forget(self)
         self._hold(0, 0)
@@ -237,6 +241,8 @@ class Client(asyncio.Protocol):
     async def _carry_out(self, call: Call, end: End) -> None:
         handler = self._server.handlers[type(call.request)]
         try:
+            if not isinstance(call.request, BEFORE_LOGIN):
+                await self._server.rules.ready()
             end(call, await handler(self._server.gateway, call.caller, call.request))
         except HangUp as reason:
             self._end(call, reason)

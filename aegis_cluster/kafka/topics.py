@@ -9,6 +9,7 @@ from aegis_cluster import limits, versions
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.errors import AegisError, NotEnoughReplicas, TopicExists
 from aegis_cluster.ids import GROUPS_TOPIC, SCHEMAS_TOPIC
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.messages.topics import (
     CreatableTopic,
@@ -28,12 +29,14 @@ from aegis_cluster.kafka.messages.topics import (
 from aegis_cluster.kafka.named_topics import NamedTopics
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.kafka.topic_settings import DEFAULTS, changes_for, configs_of, set_in
+from aegis_cluster.rights.model import Kind, Operation
 from aegis_cluster.wire.descriptions import settings_with
 from aegis_cluster.wire.topic_rules import check_schemas_topic, check_topic_name, check_underscores
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.messages.topics import CreatePartitionsTopic
     from aegis_cluster.wire.descriptions import TopicSettings
@@ -62,7 +65,7 @@ def stores_configs(gateway: Gateway) -> bool:
     return versions.may_write(versions.KAFKA_CONFIGS, gateway.cluster.metadata.release)
 
 
-async def create_unasked(gateway: Gateway, names: Sequence[str]) -> None:
+async def create_unasked(gateway: Gateway, access: Access, names: Sequence[str]) -> None:
     """Create topics with the defaults, because a client has named them and they were missing."""
     topics = NamedTopics(gateway, names)
 
@@ -76,6 +79,7 @@ async def create_unasked(gateway: Gateway, names: Sequence[str]) -> None:
                 await internal_topic(gateway.cluster, topics.deadline, name)
             else:
                 await _create(gateway, topics, asked)
+                access.record(Kind.TOPIC, name)
         except TopicExists:
             pass
         except (AegisError, Refusal) as error:
@@ -85,14 +89,16 @@ async def create_unasked(gateway: Gateway, names: Sequence[str]) -> None:
 
 
 async def create_topics(
-    gateway: Gateway, _: Caller, request: CreateTopicsRequest
+    gateway: Gateway, caller: Caller, request: CreateTopicsRequest
 ) -> CreateTopicsResponse:
+    access = access_of(gateway, caller, request)
     topics = NamedTopics(gateway, (topic.name for topic in request.topics), request.timeout_ms)
     await topics.look()
 
     async def create(asked: CreatableTopic) -> CreatableTopicResult:
         try:
             topics.require_once(asked.name)
+            access.require(Kind.TOPIC, asked.name)
             return await _create(gateway, topics, asked, dry=request.validate_only)
         except (AegisError, Refusal) as error:
             code, why = refusal_of(error)
@@ -103,9 +109,16 @@ async def create_topics(
     for result in () if request.validate_only else results:
         info = gateway.cluster.metadata.topics.get(result.name)
         if info is not None and not result.error_code:
+            access.record(Kind.TOPIC, info.name)
             result.topic_id = topic_id(info)
             if info.replication_factor != result.replication_factor:  # nodes were still starting
                 _describe(result, info.settings, info.replication_factor)
+    for result in results:
+        if not result.error_code and not access.has(
+            Operation.DESCRIBE_CONFIGS, Kind.TOPIC, result.name
+        ):
+            result.num_partitions, result.replication_factor, result.configs = -1, -1, ()
+            result.topic_config_error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
     return CreateTopicsResponse(topics=results)
 
 
@@ -189,14 +202,16 @@ def _check_partitions(count: int, least: int) -> None:
 
 
 async def create_partitions(
-    gateway: Gateway, _: Caller, request: CreatePartitionsRequest
+    gateway: Gateway, caller: Caller, request: CreatePartitionsRequest
 ) -> CreatePartitionsResponse:
+    access = access_of(gateway, caller, request)
     topics = NamedTopics(gateway, (topic.name for topic in request.topics), request.timeout_ms)
     await topics.look()
 
     async def extend(asked: CreatePartitionsTopic) -> CreatePartitionsTopicResult:
         try:
             topics.require_once(asked.name)
+            access.require(Kind.TOPIC, asked.name)
             info = topics.changeable(asked.name)
             _check_partitions(asked.count, len(info.partitions) + 1)
             if lists := [row.broker_ids for row in asked.assignments or ()]:
@@ -204,6 +219,7 @@ async def create_partitions(
                 _check_assignments(lists, more, info.replication_factor)
             if not request.validate_only:
                 await topics.alter(info.name, asked.count, {})
+                access.record(Kind.TOPIC, info.name, f"{asked.count} partitions")
         except (AegisError, Refusal) as error:
             return CreatePartitionsTopicResult(asked.name, *refusal_of(error))
         return CreatePartitionsTopicResult(asked.name)
@@ -214,8 +230,9 @@ async def create_partitions(
 
 
 async def delete_topics(
-    gateway: Gateway, _: Caller, request: DeleteTopicsRequest
+    gateway: Gateway, caller: Caller, request: DeleteTopicsRequest
 ) -> DeleteTopicsResponse:
+    access = access_of(gateway, caller, request)
     rows, ids = (
         [*request.topics, *map(DeleteTopicState, request.topic_names)],
         gateway.state(TopicNames),
@@ -234,11 +251,19 @@ async def delete_topics(
 
     async def delete(number: int) -> DeletableTopicResult:
         asked, name = rows[number], names[number]
+        if name is not None and not access.may(Kind.TOPIC, name):
+            is_seen = access.sees(Kind.TOPIC, name)
+            if is_seen and asked.name is not None and topics.is_missing(name):
+                return DeletableTopicResult(name, error_code=ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+            told = name if is_seen else asked.name
+            refusal = access.refusal(Kind.TOPIC, told or "")
+            return DeletableTopicResult(told, asked.topic_id, *refusal_of(refusal))
         try:
             info = None if name is None else topics.changeable(name)
             if info is None or (asked.name is None and topic_id(info) != asked.topic_id):
                 raise Refusal(ErrorCode.UNKNOWN_TOPIC_ID, "No topic has this id.")
             await topics.delete(info.name)
+            access.record(Kind.TOPIC, info.name)
         except (AegisError, Refusal) as error:
             return DeletableTopicResult(asked.name, asked.topic_id, *refusal_of(error))
         return DeletableTopicResult(info.name, topic_id(info))

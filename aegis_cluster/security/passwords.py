@@ -33,8 +33,13 @@ def derive(
     mechanism: str, password: bytes, salt: bytes, iterations: int = ITERATIONS
 ) -> Credential:
     """Return the credential of a password. This takes milliseconds, on purpose."""
+    salted = hashlib.pbkdf2_hmac(DIGESTS[mechanism], password, salt, iterations)
+    return from_salted(mechanism, salted, salt, iterations)
+
+
+def from_salted(mechanism: str, salted: bytes, salt: bytes, iterations: int) -> Credential:
+    """Return the credential of the RFC's SaltedPassword, which Kafka's tools send."""
     digest = DIGESTS[mechanism]
-    salted = hashlib.pbkdf2_hmac(digest, password, salt, iterations)
     stored_key = hashlib.new(digest, hmac.digest(salted, b"Client Key", digest)).digest()
     server_key = hmac.digest(salted, b"Server Key", digest)
     return Credential(mechanism, salt, iterations, stored_key, server_key)

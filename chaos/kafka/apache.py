@@ -32,16 +32,32 @@ SETTINGS: Final = {
     "transaction.state.log.min.isr": 1,
     "group.initial.rebalance.delay.ms": 0,
     "group.consumer.assignment.interval.ms": 0,
+    "share.coordinator.state.topic.num.partitions": 1,
+    "share.coordinator.state.topic.replication.factor": 1,
+    "share.coordinator.state.topic.min.isr": 1,
     "log.cleaner.backoff.ms": 200,
     "log.cleaner.dedupe.buffer.size": 4 << 20,
     "log.initial.task.delay.ms": 0,
     "log.retention.check.interval.ms": 200,
 }
+_GUARDED: Final = {
+    "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+    "listener.security.protocol.map": (
+        "CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT"
+    ),
+    "sasl.enabled.mechanisms": "SCRAM-SHA-256",
+    "listener.name.sasl_plaintext.scram-sha-256.sasl.jaas.config": (
+        "org.apache.kafka.common.security.scram.ScramLoginModule required;"
+    ),
+}
 
 
 @contextlib.contextmanager
-def apache_kafka() -> Iterator[str]:
-    """Run the broker, and give its address. Raises `ConfigError` without Java and Maven."""
+def apache_kafka(admin: tuple[str, str] | None = None) -> Iterator[str]:
+    """Run the broker, and give its address. Raises `ConfigError` without Java and Maven.
+
+    admin: the name and password of its first user. Clients then log in, and ACLs are enforced.
+    """
     kafka.prepare()
     base = free_base_port(1)
     address, controller = HostPort("127.0.0.1", base + 100), HostPort("127.0.0.1", base + 101)
@@ -51,14 +67,22 @@ def apache_kafka() -> Iterator[str]:
             "controller.quorum.bootstrap.servers": controller,
             "log.dirs": Path(directory, "data"),
         }
+        guarded, users = HostPort("127.0.0.1", base + 102), []
+        if admin is not None:
+            name, password = admin
+            users = ["--add-scram", f"SCRAM-SHA-256=[name={name},password={password}]"]
+            settings |= _GUARDED | {
+                "listeners": f"{settings['listeners']},SASL_PLAINTEXT://{guarded}",
+                "super.users": f"User:ANONYMOUS;User:{name}",
+            }
         file = Path(directory, "kafka.properties")
         file.write_text("".join(f"{name}={value}\n" for name, value in settings.items()), "utf-8")
         java = [*_JAVA, "-cp", f"{kafka.libraries()}/*"]
         tool = ("kafka.tools.StorageTool", "format", "--standalone", "--cluster-id", "judge")
-        install.run(*java, *tool, "--config", file)
+        install.run(*java, *tool, "--config", file, *users)
         with servers.running(Path(directory), {"kafka": [*java, "kafka.Kafka", file]}) as running:
             _wait_until_served(address, running)
-            yield str(address)
+            yield str(address if admin is None else guarded)
 
 
 def _wait_until_served(address: HostPort, running: servers.Servers) -> None:

@@ -33,8 +33,8 @@ _STORED = r"/(base_offset|has_append_time) is \w+ here, absent in Kafka"
 _CONFIGURE = r"(set|append|subtract|replace all by|create \S+ with \S+ partitions and) (\{')?"
 
 NOT_OFFERED: Final = (
-    "ACLs and quotas. Calls about ACLs answer `SECURITY_DISABLED`. Users are changed by"
-    " `aegis user`, not by Kafka's tools.",
+    "Quotas of time, of changes to topics and of connections: only `producer_byte_rate` and"
+    " `consumer_byte_rate` can be set.",
     "Kafka Streams' `group.protocol=streams`, configs of groups other than share groups, and"
     " reading from followers.",
     "Unclean elections, moves between a broker's directories, and changing a broker's configs apart"
@@ -266,12 +266,48 @@ _TRANSACTIONS: Final = (
     ),
 )
 
+_RIGHTS: Final = (
+    Difference(
+        "switching ACLs on",
+        "`aegis acl enable`, without a restart. Before that, ACLs are stored and have no effect.",
+        "`authorizer.class.name`. Without it, calls about ACLs answer `SECURITY_DISABLED`.",
+    ),
+    Difference(
+        "`super.users`, `allow.everyone.if.no.acl.found`",
+        "Write rules for them. A change that would lock out the last administrator gets"
+        " `POLICY_VIOLATION`.",
+        "Settings of each broker.",
+    ),
+    Difference(
+        "topics that a user may not describe",
+        "Are also left out of described groups, log directories, reassignments and elections.",
+        "Are named there.",
+    ),
+    Difference(
+        "a regular expression of KIP-848",
+        "Finds the topics that the member's own user may describe.",
+        "Those of the member whose heartbeat has made the group look.",
+    ),
+    Difference(
+        "rules about queues and subjects",
+        "Kafka's tools neither list nor delete them.",
+        "There are none.",
+    ),
+    Difference(
+        "a user that is removed, or gets another password",
+        "Its connections are closed within 2 s.",
+        "They stay.",
+    ),
+    Difference("a quota", "Holds for the whole cluster.", "Holds for each broker."),
+)
+
 DIFFERENCES: Final = {
     "Records": _RECORDS,
     "Topics": _TOPICS,
     "Configs of topics": _CONFIGS,
     "Consumer groups": _GROUPS,
     "Transactions": _TRANSACTIONS,
+    "Rights and quotas": _RIGHTS,
 }
 
 

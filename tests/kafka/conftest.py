@@ -8,6 +8,7 @@ import pytest
 
 from aegis_cluster.limits import MIB
 from aegis_cluster.testing import simulated
+from tests.kafka.guarded import GuardedBroker
 from tests.kafka.simulated_broker import SimulatedBroker
 
 
@@ -26,3 +27,10 @@ def broker():
 def wire(broker):
     with broker.wire() as wire:
         yield wire
+
+
+@pytest.fixture
+def guarded():
+    with simulated(nodes=1) as world:
+        yield GuardedBroker(world)
+        assert [failure for one in world.nodes[0].gateways for failure in one.failures] == []

@@ -10,7 +10,7 @@ itself without it, or is no member any more.
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -41,13 +41,15 @@ from aegis_cluster.wire.messages.groups import NumbersByTopic, numbers_by_topic,
 from aegis_cluster.wire.messages.hosted import HostedMember
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from aegis_cluster.kafka.messages.groups import ConsumerGroupHeartbeatRequest
     from aegis_cluster.wire.messages.hosted import Heading
 
     Topics = Mapping[str, tuple[bytes, int]]
     """The id and the number of partitions of each topic, by name."""
+    View = Callable[[str], bool]
+    """Whether a member's user may see a topic. Views that are equal give the same answers."""
     Owned = frozenset[tuple[bytes, int]]
     """Partitions as members report them: the topic's id, and a number."""
 
@@ -85,6 +87,14 @@ class ConsumerMember(Member, frozen=True):
     @property
     def held(self) -> frozenset[TopicPartition]:
         return partitions_from(self.assigned) | partitions_from(self.revoking)
+
+
+class _Subscription(NamedTuple):
+    """view: limits the topics that the regular expression finds."""
+
+    topics: tuple[str, ...]
+    regex: str
+    view: View | None
 
 
 def topic_key(name: str, topic_id: bytes) -> str:
@@ -136,9 +146,11 @@ class ConsumerGroup(Group[ConsumerMember]):
     def __init__(self, heading: Heading, rows: Iterable[HostedMember], now_ms: int) -> None:
         super().__init__(heading, rows, now_ms)
         self._topics: Topics | None = None
-        self._followed: dict[tuple[tuple[str, ...], str], dict[str, int]] = {}
-        """The topics of each subscription when the targets were computed."""
         """Those for which the targets were computed; None: the next heartbeat computes them."""
+        self._followed: dict[_Subscription, dict[str, int]] = {}
+        """The topics of each subscription when the targets were computed."""
+        self._views: dict[str, View | None] = {}
+        """Of the members that this host has heard. None: it sees all topics."""
         self._reported: dict[str, Owned] = {}
         self._revokes_until_ms = {
             name: now_ms + member.rebalance_timeout_ms
@@ -149,11 +161,16 @@ class ConsumerGroup(Group[ConsumerMember]):
     # ---- requests
 
     def heartbeat(
-        self, request: ConsumerGroupHeartbeatRequest, client: Client, topics: Topics, now_ms: int
+        self,
+        request: ConsumerGroupHeartbeatRequest,
+        client: Client,
+        topics: Topics,
+        now_ms: int,
+        view: View | None = None,
     ) -> ConsumerGroupHeartbeatResponse:
         """Answer a request that has passed `check_heartbeat`. Raises `Refusal`.
 
-        topics: the same object for as long as no topic changes.
+        topics: the same object for as long as no topic changes. view: None for all topics.
         """
         name, epoch, owned = request.member_id, request.member_epoch, _owned_in(request)
         if epoch in (LEAVES, AWAY):
@@ -166,8 +183,11 @@ class ConsumerGroup(Group[ConsumerMember]):
             _check_epoch(before, epoch, owned)
         self._heard(before, now_ms)
         self._update(before, request)
-        if topics is not self._topics:
-            self._retarget(topics)
+        has_other_view = self.members[name].regex and self._views.get(name) != view
+        self._views[name] = view
+        if topics is not self._topics or has_other_view:
+            self._topics = None if has_other_view else self._topics
+            self._retarget(topics, is_guarded=view is not None)
         if owned is not None:
             self._reported[name] = owned
         member = self._advance(self.members[name], epoch, owned, now_ms)
@@ -292,6 +312,7 @@ class ConsumerGroup(Group[ConsumerMember]):
     def _forget(self, name: str) -> None:
         del self.members[name], self._deadlines[name]
         self._reported.pop(name, None)
+        self._views.pop(name, None)
         self._revokes_until_ms.pop(name, None)
 
     def _advance(
@@ -342,19 +363,26 @@ class ConsumerGroup(Group[ConsumerMember]):
         votes = Counter(member.assignor for member in self.members.values())
         return RANGE if votes[RANGE] > votes[UNIFORM] else UNIFORM
 
-    def _retarget(self, topics: Topics) -> None:
+    def _subscription(self, member: ConsumerMember, *, is_guarded: bool) -> _Subscription:
+        if member.regex and is_guarded and member.name not in self._views:
+            # Its user is not stored, so its expression finds nothing new before it is heard.
+            return _Subscription((*member.topics, *map(name_in, member.target)), "", None)
+        view = self._views.get(member.name) if member.regex else None
+        return _Subscription(member.topics, member.regex, view)
+
+    def _retarget(self, topics: Topics, *, is_guarded: bool) -> None:
         members = self.members.values()
-        kinds = {(member.topics, member.regex) for member in members}
-        followed = {kind: _followed(*kind, topics) for kind in kinds}
+        kinds = {
+            member.name: self._subscription(member, is_guarded=is_guarded) for member in members
+        }
+        followed = {kind: _followed(kind, topics) for kind in set(kinds.values())}
         if self._topics is not None and followed == self._followed:  # others' topics have changed
             self._topics = topics
             return
         self._followed = followed
         counts = {key: count for sizes in followed.values() for key, count in sizes.items()}
         ordered = sorted(members, key=lambda member: member.instance or member.name)
-        wanted = {
-            member.name: frozenset(followed[member.topics, member.regex]) for member in ordered
-        }
+        wanted = {member.name: frozenset(followed[kinds[member.name]]) for member in ordered}
         targets = self._targets(wanted, counts)
         moved = [
             replace(member, target=target)
@@ -377,11 +405,12 @@ class ConsumerGroup(Group[ConsumerMember]):
         return assign(wanted, counts, before)
 
 
-def _followed(names: Iterable[str], regex: str, topics: Topics) -> dict[str, int]:
+def _followed(subscription: _Subscription, topics: Topics) -> dict[str, int]:
     """Return the number of partitions of each topic of a subscription, by `topic_key`."""
+    names, regex, view = subscription
     followed = [name for name in names if name in topics]
     if regex:
-        followed += pattern(regex).among(topics)
+        followed += filter(view, pattern(regex).among(topics))
     return {topic_key(name, topics[name][0]): topics[name][1] for name in followed}
 
 

@@ -34,6 +34,12 @@ def topics_in(subscription: bytes) -> tuple[str, ...]:
     return tuple(sorted(_names(_read(ConsumerProtocolSubscription, subscription).topics)))
 
 
+def owned_topics_in(subscription: bytes) -> set[str]:
+    """Return the topics of the partitions that a member had when it joined."""
+    rows = _read(ConsumerProtocolSubscription, subscription, 1).owned_partitions
+    return _names(row.topic for row in rows)
+
+
 def partitions_in(assignment: bytes) -> NumbersByTopic:
     rows = _read(ConsumerProtocolAssignment, assignment).assigned_partitions
     names = _names(row.topic for row in rows)
@@ -56,9 +62,9 @@ def assignment_of(partitions: NumbersByTopic) -> bytes:
     return _VERSION_0 + codec.encode(ConsumerProtocolAssignment(rows), 0)
 
 
-def _read(kind: type[P], data: bytes) -> P:
+def _read(kind: type[P], data: bytes, version: int = 0) -> P:
     try:
-        return codec.decode(kind, 0, data, len(_VERSION_0))
+        return codec.decode(kind, version, data, len(_VERSION_0))
     except PeerViolation:
         return kind()
 

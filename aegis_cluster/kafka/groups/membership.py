@@ -6,6 +6,7 @@ import uuid
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import AegisError
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.classic import ClassicGroup, ClassicMember
 from aegis_cluster.kafka.groups.consumer import JOINS, ConsumerGroup, check_heartbeat
@@ -33,12 +34,14 @@ from aegis_cluster.limits import (
     SESSION_TIMEOUT_MS_MAX,
     SESSION_TIMEOUT_MS_MIN,
 )
+from aegis_cluster.rights.model import Kind
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
 
+_NO_MEMBER: Final = (ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.GROUP_AUTHORIZATION_FAILED)
 NAMES_KEPT: Final = 10_000
 CLIENT_CHARS_MAX: Final = 200
 """Of a client's id, which becomes a part of its member's name."""
@@ -90,18 +93,21 @@ async def join_group(
         )
 
     try:
+        access_of(gateway, caller, request).require(Kind.GROUP, group)
         _check_join(request)
         return await gateway.state(Hosts).ask(group, join)
     except Refusal as refusal:
-        name = "" if refusal.code == ErrorCode.UNKNOWN_MEMBER_ID else request.member_id
-        return refused(refusal.code, name)
+        return refused(refusal.code, "" if refusal.code in _NO_MEMBER else request.member_id)
 
 
-async def sync_group(gateway: Gateway, _: Caller, request: SyncGroupRequest) -> SyncGroupResponse:
+async def sync_group(
+    gateway: Gateway, caller: Caller, request: SyncGroupRequest
+) -> SyncGroupResponse:
     def sync(host: Host, ticket: object) -> SyncGroupResponse | None:
         return _classic(host).sync(ticket, request, host.now_ms)
 
     try:
+        access_of(gateway, caller, request).require(Kind.GROUP, request.group_id)
         check_name(request.group_id)
         _check_size(row.assignment for row in request.assignments)
         return await gateway.state(Hosts).ask(request.group_id, sync)
@@ -109,11 +115,14 @@ async def sync_group(gateway: Gateway, _: Caller, request: SyncGroupRequest) -> 
         return SyncGroupResponse(error_code=refusal.code)
 
 
-async def heartbeat(gateway: Gateway, _: Caller, request: HeartbeatRequest) -> HeartbeatResponse:
+async def heartbeat(
+    gateway: Gateway, caller: Caller, request: HeartbeatRequest
+) -> HeartbeatResponse:
     def beat(host: Host, _: object) -> ErrorCode:
         return _classic(host).heartbeat(request, host.now_ms)
 
     try:
+        access_of(gateway, caller, request).require(Kind.GROUP, request.group_id)
         check_name(request.group_id)
         code = await gateway.state(Hosts).ask(request.group_id, beat)
     except Refusal as refusal:
@@ -133,6 +142,7 @@ async def leave_group(
         return [MemberResponse(*name, group.leave(*name, host.now_ms)) for name in names]
 
     try:
+        access_of(gateway, caller, request).require(Kind.GROUP, request.group_id)
         check_name(request.group_id)
         if len(leaving) > GROUP_MEMBERS_MAX:
             raise Refusal(ErrorCode.INVALID_REQUEST)
@@ -189,15 +199,19 @@ async def consumer_group_heartbeat(
     gateway: Gateway, caller: Caller, request: ConsumerGroupHeartbeatRequest
 ) -> ConsumerGroupHeartbeatResponse:
     topics, joins = gateway.state(Topics), request.member_epoch == JOINS
+    access = access_of(gateway, caller, request)
     if joins and caller.version == 0 and not request.member_id:
         request.member_id = str(uuid.uuid4())
 
     def beat(host: Host, _: object) -> ConsumerGroupHeartbeatResponse:
         otherwise = ErrorCode.GROUP_ID_NOT_FOUND if joins else ErrorCode.UNKNOWN_MEMBER_ID
         group = host.speaking(ConsumerGroup, otherwise)
-        return group.heartbeat(request, client_of(caller), topics.known, host.now_ms)
+        return group.heartbeat(request, client_of(caller), topics.known, host.now_ms, access.view)
 
     try:
+        access.require(Kind.GROUP, request.group_id)
+        for name in request.subscribed_topic_names or ():
+            access.require(Kind.TOPIC, name)
         check_heartbeat(request)
         check_name(request.group_id)
         await topics.renew(gateway.cluster.now() + COORDINATOR_S, now=joins)

@@ -16,6 +16,7 @@ from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, GroupNotEmpty, MemberFenced, OutcomeUnknown
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup, topic_key
 from aegis_cluster.kafka.groups.host import COORDINATOR_S, Host, Hosts
@@ -46,6 +47,7 @@ from aegis_cluster.kafka.messages.transactions import (
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, is_offsets_partition
 from aegis_cluster.kafka.transactions import steps
 from aegis_cluster.limits import KAFKA_OFFSET_NOTE_BYTES_MAX, TOPIC_NAME_CHARS_MAX
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.messages.base import OfPartition
 from aegis_cluster.wire.messages.groups import NO_POSITION, AskOffsets, GroupPosition
 from aegis_cluster.wire.messages.hosted import AskMembers, CommitHosted, NotedPosition
@@ -54,6 +56,7 @@ from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.messages.groups import OffsetCommitRequestTopic
     from aegis_cluster.kafka.messages.transactions import TxnOffsetCommitRequestTopic
@@ -93,11 +96,17 @@ class Offset(NamedTuple):
 
 
 async def offset_commit(
-    gateway: Gateway, _: Caller, request: OffsetCommitRequest
+    gateway: Gateway, caller: Caller, request: OffsetCommitRequest
 ) -> OffsetCommitResponse:
     epoch = request.generation_id_or_member_epoch
     sender = Sender(request.member_id, request.group_instance_id, epoch)
-    codes = await _commit_as(gateway, request.group_id, sender, _offsets_in(request.topics))
+    access, offsets = access_of(gateway, caller, request), _offsets_in(request.topics)
+    if access.may(Kind.GROUP, request.group_id):
+        codes = _take_refused(access, offsets)
+        if offsets or not codes:
+            codes |= await _commit_as(gateway, request.group_id, sender, offsets)
+    else:
+        codes = dict.fromkeys(offsets, ErrorCode.GROUP_AUTHORIZATION_FAILED)
     topics = _by_topic(codes, OffsetCommitResponseTopic, OffsetCommitResponsePartition)
     return OffsetCommitResponse(topics=topics)
 
@@ -109,12 +118,18 @@ async def txn_offset_commit(
     group, offsets = request.group_id, _offsets_in(request.topics)
     sender = Sender(request.member_id, request.group_instance_id, request.generation_id)
     producer, epoch = request.producer_id, request.producer_epoch
+    access = access_of(gateway, caller, request)
+    codes: Codes = {}
     try:
-        check_name(group, may_be_empty=True)
-        serial = await steps.open_serial(gateway, caller, request)
-        codes = await _commit_as(gateway, group, sender, offsets, (producer, epoch, serial))
+        access.require(Kind.TRANSACTIONAL_ID, request.transactional_id)
+        access.require(Kind.GROUP, group)
+        codes = _take_refused(access, offsets)
+        if offsets or not codes:
+            check_name(group, may_be_empty=True)
+            serial = await steps.open_serial(gateway, caller, request)
+            codes |= await _commit_as(gateway, group, sender, offsets, (producer, epoch, serial))
     except (AegisError, Refusal) as error:
-        codes = dict.fromkeys(offsets, coordinator_code_of(error))
+        codes |= dict.fromkeys(offsets, coordinator_code_of(error))
     topics = _by_topic(codes, TxnOffsetCommitResponseTopic, TxnOffsetCommitResponsePartition)
     return TxnOffsetCommitResponse(topics=topics)
 
@@ -131,6 +146,15 @@ def _offsets_in(
         for topic in topics
         for row in topic.partitions
     }
+
+
+def _take_refused(access: Access, offsets: dict[TopicPartition, Offset]) -> Codes:
+    """Take out the offsets in topics for which the user lacks the right, and return their codes."""
+    topics = access.refused(Kind.TOPIC, (partition.topic for partition in offsets))
+    refused = [partition for partition in offsets if partition.topic in topics]
+    for partition in refused:
+        del offsets[partition]
+    return dict.fromkeys(refused, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
 
 
 def _by_topic(codes: Codes, topic_row: Callable[..., T], row: Callable[..., object]) -> list[T]:
@@ -277,17 +301,22 @@ def _commit_code(error: AegisError) -> ErrorCode:
 
 
 async def offset_delete(
-    gateway: Gateway, _: Caller, request: OffsetDeleteRequest
+    gateway: Gateway, caller: Caller, request: OffsetDeleteRequest
 ) -> OffsetDeleteResponse:
-    partitions = [
-        TopicPartition(topic.name, row.partition_index)
+    access = access_of(gateway, caller, request)
+    offsets = {
+        TopicPartition(topic.name, row.partition_index): Offset()
         for topic in request.topics
         for row in topic.partitions
-    ]
+    }
     try:
-        codes = await _delete(gateway, request.group_id, partitions)
+        access.require(Kind.GROUP, request.group_id)
+        codes = _take_refused(access, offsets)
+        codes |= await _delete(gateway, request.group_id, list(offsets))
     except (AegisError, Refusal) as error:
         return OffsetDeleteResponse(coordinator_code_of(error))
+    if deleted := sorted({partition.topic for partition, code in codes.items() if not code}):
+        access.record(Kind.GROUP, request.group_id, ", ".join(deleted))
     topics = _by_topic(codes, OffsetDeleteResponseTopic, OffsetDeleteResponsePartition)
     return OffsetDeleteResponse(topics=topics)
 
@@ -321,13 +350,18 @@ async def offset_fetch(
     gateway: Gateway, caller: Caller, request: OffsetFetchRequest
 ) -> OffsetFetchResponse:
     stable, deadline = request.require_stable, gateway.cluster.now() + COORDINATOR_S
+    access = access_of(gateway, caller, request)
     if caller.version >= 8:
         each = {group.group_id: group for group in request.groups}.values()
-        groups = await together(lambda group: _fetch(gateway, group, deadline, stable=stable), each)
+        groups = await together(
+            lambda group: _fetch(gateway, access, group, deadline, stable=stable), each
+        )
         return OffsetFetchResponse(groups=groups)
     asked = OffsetFetchRequestGroup(request.group_id, topics=request.topics)
-    fetched = await _fetch(gateway, asked, deadline, stable=stable)
-    if fetched.error_code:  # version 1 has no code for the whole request, and aiokafka reads none
+    fetched = await _fetch(gateway, access, asked, deadline, stable=stable)
+    is_told = caller.version > 1 and fetched.error_code == ErrorCode.GROUP_AUTHORIZATION_FAILED
+    # Version 1 has no code for the whole request, and aiokafka reads none.
+    if fetched.error_code and not is_told:
         fetched.topics = [
             OffsetFetchResponseTopic(
                 topic.name, [_no_offset(at, fetched.error_code) for at in topic.partition_indexes]
@@ -338,7 +372,12 @@ async def offset_fetch(
 
 
 async def _fetch(
-    gateway: Gateway, request: OffsetFetchRequestGroup, deadline: float, *, stable: bool
+    gateway: Gateway,
+    access: Access,
+    request: OffsetFetchRequestGroup,
+    deadline: float,
+    *,
+    stable: bool,
 ) -> OffsetFetchResponseGroup:
     group, member, epoch = request.group_id, request.member_id, request.member_epoch
 
@@ -348,16 +387,23 @@ async def _fetch(
         return True
 
     try:
+        access.require(Kind.GROUP, group)
         check_name(group, may_be_empty=True)
         if member and epoch >= 0:
             await gateway.state(Hosts).ask(group, check)
         partitions = await _asked_partitions(gateway, request, deadline)
+        if request.topics is None:
+            partitions = [key for key in partitions if access.sees(Kind.TOPIC, key.topic)]
+        refused = access.refused(Kind.TOPIC, (key.topic for key in partitions))
         positions = await _positions(gateway, group, partitions, deadline)
     except (AegisError, Refusal) as error:
         return OffsetFetchResponseGroup(group, error_code=coordinator_code_of(error))
     rows: dict[str, list[OffsetFetchResponsePartition]] = {}
     for key in partitions:
-        row = _fetched(key.partition, positions.get(key), stable=stable)
+        if key.topic in refused:
+            row = _no_offset(key.partition, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+        else:
+            row = _fetched(key.partition, positions.get(key), stable=stable)
         rows.setdefault(key.topic, []).append(row)
     return OffsetFetchResponseGroup(group, list(starmap(OffsetFetchResponseTopic, rows.items())))
 

@@ -12,6 +12,7 @@ from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import NodeId
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, refusal_of
 from aegis_cluster.kafka.groups import consumer_format
 from aegis_cluster.kafka.groups.classic import PREPARING, ClassicMember
@@ -44,13 +45,17 @@ from aegis_cluster.kafka.messages.groups import (
     ListGroupsRequest,
     ListGroupsResponse,
 )
-from aegis_cluster.kafka.rights import ON_GROUPS
 from aegis_cluster.kafka.share.queues import delete_queues_of
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.messages import groups as native
 from aegis_cluster.wire.messages.hosted import AskMembers
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
+    from aegis_cluster.kafka.messages.share import ShareGroupMember
     from aegis_cluster.wire.messages.hosted import HostedMember, MembersState
 
 DEAD: Final = "Dead"
@@ -61,7 +66,7 @@ CONSUMER_MEMBER: Final = 1
 
 
 async def list_groups(
-    gateway: Gateway, _: Caller, request: ListGroupsRequest
+    gateway: Gateway, caller: Caller, request: ListGroupsRequest
 ) -> ListGroupsResponse:
     """Clients ask every broker and join the lists, so each names only the groups that it serves."""
     cluster, brokers = gateway.cluster, gateway.brokers
@@ -73,6 +78,7 @@ async def list_groups(
     except AegisError:
         return ListGroupsResponse(error_code=ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
     own = [part for part in parts if brokers.of(NodeId(part.coordinator)).node == gateway.node]
+    access = access_of(gateway, caller, request)
     states = {state.lower() for state in request.states_filter}
     kinds = {kind.lower() for kind in request.types_filter}
     return ListGroupsResponse(
@@ -81,6 +87,7 @@ async def list_groups(
             for listed in (_listed(group) for part in own for group in part.groups)
             if (not states or listed.group_state.lower() in states)
             and (not kinds or listed.group_type in kinds)
+            and access.lists(Kind.GROUP, listed.group_id)
         ]
     )
 
@@ -97,20 +104,36 @@ def _listed(group: native.ListedGroup) -> ListedGroup:
 
 
 async def describe_groups(
-    gateway: Gateway, _: Caller, request: DescribeGroupsRequest
+    gateway: Gateway, caller: Caller, request: DescribeGroupsRequest
 ) -> DescribeGroupsResponse:
-    deadline = gateway.cluster.now() + COORDINATOR_S
+    access, deadline = access_of(gateway, caller, request), gateway.cluster.now() + COORDINATOR_S
 
     async def describe(name: str) -> DescribedGroup:
         try:
+            access.require(Kind.GROUP, name)
             group = await _describe(gateway, name, deadline)
         except (Refusal, AegisError) as error:
-            group = DescribedGroup(coordinator_code_of(error), name)
+            return DescribedGroup(coordinator_code_of(error), name)
+        if group.protocol_type == CONSUMER and (view := access.view) is not None:
+            for member in group.members:
+                _hide_topics(member, view)
         if request.include_authorized_operations:
-            group.authorized_operations = ON_GROUPS
+            group.authorized_operations = access.operations(Kind.GROUP, name)
         return group
 
     return DescribeGroupsResponse(groups=await together(describe, dict.fromkeys(request.groups)))
+
+
+def _hide_topics(member: DescribedGroupMember, sees: Callable[[str], bool]) -> None:
+    """Write a consumer's data anew if it names a topic that the user may not see."""
+    topics = consumer_format.topics_in(member.member_metadata)
+    assigned = consumer_format.partitions_in(member.member_assignment)
+    earlier = consumer_format.owned_topics_in(member.member_metadata)
+    if not all(map(sees, (*topics, *assigned, *earlier))):
+        member.member_metadata, member.member_assignment = _as_consumer(
+            tuple(filter(sees, topics)),
+            {topic: numbers for topic, numbers in assigned.items() if sees(topic)},
+        )
 
 
 async def _describe(gateway: Gateway, name: str, deadline: float) -> DescribedGroup:
@@ -159,21 +182,36 @@ def _as_consumer(topics: tuple[str, ...], assigned: native.NumbersByTopic) -> tu
 
 
 async def consumer_group_describe(
-    gateway: Gateway, _: Caller, request: ConsumerGroupDescribeRequest
+    gateway: Gateway, caller: Caller, request: ConsumerGroupDescribeRequest
 ) -> ConsumerGroupDescribeResponse:
-    deadline = gateway.cluster.now() + COORDINATOR_S
+    access, deadline = access_of(gateway, caller, request), gateway.cluster.now() + COORDINATOR_S
 
     async def describe(name: str) -> DescribedConsumerGroup:
         try:
+            access.require(Kind.GROUP, name)
             group = _consumer_group(name, await _members(gateway, name, deadline))
+            for member in group.members:
+                check_topics(access, member, member.assignment, member.target_assignment)
         except (Refusal, AegisError) as error:
-            group = DescribedConsumerGroup(coordinator_code_of(error), refusal_of(error)[1], name)
+            return DescribedConsumerGroup(coordinator_code_of(error), refusal_of(error)[1], name)
         if request.include_authorized_operations:
-            group.authorized_operations = ON_GROUPS
+            group.authorized_operations = access.operations(Kind.GROUP, name)
         return group
 
     groups = await together(describe, dict.fromkeys(request.group_ids))
     return ConsumerGroupDescribeResponse(groups=groups)
+
+
+def check_topics(
+    access: Access, member: ConsumerGroupMember | ShareGroupMember, *assigned: DescribedAssignment
+) -> None:
+    """Raise `Refusal` if the user may not see a topic that is assigned to a member. Those to which
+    it only subscribes are left out."""
+    if access.refused(
+        Kind.TOPIC, (row.topic_name for rows in assigned for row in rows.topic_partitions)
+    ):
+        raise access.refusal(Kind.TOPIC)
+    member.subscribed_topic_names = list(filter(access.view, member.subscribed_topic_names))
 
 
 def _consumer_group(name: str, stored: MembersState) -> DescribedConsumerGroup:
@@ -214,24 +252,28 @@ def described(partitions: native.NumbersByTopic) -> DescribedAssignment:
 
 
 async def delete_groups(
-    gateway: Gateway, _: Caller, request: DeleteGroupsRequest
+    gateway: Gateway, caller: Caller, request: DeleteGroupsRequest
 ) -> DeleteGroupsResponse:
-    is_down = False
+    access, is_down = access_of(gateway, caller, request), False
 
     async def delete(name: str) -> DeletableGroupResult:
         nonlocal is_down
-        code = ErrorCode.NOT_COORDINATOR if is_down else await _delete(gateway, name)
+        if not access.may(Kind.GROUP, name):
+            return DeletableGroupResult(name, ErrorCode.GROUP_AUTHORIZATION_FAILED)
+        code = ErrorCode.NOT_COORDINATOR if is_down else await _delete(gateway, access, name)
         is_down |= code == ErrorCode.NOT_COORDINATOR  # waiting for each would outlast the client
+        if not code:
+            access.record(Kind.GROUP, name)
         return DeletableGroupResult(name, code)
 
     results = await together(delete, dict.fromkeys(request.groups_names))
     return DeleteGroupsResponse(results=results)
 
 
-async def _delete(gateway: Gateway, name: str) -> ErrorCode:
+async def _delete(gateway: Gateway, access: Access, name: str) -> ErrorCode:
     try:
         check_name(name, may_be_empty=True)
-        await delete_queues_of(gateway, name)
+        await delete_queues_of(gateway, access, name)
         await coordinators.delete_group(
             gateway.cluster, name, gateway.cluster.now() + COORDINATOR_S
         )

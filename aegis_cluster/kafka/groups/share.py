@@ -85,8 +85,8 @@ class ShareGroup(ConsumerGroup):
             self.members[member.name] = member
         return member
 
-    def _retarget(self, topics: Topics) -> None:
-        super()._retarget(topics)
+    def _retarget(self, topics: Topics, *, is_guarded: bool) -> None:
+        super()._retarget(topics, is_guarded=is_guarded)
         followed = {name_in(key) for member in self.members.values() for key in member.target}
         self.topics = {name for name in self.topics if name in topics} | followed
 

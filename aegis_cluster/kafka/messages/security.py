@@ -221,3 +221,33 @@ class UserName(Part):
 class DescribeUserScramCredentialsRequest(Request[DescribeUserScramCredentialsResponse]):
     api = Api(50, "0", flexible="0+")
     users: Sequence[UserName] | None = ()
+
+
+class AlterUserScramCredentialsResult(Part):
+    user: str = ""
+    error_code: Int16 = 0
+    error_message: str | None = None
+
+
+class AlterUserScramCredentialsResponse(Response):
+    throttle_time_ms: Int32 = 0
+    results: Sequence[AlterUserScramCredentialsResult] = ()
+
+
+class ScramCredentialDeletion(Part):
+    name: str = ""
+    mechanism: Int8 = 0
+
+
+class ScramCredentialUpsertion(Part):
+    name: str = ""
+    mechanism: Int8 = 0
+    iterations: Int32 = 0
+    salt: bytes = b""
+    salted_password: bytes = b""
+
+
+class AlterUserScramCredentialsRequest(Request[AlterUserScramCredentialsResponse]):
+    api = Api(51, "0", flexible="0+")
+    deletions: Sequence[ScramCredentialDeletion] = ()
+    upsertions: Sequence[ScramCredentialUpsertion] = ()

@@ -13,6 +13,7 @@ from aegis_cluster.kafka.messages.base import (
     Part,
     Request,
     Response,
+    Tag,
     Uuid,
 )
 
@@ -33,6 +34,7 @@ class CreatableTopicResult(Part):
     num_partitions: Annotated[Int32, "5+"] = -1
     replication_factor: Annotated[Int16, "5+"] = -1
     configs: Annotated[Sequence[CreatableTopicConfigs] | None, "5+"] = ()
+    topic_config_error_code: Annotated[Int16, "5+", Tag(0)] = 0
 
 
 class CreateTopicsResponse(Response):

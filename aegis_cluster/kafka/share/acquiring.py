@@ -114,6 +114,7 @@ class Acquiring:
         """Returns whether another round may get further at once."""
         holders, gets_on = await self._holders(), False
         offers = await self._scan(holders, until)
+        self._drop_withdrawn()
         topics = list(holders)
         first = self._number % max(1, len(topics))  # so that no topic keeps the others out
         for topic in topics[first:] + topics[:first]:
@@ -138,6 +139,11 @@ class Acquiring:
                 pass  # the next round asks again; locks that we do not know end by themselves
             gets_on |= holder.queue.scans != before
         return gets_on
+
+    def _drop_withdrawn(self) -> None:
+        for topic, routes in self._routes.items():
+            if routes and not self._session.still_reads(next(iter(routes.values())).topic):
+                self._fail(topic, list(routes), ErrorCode.TOPIC_AUTHORIZATION_FAILED)
 
     async def _holders(self) -> dict[bytes, Holder]:
         holders = {}
@@ -182,7 +188,9 @@ class Acquiring:
         }
         offers, outside, self._read = {}, [], {}
         try:
-            await reading.read(FetchRequest(min_bytes=1, max_bytes=SCANS_BYTES), until)
+            await reading.read(
+                FetchRequest(min_bytes=1, max_bytes=SCANS_BYTES), until, session.access
+            )
             for key, cursor in cursors.items():
                 log = self._routes[key[0]][key[1]].log
                 if cursor.code == ErrorCode.OFFSET_OUT_OF_RANGE:

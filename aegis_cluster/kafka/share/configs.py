@@ -12,11 +12,13 @@ from aegis_cluster.kafka.messages.topics import DescribeConfigsResourceResult
 from aegis_cluster.kafka.share import queues
 from aegis_cluster.kafka.share.settings import CONFIGS, DEFAULTS, DELIVERIES, LOCK_MS
 from aegis_cluster.kafka.topics import FROM_DEFAULT
+from aegis_cluster.rights.model import Kind, Operation
 from aegis_cluster.wire.messages.hosted import ChangeConfigs
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.gateway import Gateway
 
 FROM_GROUP: Final = 8
@@ -39,7 +41,7 @@ async def described(gateway: Gateway, group: str) -> list[DescribeConfigsResourc
 
 
 async def alter(
-    gateway: Gateway, group: str, values: Mapping[str, str | None], *, dry: bool
+    gateway: Gateway, access: Access, group: str, values: Mapping[str, str | None], *, dry: bool
 ) -> None:
     """Set configs, or remove them with None. Raises `AegisError`, `Refusal`."""
     changes = {name: _checked(name, text) for name, text in values.items()}
@@ -47,19 +49,23 @@ async def alter(
     if dry:
         return
     before = await queues.configs_of(gateway, group)
-    await queues.ask(gateway, ChangeConfigs(group, changes))
     rules: dict[str, str] = {
         name: changes[name] or DEFAULTS[name]
         for name in (LOCK_MS, DELIVERIES)
         if name in changes and (changes[name] or name in before)
     }
 
+    topics = await queues.topics_of(gateway, group) if rules else ()
+    for topic in topics:
+        await queues.check_right(gateway, access, Operation.ALTER, topic, group)
+    await queues.ask(gateway, ChangeConfigs(group, changes))
+    access.record(Kind.GROUP, group, f"{changes}")
+
     async def apply(topic: str) -> None:
         with contextlib.suppress(SubscriptionNotFound, TopicNotFound):
             await queues.configured(gateway, topic, group, rules)
 
-    if rules:
-        await together(apply, await queues.topics_of(gateway, group))
+    await together(apply, topics)
 
 
 def _checked(name: str, text: str | None) -> str | None:

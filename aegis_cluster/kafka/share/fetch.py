@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster import limits
 from aegis_cluster.errors import AegisError
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.messages.share import (
     AcquiredRecords,
@@ -25,6 +26,7 @@ from aegis_cluster.kafka.share.acquiring import Acquiring
 from aegis_cluster.kafka.share.queues import check_group
 from aegis_cluster.kafka.share.sessions import CLOSES, OPENS, Sessions
 from aegis_cluster.kafka.share.settings import DELIVERIES_MAX
+from aegis_cluster.rights.model import Kind
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -41,7 +43,9 @@ async def share_fetch(
     now, batches = gateway.cluster.now, batches_of(request.topics)
     deadline = now() + min(request.max_wait_ms, limits.FETCH_WAIT_MS_MAX) / 1_000
     said = {partition: some for partition, some in batches.items() if some}
+    access = access_of(gateway, caller, request)
     try:
+        access.require(Kind.GROUP, request.group_id or "")
         session = await _session_of_fetch(gateway, caller, request, acknowledges=bool(said))
         if request.share_session_epoch != CLOSES:
             _change_partitions(session, request)
@@ -51,6 +55,7 @@ async def share_fetch(
         return ShareFetchResponse(error_code=refusal.code, error_message=str(refusal))
     acquiring = Acquiring(session, request)
     async with session.busy:
+        session.access = access
         session.renew_configs()
         codes = await acknowledge(session, said, renews=request.is_renew_ack)
         if session.partitions and request.max_records > 0 and request.max_bytes > 0:
@@ -63,14 +68,17 @@ async def share_fetch(
 
 
 async def share_acknowledge(
-    gateway: Gateway, _: Caller, request: ShareAcknowledgeRequest
+    gateway: Gateway, caller: Caller, request: ShareAcknowledgeRequest
 ) -> ShareAcknowledgeResponse:
+    access = access_of(gateway, caller, request)
     try:
+        access.require(Kind.GROUP, request.group_id or "")
         names = await _names_in(gateway, request)
         session = gateway.state(Sessions).go_on(*names, request.share_session_epoch)
     except Refusal as refusal:
         return ShareAcknowledgeResponse(error_code=refusal.code, error_message=str(refusal))
     async with session.busy:
+        session.access = access
         codes = await acknowledge(session, batches_of(request.topics), renews=request.is_renew_ack)
     if request.share_session_epoch == CLOSES:
         await session.end()

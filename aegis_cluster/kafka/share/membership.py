@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.tasks import together
 from aegis_cluster.errors import AegisError
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, refusal_of
 from aegis_cluster.kafka.groups.consumer import JOINS, LEAVES, ConsumerMember
 from aegis_cluster.kafka.groups.host import COORDINATOR_S, Host, Hosts
 from aegis_cluster.kafka.groups.membership import client_of
 from aegis_cluster.kafka.groups.protocol import EMPTY, STABLE
-from aegis_cluster.kafka.groups.queries import described
+from aegis_cluster.kafka.groups.queries import check_topics, described
 from aegis_cluster.kafka.groups.share import ASSIGNOR, ShareGroup
 from aegis_cluster.kafka.groups.topics import Topics
 from aegis_cluster.kafka.messages.share import (
@@ -23,9 +24,9 @@ from aegis_cluster.kafka.messages.share import (
     ShareGroupMember,
 )
 from aegis_cluster.kafka.names import fits
-from aegis_cluster.kafka.rights import ON_GROUPS
 from aegis_cluster.kafka.share.queues import check_group, stored_group
 from aegis_cluster.limits import KAFKA_GROUP_TOPICS_MAX
+from aegis_cluster.rights.model import Kind
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
@@ -40,7 +41,11 @@ async def heartbeat(
         group = host.speaking(ShareGroup, ErrorCode.GROUP_ID_NOT_FOUND)
         return group.beat(request, client_of(caller), topics.known, host.now_ms)
 
+    access = access_of(gateway, caller, request)
     try:
+        access.require(Kind.GROUP, request.group_id)
+        for name in request.subscribed_topic_names or ():
+            access.require(Kind.TOPIC, name)
         _check(request)
         await check_group(gateway, request.group_id)
         await topics.renew(gateway.cluster.now() + COORDINATOR_S, now=joins)
@@ -65,18 +70,23 @@ def _check(request: ShareGroupHeartbeatRequest) -> None:
 
 
 async def describe(
-    gateway: Gateway, _: Caller, request: ShareGroupDescribeRequest
+    gateway: Gateway, caller: Caller, request: ShareGroupDescribeRequest
 ) -> ShareGroupDescribeResponse:
+    access = access_of(gateway, caller, request)
+
     async def of_group(name: str) -> DescribedShareGroup:
         try:
+            access.require(Kind.GROUP, name)
             stored, _topics = await stored_group(gateway, name)
+            members = [_member(ConsumerMember.read(row)) for row in stored.members]
+            for member in members:
+                check_topics(access, member, member.assignment)
         except (Refusal, AegisError) as error:
             return DescribedShareGroup(coordinator_code_of(error), refusal_of(error)[1], name)
-        members = [_member(ConsumerMember.read(row)) for row in stored.members]
         state, epoch = STABLE if members else EMPTY, stored.heading.epoch
         group = DescribedShareGroup(0, None, name, state, epoch, epoch, ASSIGNOR, members)
         if request.include_authorized_operations:
-            group.authorized_operations = ON_GROUPS
+            group.authorized_operations = access.operations(Kind.GROUP, name)
         return group
 
     groups = await together(of_group, dict.fromkeys(request.group_ids))

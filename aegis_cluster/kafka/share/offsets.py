@@ -8,6 +8,7 @@ from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import AegisError, SubscriptionInUse, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of, refusal_of
 from aegis_cluster.kafka.groups.host import COORDINATOR_S, Host, Hosts
 from aegis_cluster.kafka.groups.share import ShareGroup
@@ -29,6 +30,7 @@ from aegis_cluster.kafka.messages.share import (
 )
 from aegis_cluster.kafka.share import queues
 from aegis_cluster.kafka.topic_ids import topic_id
+from aegis_cluster.rights.model import Kind, Operation
 from aegis_cluster.wire.messages.subscriptions import ResetSubscription, Start
 from aegis_cluster.wire.protocol import NUMBER_MAX
 from aegis_cluster.wire.topic_rules import is_topic_name
@@ -36,9 +38,12 @@ from aegis_cluster.wire.topic_rules import is_topic_name
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.messages.share import AskedShareGroup, ShareStartsOfTopic
     from aegis_cluster.wire.descriptions import TopicInfo
+
+_REFUSED: Final = ErrorCode.TOPIC_AUTHORIZATION_FAILED
 
 
 async def _existing(gateway: Gateway, names: Iterable[str]) -> dict[str, TopicInfo]:
@@ -59,11 +64,13 @@ async def _change_topics(
 
 
 async def describe(
-    gateway: Gateway, _: Caller, request: DescribeShareGroupOffsetsRequest
+    gateway: Gateway, caller: Caller, request: DescribeShareGroupOffsetsRequest
 ) -> DescribeShareGroupOffsetsResponse:
+    access = access_of(gateway, caller, request)
+
     async def of_group(asked: AskedShareGroup) -> ShareOffsetsOfGroup:
         try:
-            return ShareOffsetsOfGroup(asked.group_id, await _described(gateway, asked))
+            return ShareOffsetsOfGroup(asked.group_id, await _described(gateway, access, asked))
         except (AegisError, Refusal) as error:
             code = coordinator_code_of(error)
             return ShareOffsetsOfGroup(asked.group_id, (), code, refusal_of(error)[1])
@@ -71,11 +78,16 @@ async def describe(
     return DescribeShareGroupOffsetsResponse(groups=await together(of_group, request.groups))
 
 
-async def _described(gateway: Gateway, asked: AskedShareGroup) -> list[ShareOffsetsOfTopic]:
+async def _described(
+    gateway: Gateway, access: Access, asked: AskedShareGroup
+) -> list[ShareOffsetsOfTopic]:
     group = asked.group_id
+    access.require(Kind.GROUP, group)
+    refused = access.refused(Kind.TOPIC, (row.topic_name for row in asked.topics or ()))
     await queues.check_group(gateway, group)
     own = set(await queues.topics_of(gateway, group))
-    infos = await _existing(gateway, own.union(row.topic_name for row in asked.topics or ()))
+    named = own.union(row.topic_name for row in asked.topics or ())
+    infos = await _existing(gateway, filter(access.view, named))
     wanted: list[tuple[str, Sequence[int]]] = (
         [(name, range(len(info.partitions))) for name, info in infos.items()]
         if asked.topics is None
@@ -84,6 +96,8 @@ async def _described(gateway: Gateway, asked: AskedShareGroup) -> list[ShareOffs
     names = sorted({name for name, _ in wanted if name in own and name in infos})
     rows = await together(lambda name: _offsets(gateway, name, group), names)
     offsets = dict(zip(names, rows, strict=True))
+    for name, numbers in (row for row in wanted if row[0] in refused):
+        offsets[name] = {at: ShareOffset(at, error_code=_REFUSED) for at in numbers}
     return [
         ShareOffsetsOfTopic(
             name,
@@ -111,15 +125,25 @@ async def _offsets(gateway: Gateway, topic: str, group: str) -> dict[int, ShareO
 
 
 async def alter(
-    gateway: Gateway, _: Caller, request: AlterShareGroupOffsetsRequest
+    gateway: Gateway, caller: Caller, request: AlterShareGroupOffsetsRequest
 ) -> AlterShareGroupOffsetsResponse:
     group, responses = request.group_id, []
+    access, names = access_of(gateway, caller, request), [row.topic_name for row in request.topics]
     try:
+        access.require(Kind.GROUP, group)
+        refused = access.refused(Kind.TOPIC, names)
         await queues.check_group(gateway, group)
-        infos = await _existing(gateway, (row.topic_name for row in request.topics))
+        infos = await _existing(gateway, set(names) - refused)
+        for name in infos:
+            await queues.check_right(gateway, access, Operation.READ, name, group)
         await _change_topics(gateway, group, added=infos)
         for row in request.topics:
-            responses.append(await _move(gateway, group, infos.get(row.topic_name), row))  # noqa: PERF401
+            moved = await _move(gateway, group, infos.get(row.topic_name), row)
+            responses.append(moved)
+            for partition in moved.partitions if row.topic_name in refused else ():
+                partition.error_code = _REFUSED
+            if not all(partition.error_code for partition in moved.partitions):
+                access.record(Kind.GROUP, group, row.topic_name)
     except (AegisError, Refusal) as error:
         is_used = isinstance(error, SubscriptionInUse)
         code = ErrorCode.NON_EMPTY_GROUP if is_used else coordinator_code_of(error)
@@ -160,26 +184,31 @@ async def _move(
 
 
 async def delete(
-    gateway: Gateway, _: Caller, request: DeleteShareGroupOffsetsRequest
+    gateway: Gateway, caller: Caller, request: DeleteShareGroupOffsetsRequest
 ) -> DeleteShareGroupOffsetsResponse:
     group, names = request.group_id, [row.topic_name for row in request.topics]
+    access = access_of(gateway, caller, request)
     try:
+        access.require(Kind.GROUP, group)
+        refused = access.refused(Kind.TOPIC, names)
         await queues.check_group(gateway, group)
         own = set((await queues.stored_group(gateway, group))[1])
         await _change_topics(gateway, group)  # refuses a group with members
-        infos = await _existing(gateway, names)
+        infos = await _existing(gateway, set(names) - refused)
         gone = sorted(own.intersection(infos))
-        await queues.delete(gateway, gone, group)
+        await queues.delete(gateway, access, gone, group)
         await _change_topics(gateway, group, removed=gone)
     except (AegisError, Refusal) as error:
         code = coordinator_code_of(error)
         return DeleteShareGroupOffsetsResponse(error_code=code, error_message=refusal_of(error)[1])
+    if gone:
+        access.record(Kind.GROUP, group, ", ".join(gone))
     unknown = NO_ID, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "The group has no offsets there."
     return DeleteShareGroupOffsetsResponse(
         responses=[
             DeletedShareTopic(name, topic_id(infos[name]))
             if name in own and name in infos
-            else DeletedShareTopic(name, *unknown)
+            else DeletedShareTopic(name, *((NO_ID, _REFUSED) if name in refused else unknown))
             for name in names
         ]
     )

@@ -20,6 +20,7 @@ from aegis_cluster.kafka.groups.share import ShareSummary
 from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.share.settings import ISOLATION, START, rules_with, start_age_ms
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX
+from aegis_cluster.rights.model import Kind, Need, Operation
 from aegis_cluster.wire.messages.base import Message
 from aegis_cluster.wire.messages.hosted import AskConfigs, AskMembers
 from aegis_cluster.wire.messages.subscriptions import (
@@ -32,6 +33,7 @@ from aegis_cluster.wire.messages.subscriptions import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.gateway import Gateway
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import ToCoordinator
@@ -96,6 +98,18 @@ async def topics_of(gateway: Gateway, group: str) -> Sequence[str]:
 # ---- queues
 
 
+async def check_right(
+    gateway: Gateway, access: Access, operation: Operation, topic: str, group: str
+) -> None:
+    """Raise `Refusal` if one of our own clients has created the queue, and the user lacks this
+    right on it. For the queues that a group has created, the rights on the group do."""
+    if access.is_checked:
+        with contextlib.suppress(SubscriptionNotFound, TopicNotFound):
+            if not (await configured(gateway, topic, group, {})).token.startswith(OURS):
+                told_as = Kind.TOPIC if operation is Operation.READ else Kind.GROUP
+                access.require_also(Need(operation, Kind.QUEUE, group), told_as)
+
+
 async def configured(
     gateway: Gateway, topic: str, group: str, configs: Mapping[str, str]
 ) -> Opened:
@@ -144,13 +158,14 @@ async def state_of(gateway: Gateway, topic: str, group: str) -> SubscriptionStat
     return None
 
 
-async def delete(gateway: Gateway, topics: Sequence[str], group: str) -> None:
+async def delete(gateway: Gateway, access: Access, topics: Sequence[str], group: str) -> None:
     """Delete queues. Raises `Refusal` while our own clients consume one."""
 
     async def check(topic: str) -> None:
+        await check_right(gateway, access, Operation.DELETE, topic, group)
         state = await state_of(gateway, topic, group)
         if state and not all(consumer.name.startswith(OURS) for consumer in state.consumers):
-            why = f"Aegis clients consume the group's queue of {topic}. Stop them first."
+            why = "Aegis clients consume the group's queues. Stop them first."
             raise Refusal(ErrorCode.NON_EMPTY_GROUP, why)
 
     async def drop(topic: str) -> None:
@@ -161,7 +176,7 @@ async def delete(gateway: Gateway, topics: Sequence[str], group: str) -> None:
     await together(drop, topics)
 
 
-async def delete_queues_of(gateway: Gateway, group: str) -> None:
+async def delete_queues_of(gateway: Gateway, access: Access, group: str) -> None:
     """Delete the queues of a group, if it is a share group without members. Raises `Refusal`."""
     if not versions.may_write(versions.SHARE_GROUPS, gateway.cluster.metadata.release):
         return
@@ -171,4 +186,4 @@ async def delete_queues_of(gateway: Gateway, group: str) -> None:
         return
     if stored.members:
         raise Refusal(ErrorCode.NON_EMPTY_GROUP)
-    await delete(gateway, topics, group)
+    await delete(gateway, access, topics, group)

@@ -21,10 +21,12 @@ from aegis_cluster.kafka.share.holder import Holder, Queue
 from aegis_cluster.kafka.share.settings import rules_with
 from aegis_cluster.kafka.topic_ids import TopicNames, topic_id
 from aegis_cluster.limits import KAFKA_SHARE_SESSIONS_MAX
+from aegis_cluster.rights.model import Kind, Operation
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.gateway import Caller, Gateway
     from aegis_cluster.kafka.leaders import Route
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -43,7 +45,10 @@ class Session:
     """epoch: that of the next request. requests: counts them. busy: held by one at a time.
 
     partitions: each with the code that the member was told last; None: it was told nothing yet.
+    access: that of the request which holds `busy`.
     """
+
+    access: Access
 
     def __init__(self, gateway: Gateway, group: str, member: str, caller: Caller) -> None:
         self.gateway, self.group, self.member, self.caller = gateway, group, member, caller
@@ -79,15 +84,34 @@ class Session:
             names = await self.gateway.state(TopicNames).of(self.caller.connection, ids)
         except AegisError as error:
             return dict.fromkeys(partitions, fetch_code_of(error))
-        known = [(topic, number) for topic, number in partitions if topic in names]
+        refused = self.access.refused(Kind.TOPIC, names.values())
+        allowed = {at for at, name in names.items() if name not in refused and self._has_queue(at)}
+        known = [(topic, number) for topic, number in partitions if topic in allowed]
         routes = await self.gateway.state(Leaders).routes([(names[t], at) for t, at in known])
-        answers: dict[Partition, Route | ErrorCode] = {}
+        answers: dict[Partition, Route | ErrorCode] = {
+            key: ErrorCode.TOPIC_AUTHORIZATION_FAILED
+            for key in partitions
+            if key[0] in names and key[0] not in allowed
+        }
         for partition, route in zip(known, routes, strict=True):
             if isinstance(route, AegisError):
                 answers[partition] = fetch_code_of(route)
             elif topic_id(route.topic) == partition[0]:
                 answers[partition] = route
         return {key: answers.get(key, ErrorCode.UNKNOWN_TOPIC_ID) for key in partitions}
+
+    def still_reads(self, info: TopicInfo) -> bool:
+        """Whether the rights with which a fetch has begun still hold."""
+        resources = (Kind.GROUP, self.group), (Kind.TOPIC, info.name)
+        has_rights = all(self.access.has(Operation.READ, *resource) for resource in resources)
+        return has_rights and self._has_queue(topic_id(info))
+
+    def _has_queue(self, topic: bytes) -> bool:
+        """Whether the right holds that `queues.check_right` has asked for."""
+        holder = self.holders.get(topic)
+        if holder is None or holder.queue.opened.token.startswith(queues.OURS):
+            return True
+        return self.access.has(Operation.READ, Kind.QUEUE, self.group)
 
     async def holder_of(self, info: TopicInfo) -> Holder:
         """Return the consumer of a topic's queue, which is created if the group follows the topic.
@@ -96,6 +120,7 @@ class Session:
         if holder is not None:
             return holder
         gateway, group = self.gateway, self.group
+        await queues.check_right(gateway, self.access, Operation.READ, info.name, group)
         self.configs = await queues.configs_of(gateway, group)
         try:
             opened = await queues.configured(gateway, info.name, group, self.configs)

@@ -12,6 +12,7 @@ from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, InvalidTopic, RequestTimeout, TopicNotFound
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, code_of, leader_code_of
 from aegis_cluster.kafka.messages.records import (
     DeleteRecordsPartition,
@@ -29,6 +30,7 @@ from aegis_cluster.kafka.messages.transactions import (
 )
 from aegis_cluster.kafka.offsets_topic import OFFSETS_TOPIC, is_offsets_partition, read_only
 from aegis_cluster.kafka.transactions.steps import TRANSACTION_STEP_S
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.messages.records import DeleteRecords, DescribeProducers
 from aegis_cluster.wire.topic_rules import is_topic_name
 
@@ -50,14 +52,18 @@ ALL: Final = -1
 
 
 async def describe_producers(
-    gateway: Gateway, _caller: Caller, request: DescribeProducersRequest
+    gateway: Gateway, caller: Caller, request: DescribeProducersRequest
 ) -> DescribeProducersResponse:
     """List the producers that each partition remembers, with their open transactions."""
     cluster = gateway.cluster
     deadline = cluster.now() + TRANSACTION_STEP_S
-    await _look_up(cluster, (topic.name for topic in request.topics), deadline)
+    names = [topic.name for topic in request.topics]
+    refused = access_of(gateway, caller, request).refused(Kind.TOPIC, names)
+    await _look_up(cluster, names, deadline)
 
     async def describe(partition: TopicPartition) -> PartitionResponse:
+        if partition.topic in refused:
+            return PartitionResponse(partition.partition, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
         if is_offsets_partition(*partition):
             return PartitionResponse(partition_index=partition.partition)
         try:
@@ -93,23 +99,30 @@ async def describe_producers(
 
 
 async def delete_records(
-    gateway: Gateway, _caller: Caller, request: DeleteRecordsRequest
+    gateway: Gateway, caller: Caller, request: DeleteRecordsRequest
 ) -> DeleteRecordsResponse:
     """Let each partition start at the offset that is asked for."""
     cluster = gateway.cluster
     deadline = cluster.now() + min(max(request.timeout_ms / 1000, TRANSACTION_STEP_S), DELETE_S_MAX)
-    await _look_up(cluster, (topic.name for topic in request.topics), deadline)
+    access, names = access_of(gateway, caller, request), [topic.name for topic in request.topics]
+    refused = access.refused(Kind.TOPIC, names)
+    await _look_up(cluster, names, deadline)
 
     async def delete(topic: str, asked: DeleteRecordsPartition) -> DeleteRecordsPartitionResult:
         partition = TopicPartition(topic, asked.partition_index)
         before = None if asked.offset == ALL else asked.offset
         start, code = -1, ErrorCode.OFFSET_OUT_OF_RANGE
-        if asked.offset >= ALL:
+        if topic in refused:
+            code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        elif asked.offset >= ALL:
             try:
                 done = await _ask(
                     cluster, partition, lambda log: DeleteRecords(log, before), deadline
                 )
                 start, code = done.offset, ErrorCode.NONE
+                access.record(
+                    Kind.TOPIC, topic, f"partition {asked.partition_index} before {start}"
+                )
             except InvalidTopic:
                 code = ErrorCode.POLICY_VIOLATION
             except AegisError as error:

@@ -15,6 +15,7 @@ from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, ProducerFenced
 from aegis_cluster.ids import ProducerId
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, coordinator_code_of
 from aegis_cluster.kafka.messages.transactions import InitProducerIdRequest, InitProducerIdResponse
 from aegis_cluster.kafka.release import can_store
@@ -24,6 +25,7 @@ from aegis_cluster.limits import (
     TRANSACTION_TIMEOUT_MS_MAX,
     TRANSACTION_TIMEOUT_MS_MIN,
 )
+from aegis_cluster.rights.model import Kind, Operation
 from aegis_cluster.wire.messages.transactions import BeginProducer, Identity
 
 if TYPE_CHECKING:
@@ -42,7 +44,12 @@ async def init_producer_id(
     """Give a producer its id and epoch."""
     cluster, name = gateway.cluster, request.transactional_id
     deadline = cluster.now() + TRANSACTION_STEP_S
+    access = access_of(gateway, caller, request)
+    if name is not None and not access.may(Kind.TRANSACTIONAL_ID, name):
+        return _refused(ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
     if name is None:
+        if not access.may_some(Operation.WRITE, Kind.TOPIC):
+            return _refused(ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
         try:
             return InitProducerIdResponse(producer_id=await cluster.new_producer_id(deadline))
         except AegisError:

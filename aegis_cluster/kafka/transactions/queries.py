@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import AegisError, NoOpenTransaction
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, coordinator_code_of
 from aegis_cluster.kafka.messages.transactions import (
     DescribeTransactionsRequest,
@@ -19,12 +20,15 @@ from aegis_cluster.kafka.messages.transactions import (
     TopicData,
     TransactionState,
 )
+from aegis_cluster.kafka.offsets_topic import kafkas_name
 from aegis_cluster.kafka.transactions.steps import TRANSACTION_STEP_S, is_valid_id
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.messages.transactions import Phase
 from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.kafka.access import Access
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
 
 _BUSY: Final = {
@@ -38,21 +42,25 @@ STATES: Final = frozenset({*_BUSY.values(), *_IDLE.values(), "PrepareEpochFence"
 
 
 async def describe_transactions(
-    gateway: Gateway, _caller: Caller, request: DescribeTransactionsRequest
+    gateway: Gateway, caller: Caller, request: DescribeTransactionsRequest
 ) -> DescribeTransactionsResponse:
     """Describe each of the transactional ids."""
-    cluster = gateway.cluster
+    cluster, access = gateway.cluster, access_of(gateway, caller, request)
     deadline = cluster.now() + TRANSACTION_STEP_S
     states = await together(
-        lambda name: _describe(cluster, name, deadline), request.transactional_ids
+        lambda name: _describe(cluster, access, name, deadline), request.transactional_ids
     )
     return DescribeTransactionsResponse(transaction_states=states)
 
 
-async def _describe(cluster: ClusterClient, name: str, deadline: float) -> TransactionState:
+async def _describe(
+    cluster: ClusterClient, access: Access, name: str, deadline: float
+) -> TransactionState:
     def refused(code: ErrorCode) -> TransactionState:
         return TransactionState(error_code=code, transactional_id=name)
 
+    if not access.may(Kind.TRANSACTIONAL_ID, name):
+        return refused(ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
     if not is_valid_id(name):
         return refused(ErrorCode.INVALID_REQUEST)
     if cluster.now() >= deadline:
@@ -65,7 +73,7 @@ async def _describe(cluster: ClusterClient, name: str, deadline: float) -> Trans
         return refused(coordinator_code_of(error))
     topics: defaultdict[str, list[int]] = defaultdict(list)
     for part in state.parts:
-        if not part.ended:
+        if not part.ended and access.sees(Kind.TOPIC, kafkas_name(part.topic)):
             topics[part.topic].append(part.partition)
     committed = state.past[-1].committed if state.past and state.serial != 0 else None
     began_ms = -1 if state.phase is Phase.IDLE else int(time.time() * 1000) - state.age_ms
@@ -81,13 +89,13 @@ async def _describe(cluster: ClusterClient, name: str, deadline: float) -> Trans
 
 
 async def list_transactions(
-    gateway: Gateway, _caller: Caller, request: ListTransactionsRequest
+    gateway: Gateway, caller: Caller, request: ListTransactionsRequest
 ) -> ListTransactionsResponse:
     """List this broker's share of the transactional ids, because clients ask every broker.
 
     The share does not depend on who leads, so none is missed or listed twice when leaders change.
     """
-    cluster = gateway.cluster
+    cluster, access = gateway.cluster, access_of(gateway, caller, request)
     try:
         transactions = await transaction_calls.list_all(cluster, cluster.now() + TRANSACTION_STEP_S)
     except AegisError:
@@ -100,6 +108,7 @@ async def list_transactions(
         state = _state(transaction.phase, transaction.committed)
         if (
             brokers[partition_for(transaction.name.encode(), len(brokers))].node == gateway.node
+            and access.lists(Kind.TRANSACTIONAL_ID, transaction.name)
             and (not states or state in states)
             and (not producers or transaction.producer in producers)
             and (request.duration_filter < 0 or transaction.age_ms > request.duration_filter)

@@ -20,6 +20,7 @@ from aegis_cluster.errors import (
     TransactionAborted,
 )
 from aegis_cluster.ids import ProducerId, TopicPartition, is_internal_topic
+from aegis_cluster.kafka.access import access_of
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, coordinator_code_of
 from aegis_cluster.kafka.messages.transactions import (
     AddOffsetsToTxnRequest,
@@ -34,6 +35,7 @@ from aegis_cluster.kafka.messages.transactions import (
 from aegis_cluster.kafka.names import fits
 from aegis_cluster.kafka.release import can_store
 from aegis_cluster.limits import TRANSACTION_PARTICIPANTS_MAX
+from aegis_cluster.rights.model import Kind
 from aegis_cluster.wire.messages.transactions import EndTransaction, Identity, Phase
 from aegis_cluster.wire.topic_rules import is_topic_name
 
@@ -78,7 +80,11 @@ async def add_partitions(
     deadline = cluster.now() + TRANSACTION_STEP_S
     partitions = {TopicPartition(t.name, number) for t in request.topics for number in t.partitions}
     code, unknown = ErrorCode.OPERATION_NOT_ATTEMPTED, set[TopicPartition]()
+    access, refused = access_of(gateway, caller, request), set[str]()
     try:
+        access.require(Kind.TRANSACTIONAL_ID, request.transactional_id)
+        if refused := access.refused(Kind.TOPIC, (topic.name for topic in request.topics)):
+            raise Refusal(ErrorCode.OPERATION_NOT_ATTEMPTED)
         if len(partitions) > TRANSACTION_PARTICIPANTS_MAX:
             raise Refusal(ErrorCode.INVALID_REQUEST)
         unknown = await _join_known(cluster, request, partitions, deadline)
@@ -88,6 +94,7 @@ async def add_partitions(
 
     def result(partition: TopicPartition) -> AddPartitionsToTxnPartitionResult:
         own = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if partition in unknown else code
+        own = ErrorCode.TOPIC_AUTHORIZATION_FAILED if partition.topic in refused else own
         return AddPartitionsToTxnPartitionResult(
             partition_index=partition.partition, partition_error_code=own
         )
@@ -111,7 +118,10 @@ async def add_offsets(
     """Add the partition that holds the group's offsets to the transaction."""
     cluster = gateway.cluster
     deadline = cluster.now() + TRANSACTION_STEP_S
+    access = access_of(gateway, caller, request)
     try:
+        access.require(Kind.TRANSACTIONAL_ID, request.transactional_id)
+        access.require(Kind.GROUP, request.group_id)
         partition = await partition_of_group(cluster, request.group_id, deadline)
         await _join(cluster, request, [partition], deadline)
     except (AegisError, Refusal) as error:
@@ -126,6 +136,7 @@ async def end_transaction(
     cluster = gateway.cluster
     deadline = cluster.now() + TRANSACTION_STEP_S
     try:
+        access_of(gateway, caller, request).require(Kind.TRANSACTIONAL_ID, request.transactional_id)
         is_second = caller.version >= SECOND_PROTOCOL_SINCE
         if is_second and await can_store(cluster, versions.RAISED_EPOCHS, deadline):
             return EndTxnResponse(0, ErrorCode.NONE, *await _end_epoch(cluster, request, deadline))

@@ -1,6 +1,7 @@
 """Requests about the cluster's users."""
 
-from typing import Annotated, Any
+import re
+from typing import Annotated, Any, Final
 
 from msgspec import Meta
 
@@ -11,15 +12,25 @@ from aegis_cluster.wire.protocol import Api
 
 UserName = Annotated[str, Meta(max_length=USER_NAME_CHARS_MAX)]
 _Bytes = Annotated[bytes, Meta(min_length=16, max_length=64)]
+SALT_BYTES: Final = range(1, 65)
+ITERATIONS: Final = range(4_096, 16_385)
+"""The range that Kafka allows, and so all of its clients."""
+_NAME: Final = re.compile(rf"[\w.@+-]{{1,{USER_NAME_CHARS_MAX}}}", re.ASCII)
+
+
+def name_fault(name: str) -> str:
+    """Return why a new user cannot have this name; "" if it can."""
+    if _NAME.fullmatch(name):
+        return ""
+    return f"a user's name has 1 to {USER_NAME_CHARS_MAX} letters, digits and signs of . _ - @ +"
 
 
 class Credential(Message):
     """What SCRAM keeps of a password (RFC 5802 §3). It checks a login, but cannot make one."""
 
     mechanism: Annotated[str, Meta(max_length=20)]
-    salt: _Bytes
-    iterations: Annotated[int, Meta(ge=4_096, le=16_384)]
-    """The range that Kafka allows, and so all of its clients."""
+    salt: Annotated[bytes, Meta(min_length=SALT_BYTES[0], max_length=SALT_BYTES[-1])]
+    iterations: Annotated[int, Meta(ge=ITERATIONS[0], le=ITERATIONS[-1])]
     stored_key: _Bytes
     server_key: _Bytes
 

@@ -1,0 +1,31 @@
+"""Every request declares what it needs, and is refused or served as it declares."""
+
+from __future__ import annotations
+
+import pytest
+
+from aegis_cluster.kafka.connection import BEFORE_LOGIN
+from aegis_cluster.kafka.handlers import HANDLERS
+from aegis_cluster.kafka.messages.cluster import DescribeClusterRequest
+from aegis_cluster.kafka.messages.records import ProduceRequest
+from aegis_cluster.kafka.needs import NEEDS
+from chaos.kafka.rights.samples import SAMPLES
+from chaos.kafka.rights.table import play
+
+
+def test_every_request_declares_what_it_needs():
+    assert set(NEEDS) == {*HANDLERS, ProduceRequest}
+    free = {request for request, needs in NEEDS.items() if not needs.operations}
+    assert free == {*BEFORE_LOGIN, DescribeClusterRequest}
+
+
+def test_the_table_has_everything_that_is_declared():
+    declared = {(request, kind) for request, needs in NEEDS.items() for kind in needs.operations}
+    assert {(sample.request, kind) for sample in SAMPLES for kind in sample.kinds} == declared
+
+
+@pytest.mark.simulation
+def test_each_request_is_refused_or_served_as_it_declares(guarded):
+    rows = list(play(guarded.bootstrap_servers, guarded.wire, lambda all: {all[0], all[-1]}))
+    assert [f"{row}: {row.response}" for row in rows if not row.is_as_declared] == []
+    assert len(rows) > 3 * len(SAMPLES)
