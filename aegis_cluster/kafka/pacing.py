@@ -19,6 +19,7 @@ from aegis_cluster.basics.pacing import BURST_MS, Pacer, Turn
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.gateway import HangUp
 from aegis_cluster.kafka.messages.records import FetchRequest, FetchResponse, ProduceRequest
+from aegis_cluster.kafka.messages.share import ShareFetchRequest, ShareFetchResponse
 from aegis_cluster.kafka.room import Room
 from aegis_cluster.rights.model import ANONYMOUS
 from aegis_cluster.wire.messages.quotas import (
@@ -48,6 +49,7 @@ FOLLOW_S: Final = 1.0
 DIRECTIONS: Final[dict[type, Direction]] = {
     ProduceRequest: Direction.WRITE,
     FetchRequest: Direction.READ,
+    ShareFetchRequest: Direction.READ,
 }
 
 
@@ -127,6 +129,8 @@ class PacedCalls:
         if budget is None:
             self._start(call, self._end)
             return
+        if isinstance(call.request, ShareFetchRequest):
+            call.request.max_bytes = pacing.fetch_bytes(call.caller, call.request.max_bytes)
         pause_ms, end = self._paused_until_ms - pacing.now_ms, partial(self._answer, budget)
         # Writes that overlapped this one would all wait, and their client's time would run.
         call.is_alone = pause_ms > 0 or call.size > pacing.pacer.room(budget, pacing.now_ms)
@@ -137,7 +141,7 @@ class PacedCalls:
 
     def _answer(self, budget: Budget, call: Call, response: Any) -> None:
         pacing, request, since_ms = self._pacing, call.request, self._pacing.now_ms
-        kept = _records_bytes(response) if isinstance(response, FetchResponse) else 0
+        kept = _records_bytes(response)
         size, hold_ms = kept, HOLD_MS_MAX
         if isinstance(request, ProduceRequest) and _has_stored(response):
             size, hold_ms = call.size, min(hold_ms, max(request.timeout_ms, 1_000) // 2)
@@ -161,8 +165,10 @@ class PacedCalls:
         pacing.keep_ticking()
 
 
-def _records_bytes(response: FetchResponse) -> int:
-    size, topics = 0, response.responses or response.responses_by_id
+def _records_bytes(response: Any) -> int:
+    if not isinstance(response, FetchResponse | ShareFetchResponse):
+        return 0
+    size, topics = 0, response.responses or getattr(response, "responses_by_id", ())
     for row in [row for topic in topics for row in topic.partitions]:
         records = getattr(row, "records", None) or ()  # an encoded row has none
         size += sum(map(len, records)) if isinstance(records, list) else len(records)

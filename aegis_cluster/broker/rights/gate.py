@@ -21,7 +21,7 @@ from aegis_cluster.broker.later.checks import read_batch
 from aegis_cluster.broker.majority import not_caught_up
 from aegis_cluster.broker.network.clients import UNKNOWN
 from aegis_cluster.broker.network.exchange import refusal
-from aegis_cluster.broker.rights.acts import detail_of
+from aegis_cluster.broker.rights.acts import details_of
 from aegis_cluster.broker.rights.implied import is_implied
 from aegis_cluster.broker.rights.needs import DECLARED, Declared, On
 from aegis_cluster.broker.rights.screens import Sight
@@ -280,8 +280,8 @@ class Gate:
             on, name = next((on, name) for on in needs for name in on.names(request))
             named = self._topic_of(LogId(name)) if isinstance(name, int) else name
             need = Need(on.operation, on.kind, str(named or ""))
-            act = Act(caller, request.api.name, need, Outcome.DONE, None, detail_of(request))
-            self._guard.report(act)
+            for detail in details_of(request):
+                self._guard.report(Act(caller, request.api.name, need, Outcome.DONE, None, detail))
         return fields
 
 

@@ -1,0 +1,108 @@
+"""Each ready-made set is enough for the real thing, with nothing else and without any refusal."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing
+from datetime import timedelta
+
+import pytest
+
+from aegis_cluster.cdc import CDCEngine, DebeziumConfig, OutboxConfig, SQLiteSource
+from aegis_cluster.errors import Forbidden
+from aegis_cluster.rights import sets
+from aegis_cluster.rights.guard import Outcome
+from aegis_cluster.stream import Count, StreamProcessor
+from tests.rights.world import allow, keyed
+
+pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
+
+
+def run_with(needs, work, topics=(), check=None):
+    with keyed() as cluster:
+        cluster.topics(*topics, partitions=2)
+        cluster.enforce([rule for need in needs for rule in allow("ann", *need)])
+        acts = []
+        for shard in cluster.shards:
+            shard.env.guard.listeners.append(acts.append)
+        task = cluster.start("ann", work)
+        if check is not None:
+            cluster.run("admin", check)
+        cluster.finish(task)
+        assert [act for act in acts if act.outcome is not Outcome.DONE] == []
+        with pytest.raises(Forbidden, match="aegis acl add --user ann --allow create --topic x"):
+            cluster.run("ann", lambda engine: engine.create_topic("x"))
+
+
+async def first_of(engine, topic):
+    while topic not in await engine.list_topics():  # noqa: ASYNC110 - another process creates it
+        await asyncio.sleep(0.2)
+    async with engine.subscribe(topic, start="earliest") as messages:
+        return await anext(messages)
+
+
+def test_a_producer():
+    async def work(engine):
+        await engine.create_topic("orders")
+        await engine.publish("orders", 1)
+        async with engine.producer(transactional_id="shop-1") as out, out.transaction() as tx:
+            await tx.send("orders", 2)
+
+    run_with(sets.producer(["orders"], ["shop-*"]), work)
+
+
+def test_a_consumer_in_a_group_and_of_a_queue():
+    async def work(engine):
+        async with engine.subscribe("orders", group="billing", start="earliest") as messages:
+            await anext(messages)
+            await messages.commit()
+        rules = {"max_deliveries": 1, "dead_letter": "orders.dead"}
+        async with engine.persistent_subscription("orders", "workers", **rules) as jobs:
+            await (await anext(jobs)).nack()
+            assert (await first_of(engine, "orders.dead")).payload == "poison"
+
+    needs = sets.consumer(["orders"], ["billing"], ["workers"], ["orders.dead"])
+    run_with(needs, work, ["orders"], lambda engine: engine.publish("orders", "poison"))
+
+
+def test_a_processor_with_state_a_repartition_and_dead_letters(tmp_path):
+    async def work(engine):
+        processor = StreamProcessor(engine, "count", state_dir=tmp_path, on_error="dead_letter")
+        by_room = processor.source("in").key_by(lambda reading: reading["room"])
+        by_room.window(timedelta(seconds=1)).aggregate({"n": Count()}, name="totals").sink("out")
+        async with await processor.start() as running:
+            assert (await first_of(engine, "count.dead")).payload == {}
+            while not await running.query("hall"):  # noqa: ASYNC110 - state has no event
+                await asyncio.sleep(0.2)
+            await asyncio.sleep(10)
+
+    async def feed(engine):
+        await engine.publish("in", {})
+        for number in range(20):
+            await engine.publish("in", {"room": "hall"}, key=str(number))
+            await asyncio.sleep(0.3)
+        await first_of(engine, "out")
+
+    run_with(sets.processor("count", ["in"], ["out"]), work, ["in", "out"], feed)
+
+
+def test_a_connector_with_an_outbox_and_debeziums_format(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as shop:
+        shop.executescript(
+            "CREATE TABLE outbox (id PRIMARY KEY, aggregatetype, aggregateid, type, payload);"
+            "INSERT INTO outbox VALUES (1, 'shop.order', '7', 'Placed', '{}')"
+        )
+
+    async def work(engine):
+        async with (
+            CDCEngine(engine, SQLiteSource(tmp_path / "shop.db")) as cdc,
+            cdc.outbox(OutboxConfig()) as router,
+            cdc.debezium(DebeziumConfig()) as publisher,
+        ):
+            while not (router.published and publisher.published):  # noqa: ASYNC110 - only counts
+                await asyncio.sleep(0.2)
+            await cdc.snapshot("outbox")
+            assert cdc.state.role == "running"
+
+    run_with(sets.connector("shop", ["shop.*"]), work)
