@@ -26,8 +26,6 @@ SHARE_MS: Final = 50
 """A process books so much of the rate beyond its need, and may overdraw as much."""
 ALONE_MS: Final = 2_000
 """After a booking without an answer, a process uses a ledger of its own for this time."""
-OWED_MS_MAX: Final = 60_000
-"""Bytes that pass early delay later ones by no more than this."""
 UNUSED_MS: Final = 600_000
 
 
@@ -83,26 +81,28 @@ class Turn:
     """Bytes that wait.
 
     go: is called when they may pass, or at `until_ms`. It gets the milliseconds that are still owed
-    then. is_owed: bytes that pass early delay later ones; otherwise they are not counted.
+    then. owed_ms_max: bytes that pass early delay later ones by up to this time.
     """
 
     size: int
     go: Callable[[int], None]
     until_ms: float = math.inf
-    is_owed: bool = True
+    owed_ms_max: float = 0
 
 
 @dataclass(slots=True, eq=False)
 class _Account:
-    """A budget in this process. booked: bytes that become credit at `due_ms`. wanted: the credit
-    for which `wake` waits."""
+    """A budget in this process. booked: bytes that become credit at `due_ms`, once none of their
+    bookings is `unanswered`. wanted: the credit for which `wake` waits."""
 
     rate: int
     used_ms: int
     credit: int = 0
     booked: int = 0
-    due_ms: float = math.inf
+    unanswered: int = 0
+    due_ms: int = 0
     turns: deque[Turn] = field(default_factory=deque)
+    after_all: list[Turn] = field(default_factory=list)
     wanted: int = 0
     wake: Callable[[], None] | None = None
 
@@ -128,7 +128,9 @@ class Pacer(Generic[B]):
 
     @property
     def is_busy(self) -> bool:
-        return any(account.booked or account.wake for account in self._accounts.values())
+        return any(
+            account.booked or account.wake or account.turns for account in self._accounts.values()
+        )
 
     def take(self, budget: B, size: int, now_ms: int) -> bool:
         """Count bytes if they may pass now. Otherwise the caller goes on with `wait`."""
@@ -142,6 +144,12 @@ class Pacer(Generic[B]):
         account = self._account(budget, now_ms)
         account.turns.append(turn)
         self._step(budget, account, now_ms)
+
+    def wait_for_all(self, budget: B, turn: Turn, now_ms: int) -> None:
+        """Call `go` once all is paid for that any process has booked so far."""
+        account = self._account(budget, now_ms)
+        account.after_all.append(turn)
+        self._ask(budget, account, 1, now_ms)
 
     def room(self, budget: B, now_ms: int) -> int:
         """Return how many bytes may pass now."""
@@ -164,7 +172,7 @@ class Pacer(Generic[B]):
     def tick(self, now_ms: int) -> None:
         for budget, account in list(self._accounts.items()):
             if account.turns and any(turn.until_ms <= now_ms for turn in account.turns):
-                self._release_late(account, now_ms)
+                self._release_late(budget, account, now_ms)
             self._step(budget, account, now_ms)
             if account.wake is not None and not account.turns and account.wanted <= account.room:
                 self._wake(account)
@@ -177,8 +185,9 @@ class Pacer(Generic[B]):
         for budget in [budget for budget in self._accounts if not holds(budget)]:
             account = self._accounts.pop(budget)
             self._own.spent.pop(budget, None)
-            while account.turns:
-                account.turns.popleft().go(0)
+            turns, account.after_all = [*account.turns, *account.after_all], []
+            for turn in turns:
+                turn.go(0)
             self._wake(account)
 
     def _account(self, budget: B, now_ms: int) -> _Account:
@@ -193,21 +202,27 @@ class Pacer(Generic[B]):
         if wake is not None:
             wake()
 
-    def _release_late(self, account: _Account, now_ms: int) -> None:
+    def _release_late(self, budget: B, account: _Account, now_ms: int) -> None:
         late = [turn for turn in account.turns if turn.until_ms <= now_ms]
         account.turns = deque(turn for turn in account.turns if turn.until_ms > now_ms)
         for turn in late:
-            if turn.is_owed:
-                least = min(account.credit, -account.rate * OWED_MS_MAX // 1_000)
-                account.credit = max(account.credit - turn.size, least)
-            owed_ms = max(0, -account.credit - account.booked) * 1_000 // account.rate
-            due_ms = account.due_ms - now_ms if account.due_ms < math.inf else 0
-            turn.go(owed_ms + max(0, int(due_ms)))
+            owed_ms = max(0, account.due_ms - now_ms)
+            if owed_ms < turn.owed_ms_max:
+                account.credit -= turn.size
+                if (unbooked := -account.credit - account.booked) > 0:
+                    owed_ms += unbooked * 1_000 // account.rate
+                    self._ask(budget, account, unbooked, now_ms)
+            turn.go(owed_ms)
+
+    def _collect(self, account: _Account, now_ms: int) -> None:
+        if account.due_ms <= now_ms and not account.unanswered:
+            account.credit += account.booked
+            account.booked = 0
+            while account.after_all:
+                account.after_all.pop().go(0)
 
     def _step(self, budget: B, account: _Account, now_ms: int) -> None:
-        if account.due_ms <= now_ms:
-            account.credit += account.booked
-            account.booked, account.due_ms = 0, math.inf
+        self._collect(account, now_ms)
         while account.turns and account.turns[0].size <= account.room:
             turn = account.turns.popleft()
             account.credit -= turn.size
@@ -216,16 +231,23 @@ class Pacer(Generic[B]):
 
     def _book_more(self, budget: B, account: _Account, now_ms: int) -> None:
         needed = account.turns[0].size if account.turns else account.wanted
-        if account.booked or needed <= account.credit:
-            return
-        account.booked = size = needed - account.credit + account.share
-        if now_ms < self._alone_until_ms:
-            account.due_ms = now_ms + self._own.book(budget, size, now_ms)
-        else:
-            self._book(budget, size, partial(self._booked, budget, account))
+        if not account.booked and needed > account.credit:
+            self._ask(budget, account, needed - account.credit + account.share, now_ms)
 
-    def _booked(self, budget: B, account: _Account, wait_ms: int | None, now_ms: int) -> None:
+    def _ask(self, budget: B, account: _Account, size: int, now_ms: int) -> None:
+        account.booked += size
+        if now_ms < self._alone_until_ms:
+            account.due_ms = max(account.due_ms, now_ms + self._own.book(budget, size, now_ms))
+        else:
+            account.unanswered += 1
+            self._book(budget, size, partial(self._booked, budget, account, size))
+
+    def _booked(
+        self, budget: B, account: _Account, size: int, wait_ms: int | None, now_ms: int
+    ) -> None:
         if wait_ms is None:
             self._alone_until_ms = now_ms + ALONE_MS
-            wait_ms = self._own.book(budget, account.booked, now_ms)
-        account.due_ms = now_ms + wait_ms
+            wait_ms = self._own.book(budget, size, now_ms)
+        account.unanswered -= 1
+        account.due_ms = max(account.due_ms, now_ms + wait_ms)
+        self._collect(account, now_ms)

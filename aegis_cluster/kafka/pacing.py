@@ -44,6 +44,7 @@ End = Callable[["Call", Any], None]
 HOLD_MS_MAX: Final = 5_000
 PAUSE_MS_MAX: Final = 15_000
 """Both together stay below the 30 s after which clients give up a request."""
+OWED_MS_MAX: Final = 60_000
 TICK_S: Final = 0.02
 FOLLOW_S: Final = 1.0
 DIRECTIONS: Final[dict[type, Direction]] = {
@@ -161,7 +162,7 @@ class PacedCalls:
             self._end(call, response)
 
         pacing.room.count(kept, kept)
-        pacing.pacer.wait(budget, Turn(size, go, since_ms + hold_ms), since_ms)
+        pacing.pacer.wait(budget, Turn(size, go, since_ms + hold_ms, OWED_MS_MAX), since_ms)
         pacing.keep_ticking()
 
 

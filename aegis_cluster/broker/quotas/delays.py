@@ -2,7 +2,8 @@
 
 A write is carried out at once, and its answer waits until its bytes are paid for. So does the
 answer to a single read. A long poll gets no records until there is room for them, so it holds no
-memory, and may end empty.
+memory, and may end empty. A transaction must end within its timeout and holds up readers, so its
+writes wait only briefly, and the answer to its end waits for the rest.
 
 The rule it protects: a quota causes no error. A client is told while its answers wait, and stops
 its deadlines. One of an earlier release cannot, and is answered in time even beyond its quota.
@@ -18,6 +19,7 @@ from aegis_cluster import limits, versions
 from aegis_cluster.basics.pacing import Pacer, Turn
 from aegis_cluster.broker.quotas.bookings import Bookings
 from aegis_cluster.errors import Throttled
+from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, TRANSACTIONAL_BIT, batch_header
 from aegis_cluster.wire.messages.quotas import (
     NOTICE,
     NOTICE_EVERY_MS,
@@ -35,10 +37,11 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.wire.protocol import Part
 
-WRITES: Final = frozenset({Api.PRODUCE, Api.EVENT_APPEND, Api.FEED_APPEND})
+WRITES: Final = frozenset({Api.PRODUCE, Api.EVENT_APPEND, Api.FEED_APPEND, Api.TRANSACTION_END})
 READS: Final = frozenset({Api.FETCH, Api.EVENT_READ})
 HELD_BYTES_MAX: Final = 2 * limits.REQUEST_BYTES_MAX
 """A connection that goes on without waiting for its answers is refused beyond this."""
+TRANSACTIONAL_MS: Final = 500
 ANSWER_BYTES_MIN: Final = 4 * limits.KIB
 
 
@@ -64,7 +67,7 @@ class Delays:
         if api not in WRITES and api not in READS:
             return
         budget = self.budget(exchange.client, Direction.WRITE if api in WRITES else Direction.READ)
-        if budget is None:
+        if budget is None or (api is Api.TRANSACTION_END and not is_patient(exchange.client)):
             return
         held = self._held.get(exchange.client)
         if held is not None and held.size >= HELD_BYTES_MAX:
@@ -80,8 +83,11 @@ class Delays:
         env, client = self._env, exchange.client
         is_read = budget.direction is Direction.READ
         size = sum(map(len, message[1:] if is_read else exchange.parts))
-        is_free = not size or not still_holds(env.table.quotas, budget)
-        if is_free or self.pacer.take(budget, size, env.now_ms) or _stores_nothing(message):
+        is_end = exchange.request.api == Api.TRANSACTION_END
+        is_free = not still_holds(env.table.quotas, budget)
+        if not is_free and not is_end:
+            is_free = not size or self.pacer.take(budget, size, env.now_ms)
+        if is_free or _stores_nothing(exchange.request.api, message):
             env.transport.reply(client.listener, client.origin, message)
             return
         number, kept = exchange.request.correlation, size if is_read else 0
@@ -98,17 +104,28 @@ class Delays:
                 del self._held[client]
             env.transport.reply(client.listener, client.origin, message)
 
-        self.pacer.wait(budget, Turn(size, go, until_ms, is_owed=False), env.now_ms)
+        if is_end:
+            self.pacer.wait_for_all(budget, Turn(0, go), env.now_ms)
+        elif is_patient(client) and any(map(_is_transactional, exchange.parts)):
+            turn = Turn(size, go, env.now_ms + TRANSACTIONAL_MS, math.inf)
+            self.pacer.wait(budget, turn, env.now_ms)
+        else:
+            self.pacer.wait(budget, Turn(size, go, until_ms), env.now_ms)
+
+    def notify(self, client: Client, requests: list[int]) -> None:
+        """Tell a client that the answers to these requests wait; none: its long polls do."""
+        if is_patient(client):
+            fields = Delayed(requests[: limits.REQUEST_PARTS_MAX])
+            notice = encode_reply(Api.QUOTA_LIST, fields, correlation=NOTICE)
+            self._env.transport.reply(client.listener, client.origin, notice)
 
     def _tick(self) -> None:
         now_ms = self._env.now_ms
         self.pacer.tick(now_ms)
         for client, held in self._held.items():
-            if now_ms >= held.notice_ms and is_patient(client):
+            if now_ms >= held.notice_ms:
                 held.notice_ms = now_ms + NOTICE_EVERY_MS
-                fields = Delayed(held.requests[: limits.REQUEST_PARTS_MAX])
-                notice = encode_reply(Api.QUOTA_LIST, fields, correlation=NOTICE)
-                self._env.transport.reply(client.listener, client.origin, notice)
+                self.notify(client, held.requests)
 
     def _quotas_changed(self) -> None:
         table = self._env.table
@@ -126,11 +143,15 @@ class _Held:
         self.notice_ms = 0
 
 
-def _stores_nothing(message: list[Part]) -> bool:
+def _stores_nothing(api: int, message: list[Part]) -> bool:
     """Whether all batches of a write are refused. Its client should find their leader at once."""
-    reply = decode_reply(message)
-    has_results = reply.api in (Api.PRODUCE, Api.EVENT_APPEND)
-    return has_results and all(result[0] != 0 for result in reply.fields[0])
+    has_results = api in (Api.PRODUCE, Api.EVENT_APPEND)
+    return has_results and all(result[0] != 0 for result in decode_reply(message).fields[0])
+
+
+def _is_transactional(batch: Part) -> bool:
+    has_header = len(batch) >= BATCH_HEADER_BYTES
+    return has_header and bool(batch_header(batch).attributes & TRANSACTIONAL_BIT)
 
 
 def is_patient(client: Client) -> bool:

@@ -322,6 +322,8 @@ class Fetches:
             return False
         if call.number:
             self._over_quota.setdefault(quota, {})[call.number] = call
+        else:
+            self._delays.notify(call.client, [])
         pacer.want(quota, first, partial(self._quota_has_room, quota), now_ms)
         return True
 

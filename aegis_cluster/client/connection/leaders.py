@@ -89,14 +89,26 @@ async def ask_leader(
             if isinstance(error, WrongCluster) and not failures.is_unsure:
                 raise  # at every address
 
-    return await ask_until(
-        deadline,
-        ask_once,
-        lambda failures: _late(cluster, f"{info.name}/{partition}", failures),
-        is_read=is_read,
-        knows_repeats=knows_repeats,
-        before_again=refresh,
-    )
+    def ask_in_time() -> Awaitable[T]:
+        return ask_until(
+            deadline,
+            ask_once,
+            lambda failures: _late(cluster, f"{info.name}/{partition}", failures),
+            is_read=is_read,
+            knows_repeats=knows_repeats,
+            before_again=refresh,
+        )
+
+    delays = cluster.delays
+    deadline = max(deadline, delays.until)  # a quota has delayed an earlier step of the call
+    span_s, before_s = deadline - cluster.now(), delays.total_s
+    try:
+        return await ask_in_time()
+    except RequestTimeout:  # it had no effect, and may have waited behind delayed requests
+        if delays.total_s == before_s:
+            raise
+    deadline = cluster.now() + min(span_s, delays.total_s - before_s)
+    return await ask_in_time()
 
 
 def _late(cluster: ClusterClient, partition: str, failures: Failures) -> AegisError:

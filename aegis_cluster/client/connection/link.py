@@ -411,7 +411,7 @@ class Link:
 
     def _delayed(self, requests: list[int]) -> None:
         """Wait longer for answers that a quota holds back."""
-        self.delays.note(self._loop.time())
+        (self.delays.note if requests else self.delays.note_poll)(self._loop.time())
         for number in self._deadlines.keys() & requests:
             self._deadlines[number] = max(self._deadlines[number], self.delays.until)
 

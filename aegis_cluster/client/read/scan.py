@@ -51,7 +51,7 @@ async def scan(
     try:
         fetcher.add(info, {partition.partition: rest.start for partition, rest in left.items()})
         while left:
-            until = deadline()
+            until = max(deadline(), cluster.delays.polls_until)  # a quota's delay is no timeout
             try:
                 fetched = await take(fetcher, until)
             except OffsetOutOfRange:
@@ -60,7 +60,9 @@ async def scan(
                 if not await _skip_removed(cluster, fetcher, overtaken, until):
                     raise
                 fetched = overtaken, []
-            if fetched is None or cluster.now() > until:
+            if fetched is None and cluster.delays.polls_until > until:
+                continue
+            if fetched is None or cluster.now() > max(until, cluster.delays.polls_until):
                 raise RequestTimeout(
                     f"Reading {info.name} took longer than its timeout. Use a longer one."
                     + cluster.absent()

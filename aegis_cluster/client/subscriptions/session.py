@@ -138,6 +138,8 @@ class SubscriptionSession:
         """Stands for the partitions that this consumer reads ahead; see `Polled`."""
         self._failure: AegisError | None = None
         self._closed = False
+        self._delayed_at = 0.0
+        """When the locks of unread messages were last extended."""
         self._room = asyncio.Event()
         """Set when the consumer may be able to take more messages."""
         self._tasks = Tasks(self._broke_down)
@@ -342,6 +344,9 @@ class SubscriptionSession:
             now = self._loop.time()
             self._held.forget_lost(now)
             self.settle_soon(EXTEND, self._held.extend(now))
+            if self._runs and now < self.calls.cluster.delays.until:  # a quota delays their reading
+                self._delayed_at = now
+                self.settle_soon(EXTEND, [lock for run, _ in self._runs for lock in _locks(run)])
             self._room.set()
             if self._asked and self._held.is_stuck(now):
                 self.notices.full(len(self._held.in_hand))
@@ -471,6 +476,7 @@ class SubscriptionSession:
         except CorruptRecord:
             locks, messages = self._decodable(partition, locks, records)
         announced = 0 if run.unseen else len(locks)
+        since = max(since, self._delayed_at)
         self._held.add(Portion(since, locks, messages, run.alone, announced, suspect=run.suspect))
         if len(records) != run.end - run.first:
             there, start = {record.offset for record in records}, self.reader.start_of(run.log)

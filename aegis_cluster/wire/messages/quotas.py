@@ -140,7 +140,8 @@ class BookBytes(Request[Booked]):
 
 class Delayed(Message):
     """A notice without a request: a quota holds back the answers to these requests, by their
-    correlation numbers. It has the number `NOTICE`, so earlier releases pass over it."""
+    correlation numbers; none: the records of long polls. It has the number `NOTICE`, so earlier
+    releases pass over it."""
 
     requests: list[Number]
 
