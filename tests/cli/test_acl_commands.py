@@ -95,3 +95,14 @@ def test_what_would_have_no_effect_is_refused(aegis, line, wanted, request):
         request.getfixturevalue("cluster")
     code, said = aegis(line)
     assert (code, wanted in " ".join(said.split())) == (2, True), said
+
+
+@pytest.mark.slow
+def test_enabling_names_the_doors_that_are_open(aegis, cluster, monkeypatch):
+    async def status(*_):
+        door = {"kind": "http", "host": "::1", "port": 8081, "has_login": False, "is_local": True}
+        return [{"identity": {"name": "node-1", "machine": {"doors": [door]}}}]
+
+    monkeypatch.setattr("aegis_cluster.cli.acl.commands.ask_node", status)
+    code, said = aegis("acl enable --audit")
+    assert (code, "node-1: HTTP at [::1]:8081 asks for no login" in said) == (0, True)

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.cli import tables
 from aegis_cluster.cli.acl import options, trail
 from aegis_cluster.cli.app import FAILED, CommandFailed
 from aegis_cluster.cli.connection import Output, json_option, on_cluster
 from aegis_cluster.cli.terminal import note, say, write_json
 from aegis_cluster.client.connection.rights import change_rules, read_rights, set_mode
+from aegis_cluster.client.connection.status import ask_node
+from aegis_cluster.rights.doors import open_doors
 from aegis_cluster.rights.model import (
     ANY,
     EVERYBODY,
@@ -34,6 +37,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster import StreamingEngine
     from aegis_cluster.cli.acl.options import Resources
+    from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.rights.rules import RuleSet
 
 MODES = {
@@ -41,6 +45,8 @@ MODES = {
     Mode.AUDIT: "The rules are only audited; `aegis acl refusals` shows what they would refuse.",
     Mode.ENFORCE: "The rules are enforced.",
 }
+
+DOORS_S: Final = 3.0
 
 
 @click.group()
@@ -232,8 +238,22 @@ async def enable(engine: StreamingEngine, audit: bool, without_keys: bool) -> Ou
       aegis acl enable
     """
     mode = Mode.AUDIT if audit else Mode.ENFORCE
+    doors = await _open_doors(engine.cluster)  # first: the rules may hide them from this user
     await set_mode(engine.cluster, mode, engine.deadline(None), without_keys=without_keys)
+    note(*doors)
     return {"mode": mode}, MODES[mode]
+
+
+async def _open_doors(cluster: ClusterClient) -> list[str]:
+    """What the nodes that answer will say in their logs."""
+    deadline, infos = cluster.deadline_in(DOORS_S), list(cluster.metadata.nodes.values())
+    nodes = await together(lambda info: ask_node(cluster, info, deadline), infos)
+    return [
+        f"{shard['identity']['name']}: {door.what} {door.do}"
+        for shard, *_ in nodes
+        if shard is not None
+        for door in open_doors(shard["identity"].get("machine") or {})
+    ]
 
 
 @acl.command()
