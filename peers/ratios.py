@@ -26,6 +26,7 @@ from aegis_cluster.cli.connection import cluster_status
 from aegis_cluster.errors import AegisError
 from peers import kafka, nats, ours, page, windows
 from peers.compare import NATS, OURS, side_by_side
+from peers.jobs import turns
 from peers.rows import p50_side_by_side, warm_up, write_for
 from peers.system import SMALL
 
@@ -37,11 +38,14 @@ if TYPE_CHECKING:
 LOADED_S: Final = 150.0
 """Kafka then has had as many batches of small records, and single writes, as in the comparison."""
 ONE_WRITE, BATCHES, WINDOWS, KEYS = "one_write", "batches", "windows", "keys"
+JOBS, PLAIN_JOBS = "jobs", "plain_jobs"
 BESIDE_PEERS: Final = {
     BATCHES: ("batches ÷ Apache Kafka, records/s", 3.0),
     KEYS: ("batches with keys ÷ Apache Kafka with TLS, records/s", 2.5),
     ONE_WRITE: ("one write at a time ÷ NATS JetStream, p50", 0.9),
     WINDOWS: ("windowed count, exactly once ÷ Quix Streams on Apache Kafka, records/s", 3.0),
+    JOBS: ("empty jobs, async handler ÷ Celery on Redis, jobs/s", 5.0),
+    PLAIN_JOBS: ("empty jobs, plain handler in threads ÷ Celery on Redis, jobs/s", 5.0),
 }
 """The title and the goal of each row."""
 NAMES: Final = (*(scenario.name for scenario in GROWTH), *BESIDE_PEERS)
@@ -129,6 +133,12 @@ async def measured(names: Collection[str], how: Run) -> AsyncGenerator[Ratio, No
         pair = {OURS: ours, NATS: nats}
         p50_ms = await side_by_side(pair, how.directory, FSYNC, how.seconds * how.rounds)
         yield beside_peer(ONE_WRITE, p50_ms[OURS], p50_ms[NATS])
+    if JOBS in names or PLAIN_JOBS in names:
+        with how.new_directory() as directory:
+            rates = await turns.rates(Path(directory), how.rounds, how.tell)
+        celery = max(rates[pool] for pool in turns.POOLS)
+        for name, handler in zip((JOBS, PLAIN_JOBS), turns.HANDLERS, strict=True):
+            yield beside_peer(name, rates[handler], celery)
     for encrypted, rows in ((False, (BATCHES, WINDOWS)), (True, (KEYS,))):
         if any(row in names for row in rows):
             async with aclosing(_beside_kafka(names, how, encrypted=encrypted)) as ratios:
@@ -191,6 +201,7 @@ def main(
             (KEYS, kafka),
             (ONE_WRITE, nats),
             (WINDOWS, windows),
+            (JOBS, turns),
         ):
             if name in names:
                 tell(module.prepare())

@@ -1,0 +1,1 @@
+"""Empty jobs a second: with `aegis worker`, and with Celery on Redis."""
