@@ -10,6 +10,7 @@ from chaos.kafka.sessions import (
     consumer_groups,
     old_topics,
     records,
+    share_groups,
     transactions,
 )
 
@@ -23,6 +24,7 @@ SESSIONS: Final[dict[str, Callable[[Pair], None]]] = {
     "transactions": transactions.play,
     "classic-groups": classic_groups.play,
     "consumer-groups": consumer_groups.play,
+    "share-groups": share_groups.play,
     "configs": configs.play,
     "compaction": old_topics.compaction,
     "retention": old_topics.retention,
