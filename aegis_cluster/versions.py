@@ -360,7 +360,7 @@ DELAY_NOTICES: Final = Addition("replies", "notices that a quota delays an answe
 AUDIT: Final = Addition("the topic `__audit`, requests", "refusals and administrative acts", 3)
 LATER: Final = Addition(
     "the topic `__later+`; annotations and snapshots of the logs that it delivers to; requests",
-    "messages for a later time",
+    "messages for a later time; in `__subscriptions`, messages that are shelved",
     3,
 )
 SHARE_GROUPS: Final = Addition(

@@ -170,12 +170,14 @@ class Coordinator(Generic[F]):
     def close(self) -> None:
         """Called when leadership is lost; refers waiting clients to the next coordinator."""
 
-    def write(self, commands: Sequence[Any], compression: str = "none") -> Stamp:
+    def write(
+        self, commands: Sequence[Any], compression: str = "none", *, annotation: bytes = b""
+    ) -> Stamp:
         """Append one decision to the log. Raises `NotLeader`, `Throttled`."""
         now_ms = self.partition.time.now()
         rows: list[Row] = [(now_ms, None, self.fold.encode(command), []) for command in commands]
         batch = encode_batch(rows, compression=compression)
-        return self.partition.append(batch, batch_header(batch))
+        return self.partition.append(batch, batch_header(batch), annotation)
 
     def answer_at(
         self, index: LogIndex, exchange: Exchange, fields: Sequence[Any], *, own: bool = True

@@ -132,6 +132,8 @@ def state_of(name: TopicPartition) -> PartitionState:
     Therefore every user partition can hold event streams, the position of a change feed, and the
     arrivals of messages for later. They cost nothing while they are empty.
     """
+    if name.topic == SUBSCRIPTIONS_TOPIC:
+        return PartitionState(FOLDS[name.topic](), noted={"arrivals": Arrivals()})
     if name.topic in FOLDS:
         return PartitionState(FOLDS[name.topic]())
     if name.topic == LATER_TOPIC:
@@ -224,7 +226,8 @@ class Shard:
         self.elections = Elections(env)
         self.fetches = Fetches(env, clients, self.delays, rng)
         self.offsets = Offsets(env)
-        self.later = LaterRequests(env, clock)
+        self.subscriptions = SubscriptionRequests(env)
+        self.later = LaterRequests(env, clock, self.subscriptions)
         Produce(env, clients, self.admission.admit, self.elections, self.later.take)
         admin.register(env)
         restoring.register(env, clients)
@@ -238,7 +241,6 @@ class Shard:
         Audit(env, controller)
         DoorWarnings(env)
         self.groups = GroupRequests(env)
-        self.subscriptions = SubscriptionRequests(env)
         self.transactions = TransactionRequests(env, self.producer_ids)
         FeedRequests(env, clients)
         self.events = EventRequests(env, clients, self.admission.admit)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 import msgpack
 
 from aegis_cluster.broker.groups import commands as groups
+from aegis_cluster.broker.later import commands as later
 from aegis_cluster.broker.replica.settled import settled_from
 from aegis_cluster.broker.replica.snapshots import Package, decode_package, encode_package
 from aegis_cluster.broker.subscriptions import commands as subscriptions
@@ -66,6 +67,7 @@ from aegis_cluster.wire.frame import check_frame, decode_header, encode_data_fra
 from aegis_cluster.wire.gap import Gap, encode_gap, without_gaps
 from aegis_cluster.wire.hello import Hello
 from aegis_cluster.wire.messages import base, hosted
+from aegis_cluster.wire.messages.later import SCHEDULE, Schedule
 from aegis_cluster.wire.payload import decode_key, decode_payload
 from aegis_cluster.wire.protocol import (
     PROTOCOL_VERSION,
@@ -118,7 +120,7 @@ def _commands(union: Any) -> Callable[[random.Random], bytes]:
     """Make commands of these kinds with random fields."""
 
     def forge(rng: random.Random) -> bytes:
-        kind = rng.choice(get_args(union))
+        kind = rng.choice(get_args(union) or (union,))
         fields = [value(rng, 2) for _ in kind.__struct_fields__]
         return bytes(msgpack.packb([1, kind.__struct_config__.tag, *fields]))
 
@@ -403,6 +405,8 @@ DECODERS: Final[dict[str, Decoder]] = {
         for name, codec, union in (
             ("groups", groups.CODEC, groups.GroupCommand),
             ("subscriptions", subscriptions.CODEC, subscriptions.SubscriptionCommand),
+            ("later", later.CODEC, later.Decision),
+            ("schedules", SCHEDULE, Schedule),
             ("transactions", transactions.CODEC, transactions.TransactionCommand),
         )
     },

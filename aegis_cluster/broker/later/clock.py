@@ -10,7 +10,7 @@ a wrong clock can make a message late, but never early.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.later.commands import Moment, decode_note
 from aegis_cluster.broker.machine_clock import UTC
@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 
 ROUNDING_MS: Final = 2
 """Clocks are read in whole milliseconds, at the beginning of a wait and at its end."""
+NOTE_MS = 10_000
+"""While messages wait, the time is noted this often. After a power cut on machines without NTP,
+the clock goes on from the last note."""
 
 
 class LaterFold(Fold):
@@ -79,19 +82,40 @@ class LivedClock:
             lived_ms += missed_ms
         return Moment(lived_ms, wall_ms, is_kept)
 
+    @property
+    def is_note_due(self) -> bool:
+        """Whether the last note is old, or the time of day has jumped forward since."""
+        now, noted = self.now(), self.noted
+        passed_ms = now.lived_ms - noted.lived_ms
+        return passed_ms >= NOTE_MS or now.wall_ms - noted.wall_ms - passed_ms >= OFF_MS
+
     def note(self) -> Moment:
         """Return the time for a frame."""
         self.noted = self.now()
         return self.noted
 
 
-def due_ms(schedule: Schedule, stored: Moment) -> int:
-    """Return the time at which a message is due that was stored at this moment.
+class Due(NamedTuple):
+    """When a message is due, on this clock.
 
-    A time of day becomes a delay once, here. Without NTP, the client's clock may be the right one
-    or the leader's, so the longer delay counts.
+    doubted_ms: the time of day that it waits for, if the leader's clock was far behind the client's
+    and may be wrong. A later clock that shows that time then lets it go, from `least_ms` on.
     """
-    delay_ms = schedule.delay_ms
-    if schedule.at_ms is not None:
-        delay_ms = max(schedule.at_ms - stored.wall_ms, 0 if stored.is_kept else delay_ms)
-    return stored.lived_ms + delay_ms + ROUNDING_MS
+
+    due_ms: int
+    doubted_ms: int | None = None
+    least_ms: int = 0
+
+
+def due_of(schedule: Schedule, stored: Moment) -> Due:
+    """A time of day becomes a delay, by the leader's clock if NTP keeps that. Otherwise the
+    client's clock may be the right one, so the longer delay counts."""
+    begin_ms, at_ms = stored.lived_ms + ROUNDING_MS, schedule.at_ms
+    if at_ms is None:
+        return Due(begin_ms + schedule.delay_ms)
+    by_leader_ms = max(0, at_ms - stored.wall_ms)
+    if stored.is_kept:
+        return Due(begin_ms + by_leader_ms)
+    if by_leader_ms < schedule.delay_ms + OFF_MS:
+        return Due(begin_ms + max(by_leader_ms, schedule.delay_ms))
+    return Due(begin_ms + by_leader_ms, at_ms, begin_ms + schedule.delay_ms)

@@ -74,6 +74,7 @@ class Entry(NamedTuple):
 
     state: see `timetable`. spread: its partition is this, modulo the number of partitions.
     schedule: its `Schedule`; empty once it is cancelled. log, term, frame: of its shipment.
+    doubted_ms, least_ms: see `clock.Due`.
     """
 
     id: int
@@ -87,6 +88,8 @@ class Entry(NamedTuple):
     log: LogId | None = None
     term: int = 0
     frame: int = 0
+    doubted_ms: int | None = None
+    least_ms: int = 0
 
 
 class Keep(Command, frozen=True, tag="keep"):

@@ -7,16 +7,21 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.index_file import IndexUnavailable
 from aegis_cluster.broker.later import arrivals, checks
 from aegis_cluster.broker.later.arrivals import Shipper
 from aegis_cluster.broker.later.follower import Follower
 from aegis_cluster.broker.later.scheduler import Scheduler
+from aegis_cluster.broker.later.shelves import Shelves
 from aegis_cluster.broker.later.timetable import Timetable
+from aegis_cluster.broker.subscriptions.commands import CODEC
 from aegis_cluster.errors import AegisError
-from aegis_cluster.ids import LATER_TOPIC
+from aegis_cluster.ids import LATER_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.limits import KIB
+from aegis_cluster.wire.batch import batch_header, decode_columns
 from aegis_cluster.wire.messages import later as messages
 from aegis_cluster.wire.protocol import take_part
 
@@ -24,11 +29,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from aegis_cluster.broker.environment import Environment
+    from aegis_cluster.broker.later.commands import Note
     from aegis_cluster.broker.machine_clock import MachineClock
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.frames import Stamp
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.ids import LogId
+    from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
+    from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.wire.batch import BatchHeader
     from aegis_cluster.wire.messages.base import Message
 
@@ -38,10 +45,14 @@ PAGE_BYTES: Final = 512 * KIB
 class LaterRequests(Coordinators[Scheduler]):
     """The schedulers and timetables of one shard."""
 
-    def __init__(self, env: Environment, machine: MachineClock) -> None:
+    def __init__(
+        self, env: Environment, machine: MachineClock, subscriptions: SubscriptionRequests
+    ) -> None:
         super().__init__(env, LATER_TOPIC)
         self._machine = machine
-        self.shipper = Shipper(env)
+        self._subscriptions = subscriptions
+        self._shipper = Shipper(env)
+        Shelves(env, subscriptions, self._shipper)
         self._followers: dict[LogId, Follower] = {}
         self._absent: set[LogId] = set()
         """The logs that have no replica here, and no timetable any more."""
@@ -57,7 +68,7 @@ class LaterRequests(Coordinators[Scheduler]):
         )
 
     def make(self, partition: Partition, clients_are_gone: bool) -> Scheduler:
-        return Scheduler(self._env, self._follower(partition), self.shipper, self._machine)
+        return Scheduler(self._env, self._follower(partition), self._shipper, self._machine)
 
     def close(self) -> None:
         """Close the files, after the helper thread has ended."""
@@ -102,7 +113,16 @@ class LaterRequests(Coordinators[Scheduler]):
 
     def _receive(self, exchange: Exchange, ship: messages.Ship) -> None:
         partition, batch = self._env.leader(ship.log), bytes(take_part(exchange.parts, 0, "batch"))
-        append = partial(arrivals.append_to_topic, self._env, partition, batch)
+
+        def append(note: Note) -> LogIndex:
+            if partition.name.topic == LATER_TOPIC:
+                note = replace(note, target=ship.source, topic=SUBSCRIPTIONS_TOPIC)
+                return self.leading(partition).take(batch, batch_header(batch), note).index
+            if partition.name.topic == SUBSCRIPTIONS_TOPIC:
+                returns = [CODEC.decode(value or b"") for value in decode_columns(batch).values]
+                return self._subscriptions.leading(partition).take_returns(returns, note.encode())
+            return arrivals.append_to_topic(self._env, partition, batch, note)
+
         arrivals.receive(partition, exchange, ship, append)
 
     # ---- queries
@@ -132,7 +152,7 @@ class LaterRequests(Coordinators[Scheduler]):
             rows = [
                 messages.TopicCount(t.topic, t.waiting, t.waiting_size, first_ms[target] - now_ms)
                 for target, t in timetable.targets().items()
-                if target in first_ms
+                if target in first_ms and t.topic != SUBSCRIPTIONS_TOPIC
             ]
             return messages.Counts(rows, dropped)
 

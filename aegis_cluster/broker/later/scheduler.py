@@ -51,9 +51,6 @@ STUCK_MS: Final = 10_000
 STUCK_AGAIN_MS: Final = 1_000
 """A shipment that has failed for `STUCK_MS` is logged, and tried less often."""
 LOOK_MS: Final = 1_000
-NOTE_MS: Final = 10_000
-"""While messages wait, the time is noted this often. After a power cut on machines without NTP,
-the clock goes on from the last note."""
 
 log = logging.getLogger(__name__)
 
@@ -130,7 +127,7 @@ class Scheduler(Coordinator[Any]):
     def tick(self, now_ms: int) -> None:
         if self._has_work(now_ms):
             self._begin_round()
-        if self._targets and self.clock.now().lived_ms - self.clock.noted.lived_ms >= NOTE_MS:
+        if self._targets and self.clock.is_note_due:
             with suppress(Refused):  # the next tick tries again
                 self.partition.append_position(Note(self.clock.note()).encode())
 

@@ -22,6 +22,7 @@ from aegis_cluster import versions
 from aegis_cluster.broker.index_file import IndexDamaged, IndexFile
 from aegis_cluster.broker.later import clock
 from aegis_cluster.broker.later.commands import CODEC, Cancel, Entry, Keep, Send, Sent, decode_note
+from aegis_cluster.broker.replica.log_time import OFF_MS
 from aegis_cluster.errors import CorruptRecord, OffsetOutOfRange
 from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.limits import KIB, LATER_CANCELLED_KEPT_MS, MIB
@@ -74,12 +75,13 @@ _COUNT_OLD: Final = _ADD.replace(":sign", "-1").replace(":row", "old")
 _TABLES: Final = f"""
 CREATE TABLE messages (
     id INTEGER PRIMARY KEY, stored, target, due, spread, state, log, term, frame,
-    partition, position, producer, crc, schedule
+    doubted, least, partition, position, producer, crc, schedule
 );
 CREATE INDEX by_time ON messages (target, partition, due) WHERE state = {WAITING};
 CREATE INDEX by_producer ON messages (producer) WHERE state = {OPEN};
 CREATE INDEX by_shipment ON messages (log, due) WHERE state = {SENDING};
 CREATE INDEX by_expiry ON messages (due) WHERE state = {CANCELLED};
+CREATE INDEX by_doubt ON messages (doubted - due) WHERE doubted IS NOT NULL AND due > least;
 CREATE INDEX by_position ON messages (position);
 CREATE TABLE targets (
     target INTEGER PRIMARY KEY, topic, partitions DEFAULT 1,
@@ -95,7 +97,7 @@ CREATE TRIGGER changed AFTER UPDATE OF state ON messages
     WHEN new.state != {SENDING} BEGIN {_COUNT_OLD} {_COUNT_NEW} END;
 """
 _ENTRIES: Final = """SELECT id, stored, target, topic, due, spread, state, schedule, log, term,
-    frame, crc FROM messages JOIN targets USING (target) WHERE"""
+    frame, doubted, least, crc FROM messages JOIN targets USING (target) WHERE"""
 _WAITING_FOR: Final = f"state = {WAITING} AND target = ? AND partition = ?"
 
 
@@ -159,7 +161,7 @@ class Timetable:
                     batch = batch_header(payload)
                     offset = batch.base_offset + batch.last_offset_delta + 1
                 elif header.kind is FrameKind.POSITION:
-                    _forget_cancelled(db, decode_note(payload))
+                    self._time_is(db, decode_note(payload))
             progress = (piece.last, header.chain, offset)
             db.execute("UPDATE progress SET frame = ?, chain = ?, offset = ?", progress)
         return piece.last
@@ -191,13 +193,13 @@ class Timetable:
             self._end_transaction(db, batch)
             return
         note = decode_note(annotation)
+        self._time_is(db, note)
         if note.target is not None:
             self._schedule(db, header, batch, note)
             return
         records = decode_columns(batch)
         for offset, value in zip(records.offsets, records.values, strict=True):
             self._decided(db, header, offset, CODEC.decode(value or b""), note)
-        _forget_cancelled(db, note)
 
     def _schedule(
         self, db: sqlite3.Connection, header: FrameHeader, batch: memoryview, note: Note
@@ -212,13 +214,15 @@ class Timetable:
         for offset, value in zip(records.offsets, records.values, strict=True):
             assert value is not None
             schedule = SCHEDULE.decode(value)
-            due = clock.due_ms(schedule, moment)
+            due, doubted, least = clock.due_of(schedule, moment)
             # Messages for one time of day keep their order, although their ways here differ.
             if last_at is not None and schedule.at_ms == last_at and due > last_due - IN_A_ROW_MS:
                 due = max(due, last_due)
             last_at, last_due = schedule.at_ms, due
             spread = offset if schedule.key is None else partition_for(schedule.key, SPREAD)
             entry = Entry(offset, header.time_ms, target, note.topic, due, spread, state, value)
+            if doubted is not None:
+                entry = entry._replace(doubted_ms=doubted, least_ms=least)
             entries.append((offset, entry))
         self._last_at[target] = (last_at, last_due)
         self._insert(db, entries, head.producer_id)
@@ -232,11 +236,12 @@ class Timetable:
         query = "SELECT partitions FROM targets WHERE target = ?"
         (count,) = db.execute(query, (target,)).fetchone()
         db.executemany(
-            "INSERT OR REPLACE INTO messages VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            f"INSERT OR REPLACE INTO messages VALUES ({', '.join(16 * '?')})",
             [
                 (
                     *(e.id, e.stored_ms, target, e.due_ms, e.spread, e.state, e.log, e.term),
-                    *(e.frame, e.spread % count, position, producer, _crc(e), e.schedule),
+                    *(e.frame, e.doubted_ms, e.least_ms, e.spread % count, position, producer),
+                    *(_crc(e), e.schedule),
                 )
                 for position, e in entries
             ],
@@ -284,6 +289,22 @@ class Timetable:
                 )
             case Keep(entry):
                 self._insert(db, [(offset, entry)], None)
+
+    def _time_is(self, db: sqlite3.Connection, note: Note) -> None:
+        """Forget old cancels, and follow a leader's clock that is further than an earlier one."""
+        if note.moment is None:
+            return
+        lived_ms, wall_ms, _ = note.moment
+        db.execute(
+            f"DELETE FROM messages WHERE id IN (SELECT id FROM messages WHERE state = {CANCELLED}"
+            f" AND due < ? LIMIT {FORGOTTEN_AT_ONCE})",
+            (lived_ms - LATER_CANCELLED_KEPT_MS,),
+        )
+        ahead = {"ahead": wall_ms - lived_ms - clock.ROUNDING_MS}
+        late = f"WHERE doubted IS NOT NULL AND due > least AND doubted - due <= :ahead - {OFF_MS}"
+        if moved := set(db.execute(f"SELECT target, partition FROM messages {late}", ahead)):
+            db.execute(f"UPDATE messages SET due = max(least, doubted - :ahead) {late}", ahead)
+            self._touched |= moved
 
     def _touch(self, db: sqlite3.Connection, messages: list[int]) -> None:
         ids = ",".join(map(str, messages))
@@ -396,13 +417,4 @@ def _order(entry: Entry) -> tuple[int, int]:
 
 
 def _crc(entry: Entry) -> int:
-    return crc32c(entry.schedule) ^ entry.due_ms ^ entry.target << 32
-
-
-def _forget_cancelled(db: sqlite3.Connection, note: Note) -> None:
-    if note.moment is not None:
-        db.execute(
-            f"DELETE FROM messages WHERE id IN (SELECT id FROM messages WHERE state = {CANCELLED}"
-            f" AND due < ? LIMIT {FORGOTTEN_AT_ONCE})",
-            (note.moment.lived_ms - LATER_CANCELLED_KEPT_MS,),
-        )
+    return crc32c(entry.schedule) ^ entry.target << 32

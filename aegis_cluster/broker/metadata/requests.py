@@ -94,6 +94,7 @@ class MetadataRequests:
             },
             peer_handlers={
                 messages.Fetch: self._fetch,
+                messages.HaveInternalTopic: self._internal_topic,
                 peers.TakeProducerIds: self._grant_producer_ids,
             },
             tick=self.tick,

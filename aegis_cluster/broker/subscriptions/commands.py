@@ -213,12 +213,62 @@ class TakeBack(Command, frozen=True, tag="take_back"):
     messages: tuple[Reopened, ...]
 
 
+class Shelved(NamedTuple):
+    """A message that waits on disk; see `shelving`, and `table.Delivery`."""
+
+    offset: int
+    count: int  # type: ignore[assignment] # hides tuple.count
+    not_counted: int
+    key: int | None
+    is_replayed: bool
+
+
+class Shelve(Command, frozen=True, tag="shelve"):
+    """Count these open messages as shelved. A `Post` in the same frame has them."""
+
+    key: Key
+    log: LogId
+    offsets: tuple[int, ...]
+
+
+class Return(Command, frozen=True, tag="return"):
+    """Open shelved messages again, unless their shelf was given up by a reset or a deletion."""
+
+    key: Key
+    log: LogId
+    shelf: str
+    messages: tuple[Shelved, ...]
+
+
+class Post(Command, frozen=True, tag="post"):
+    """Put a batch for `__later+` into the outbox of this log. A frame has one at most."""
+
+    batch: bytes
+
+
+class Posted(Command, frozen=True, tag="posted"):
+    """The batch of the frame with this index has arrived."""
+
+    index: int
+
+
 REPLAYED: Final = 0
 """The count of a `Letter` in `SettleOnCommit` that names a dead letter itself, which the
 transaction publishes again."""
 
-Change = Configure | Reset | HandOut | Settle | SettleOnCommit | Replay | Fail | TakeBack
+Change = (
+    Configure
+    | Reset
+    | HandOut
+    | Settle
+    | SettleOnCommit
+    | Replay
+    | Fail
+    | TakeBack
+    | Shelve
+    | Return
+)
 """The commands for a subscription that exists."""
-SubscriptionCommand = Create | Drop | Change
+SubscriptionCommand = Create | Drop | Post | Posted | Change
 
 CODEC: Final = CommandCodec(SubscriptionCommand, versions.SUBSCRIPTION_COMMANDS)

@@ -18,7 +18,7 @@ import msgspec
 
 from aegis_cluster import versions
 from aegis_cluster.broker.command_log import Coordinator
-from aegis_cluster.broker.subscriptions import offers
+from aegis_cluster.broker.subscriptions import offers, shelving
 from aegis_cluster.broker.subscriptions.commands import (
     REPLAYED,
     Configure,
@@ -29,6 +29,8 @@ from aegis_cluster.broker.subscriptions.commands import (
     Key,
     Later,
     Park,
+    Post,
+    Posted,
     Replay,
     Reset,
     Rules,
@@ -66,7 +68,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.broker.subscriptions.commands import SubscriptionCommand
+    from aegis_cluster.broker.subscriptions.commands import Return, SubscriptionCommand
     from aegis_cluster.broker.subscriptions.dispatcher import DeliveredRun
     from aegis_cluster.broker.subscriptions.table import Delivery, Subscription
     from aegis_cluster.wire.messages import subscriptions as messages
@@ -86,6 +88,7 @@ DRIFT_MS: Final = 10_000
 STALL_MS: Final = 250
 """If this process was suspended for longer, the additional time is added to every lock, but
 to no delay."""
+OUTBOX_PARCELS_MAX: Final = 4
 ORPHANS_EVERY_MS: Final = 10 * 60_000
 """The subscription of a deleted topic stays for this time at least, so that its consumers learn the
 reason, and a program can still delete it."""
@@ -210,6 +213,8 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         self._joined = 0
         self._ending: dict[Key, LogIndex] = {}
         """Discarded subscriptions, with the index to apply before they can be loaded again."""
+        self._post_index = NO_INDEX
+        """The newest frame with a `Post`."""
 
     # ---- requests
 
@@ -544,7 +549,8 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             silent_ms = max(0, self._now_ms - consumer.heard_ms)
             reading = list(live.readers.partitions_of(name))
             rows.append([name, consumer.poll.client, known.held_by(name), reading, silent_ms])
-        return state, rows, [known.ready, known.held, known.delayed, known.dead_letters]
+        delayed = known.delayed + state.shelved
+        return state, rows, [known.ready, known.held, delayed, known.dead_letters]
 
     def losses(self, key: Key, log: LogId, start: int) -> Losses:
         """Count the unsettled messages below the start of a log. Those whose acknowledgement waits
@@ -575,6 +581,65 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         """Return the current number of consumers."""
         live = self._live.get(key)
         return 0 if live is None else len(live.consumers)
+
+    # ---- long delays
+
+    @property
+    def has_long_delays(self) -> bool:
+        """Whether `shelve` has something to do."""
+        return any(map(self._should_shelve, self._live.values()))
+
+    def _should_shelve(self, live: Live) -> bool:
+        known = live.dispatcher
+        return known.has_many_delayed and known.has_delay_over(shelving.LONG_MS, self._now_ms)
+
+    @property
+    def _may_post(self) -> bool:
+        is_applied = self._post_index <= self.partition.applied
+        return is_applied and len(self.fold.table.outbox) < OUTBOX_PARCELS_MAX
+
+    def shelve(self) -> None:
+        """Shelve some messages of the subscription that has most delayed. Raises `Refused`."""
+        crowded = list(filter(self._should_shelve, self._live.values())) if self._may_post else []
+        if crowded:
+            live = max(crowded, key=lambda live: live.dispatcher.delayed)
+            delayed = live.dispatcher.take_delayed(shelving.LONG_MS, shelving.AT_ONCE, self._now_ms)
+            self._append(live, shelving.shelve(live.state, delayed))
+            self._post_index = live.index
+            self._serve(live)
+
+    def posted(self, index: int, then: Callable[[], None]) -> None:
+        """Remove a parcel from the outbox, and call `then` after the commit. Raises `Refused`."""
+        self.partition.on_commit(self.write([Posted(index)]).index, then, lambda _: None)
+
+    def take_returns(self, returns: Sequence[Return], annotation: bytes) -> LogIndex:
+        """Append shelved messages that are due, in one frame with this annotation. Those that would
+        take too much memory wait again, and so hold up no other subscription. Raises `Refused`."""
+        lives = {command.key: self._find(command.key) for command in returns}
+        waits = {
+            key: shelving.wait_ms(
+                live.state, self.partition.applied, has_consumers=bool(live.consumers)
+            )
+            for key, live in lives.items()
+            if live is not None and not live.dispatcher.takes_returns
+        }
+        if waits and not self._may_post:
+            raise Throttled("The outbox of the subscriptions is full.")
+        taken = [command for command in returns if command.key not in waits]
+        put_off = [(waits[command.key], command) for command in returns if command.key in waits]
+        posts = [shelving.put_off(put_off)] if put_off else []
+        stamp = self.write([*taken, *posts], annotation=annotation)
+        if posts:
+            self._post_index = stamp.index
+        for command in taken:
+            live = lives[command.key]
+            if live is not None and command.log in live.state.progress:
+                opened = live.state.of(command.log).returning(command)
+                live.index = stamp.index
+                live.state.apply(command, stamp.time_ms)
+                for message in opened:
+                    live.dispatcher.replayed(command.log, message.offset)
+        return stamp.index
 
     # ---- events
 
@@ -642,7 +707,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
                 logger.info(
                     "Subscription %s is deleted with its topic: %d unsettled, %d parked.",
                     state.key,
-                    state.unsettled,
+                    state.unsettled + state.shelved,
                     state.parked,
                 )
 
@@ -874,7 +939,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             raise
         live.index = placed.index
         for command in commands:
-            if not isinstance(command, Create | Drop):
+            if not isinstance(command, Create | Drop | Post | Posted):
                 live.state.apply(command, placed.time_ms)
 
     def _throw_away(self, key: Key) -> None:

@@ -436,6 +436,37 @@ class Dispatcher:
             self._ready.free(log, offset, self.state.of(log).open[offset].key)
         return gone
 
+    @property
+    def has_many_delayed(self) -> bool:
+        """Whether those with long delays should be shelved. In an ordered subscription they have to
+        stay, because they hold back their keys."""
+        return self.delayed > SUBSCRIPTION_UNSETTLED_MAX // 100 and not self.state.rules.ordered
+
+    @property
+    def takes_returns(self) -> bool:
+        """Whether there is room for shelved messages that are due."""
+        return self.state.unsettled <= SUBSCRIPTION_UNSETTLED_MAX // 2
+
+    def has_delay_over(self, delay_ms: int, now_ms: int) -> bool:
+        return max(self._delayed)[0] - now_ms > delay_ms
+
+    def take_delayed(self, delay_ms: int, count: int, now_ms: int) -> list[tuple[int, LogId, int]]:
+        """Release messages that wait for longer than this, and return the rest of their delays,
+        their logs and offsets. The commands that shelve them follow."""
+        taken: list[tuple[int, LogId, int]] = []
+        kept = []
+        for due in self._delayed:
+            due_ms, log, offset = due
+            if due_ms - now_ms <= delay_ms or len(taken) == count:
+                kept.append(due)
+                continue
+            taken.append((due_ms - now_ms, log, offset))
+            self._unanswered.discard((log, offset))
+            self._ready.free(log, offset, self.state.of(log).open[offset].key)
+        heapify(kept)
+        self._delayed = kept
+        return taken
+
     def shorten_delays(self, ms: int) -> None:
         """Count time that has passed while the coordinator's own clock stood still."""
         self._delayed = [(due_ms - ms, log, offset) for due_ms, log, offset in self._delayed]

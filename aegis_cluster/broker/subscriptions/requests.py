@@ -147,9 +147,12 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         rows = []
         for log, partition in self._logs_of(state.key.topic).items():
             progress = state.progress.get(log) or Progress()
-            counts = progress.ahead.count, len(progress.open), len(progress.parked)
+            # To clients, a shelved message is one that is open again.
+            shelved, position = progress.shelf.messages, progress.settled_below
+            ahead = progress.ahead.count + progress.position - position
+            counts = ahead, len(progress.open) + shelved, len(progress.parked)
             losses = coordinator.losses(state.key, log, starts.get(partition, 0))
-            rows.append([partition, progress.position, *counts, progress.replayed, *losses])
+            rows.append([partition, position, *counts, progress.replayed + shelved, *losses])
         return sorted(rows)
 
     def _parked(
@@ -168,7 +171,12 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
 def _list(coordinator: SubscriptionCoordinator, _: messages.ListSubscriptions) -> list[list[Any]]:
     subscriptions = sorted(coordinator.fold.table.subscriptions.items())
     rows = [
-        [*key, coordinator.consumers_of(key), subscription.unsettled, subscription.parked]
+        [
+            *key,
+            coordinator.consumers_of(key),
+            subscription.unsettled + subscription.shelved,
+            subscription.parked,
+        ]
         for key, subscription in subscriptions
         if not coordinator.is_orphan(subscription)
     ]

@@ -12,6 +12,7 @@ copy before they are committed, and decides on that copy.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.command_log import CommandFold
@@ -27,12 +28,16 @@ from aegis_cluster.broker.subscriptions.commands import (
     Handed,
     HandOut,
     Key,
+    Post,
+    Posted,
     Replay,
     Reset,
+    Return,
     Rules,
     Run,
     Settle,
     SettleOnCommit,
+    Shelve,
     SubscriptionCommand,
     TakeBack,
 )
@@ -43,8 +48,11 @@ from aegis_cluster.ids import LogId, ProducerId
 from aegis_cluster.limits import SUBSCRIPTION_SESSIONS_KEPT
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
+    from aegis_cluster.broker.subscriptions.commands import Shelved
+    from aegis_cluster.wire.batch import BatchHeader
+    from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.messages.subscriptions import Letter
 
     TransactionEnded = Callable[[Key, ProducerId, int, bool], None]
@@ -56,6 +64,9 @@ AHEAD: Final = "ahead"
 TRANSACTIONS: Final = "burials"  # as snapshots have it since release 0.1
 FAILURES: Final = "failures"
 TAKEN_BACK: Final = "taken back"
+SHELF: Final = "shelf"
+RETURNED: Final = "returned"
+OUTBOX: Final = "outbox"
 SLICE_ROWS = 1_000
 SLICE_FAILURES: Final = 20
 
@@ -83,6 +94,25 @@ FIRST: Final = Delivery(1)
 """The first delivery of a message when keys do not matter."""
 
 
+class Shelf(NamedTuple):
+    """The shelved messages of one log; see `shelving`.
+
+    name: the subscription's token when the first one was shelved. lowest: none has a lower offset.
+    """
+
+    name: str = ""
+    messages: int = 0
+    lowest: int = 0
+
+
+class Parcel(NamedTuple):
+    """The batch of a `Post`, with the term and index of its frame."""
+
+    term: int
+    index: int  # type: ignore[assignment] # hides tuple.index
+    batch: bytes
+
+
 class Settled(NamedTuple):
     """A consumer's last settle request, with the refused part."""
 
@@ -102,8 +132,9 @@ class Transaction:
 class Progress:
     """The progress in one log.
 
-    position: everything below is settled, except for replayed messages that are open again.
-    failures: those of open messages that wait for their dead letters.
+    position: everything below is settled, except for shelved messages and those that are open
+    again. failures: those of open messages that wait for their dead letters. returned: the open
+    messages that were shelved, and never replayed.
     """
 
     position: int = 0
@@ -111,10 +142,13 @@ class Progress:
     open: dict[int, Delivery] = field(default_factory=dict)
     parked: Parking = field(default_factory=Parking)
     failures: dict[int, Failure] = field(default_factory=dict)
+    shelf: Shelf = field(default_factory=Shelf)
+    returned: dict[int, None] = field(default_factory=dict)
 
     def copy(self) -> Progress:
         parked, failures = self.parked.copy(), dict(self.failures)
-        return Progress(self.position, self.ahead.copy(), dict(self.open), parked, failures)
+        ahead, opened, returned = self.ahead.copy(), dict(self.open), dict(self.returned)
+        return Progress(self.position, ahead, opened, parked, failures, self.shelf, returned)
 
     def is_settled(self, offset: int) -> bool:
         """Whether an offset was acknowledged, parked or skipped, and is not open again."""
@@ -132,9 +166,19 @@ class Progress:
         try, but these still count here.
         """
         delivery = self.open[offset]
-        if delivery.not_counted and not (offset < self.position or offset in self.ahead):
+        if delivery.not_counted and not self.is_replayed(offset):
             return delivery.tries
         return delivery.count
+
+    def is_replayed(self, offset: int) -> bool:
+        """Whether an open message was parked or became a dead letter before."""
+        return (offset < self.position or offset in self.ahead) and offset not in self.returned
+
+    @property
+    def settled_below(self) -> int:
+        """Like `position`, but not above a message that was shelved and is still unsettled."""
+        lowest = self.shelf.lowest if self.shelf.messages else self.position
+        return min(self.position, lowest, *self.returned)
 
     @property
     def seen_end(self) -> int:
@@ -174,9 +218,33 @@ class Progress:
         _remove(self.open, first, end)
         if self.failures:
             _remove(self.failures, first, end)
+        if self.returned:
+            _remove(self.returned, first, end)
         if end > self.position:
             self.ahead.add(max(first, self.position), end)
             self.position = self.ahead.take_prefix(self.position)
+
+    def shelve(self, offsets: Sequence[int], token: str) -> None:
+        """offsets: in order."""
+        name, messages, lowest = self.shelf
+        lowest = min(lowest, offsets[0]) if messages else offsets[0]
+        self.shelf = Shelf(name or token, messages + len(offsets), lowest)
+        for offset in offsets:
+            self.finish(offset, offset + 1)
+
+    def returning(self, command: Return) -> list[Shelved]:
+        """Return the messages that a command opens."""
+        is_ours = command.shelf == self.shelf.name
+        return [m for m in command.messages if is_ours and self.is_settled(m.offset)]
+
+    def take_return(self, command: Return, time_ms: int) -> None:
+        for offset, count, not_counted, key, is_replayed in self.returning(command):
+            self.open[offset] = Delivery(count, not_counted, time_ms, key)
+            if not is_replayed:
+                self.returned[offset] = None
+        if command.shelf == self.shelf.name:
+            left = max(0, self.shelf.messages - len(command.messages))
+            self.shelf = self.shelf._replace(messages=left)
 
 
 def _remove(by_offset: dict[int, Any], first: int, end: int) -> None:
@@ -242,6 +310,11 @@ class Subscription:
         return sum(len(progress.open) for progress in self.progress.values())
 
     @property
+    def shelved(self) -> int:
+        """The number of further unsettled messages, which wait on disk."""
+        return sum(progress.shelf.messages for progress in self.progress.values())
+
+    @property
     def is_any_delayed(self) -> bool:
         """Whether any message has an earliest time for its next delivery, which may have passed."""
         opened = (progress.open for progress in self.progress.values())
@@ -291,6 +364,10 @@ class Subscription:
                 progress = self.of(command.log)
                 failed = filter(progress.open.__contains__, command.offsets)
                 progress.failures.update(dict.fromkeys(failed, command.failure))
+            case Shelve():
+                self.of(command.log).shelve(command.offsets, self.token)
+            case Return() if command.log in self.progress:
+                self.of(command.log).take_return(command, time_ms)
             case TakeBack():
                 for letters in command.letters:
                     self.take_back(*letters)
@@ -377,6 +454,7 @@ class SubscriptionTable:
         self.subscriptions: dict[Key, Subscription] = {}
         self._written_by: dict[ProducerId, Key] = {}
         """The subscription whose dead letters each producer writes."""
+        self.outbox: list[Parcel] = []
 
     def apply(self, command: SubscriptionCommand, time_ms: int) -> None:
         """Apply one committed command. time_ms: the append time of its frame."""
@@ -385,6 +463,10 @@ class SubscriptionTable:
                 self.subscriptions[command.key] = created(command)
             case Drop():
                 self.subscriptions.pop(command.key, None)
+            case Post():
+                self.outbox.append(Parcel(0, 0, command.batch))  # the fold knows the frame
+            case Posted():
+                self.outbox = [parcel for parcel in self.outbox if parcel.index > command.index]
             case _:
                 subscription = self.subscriptions.get(command.key)
                 if subscription is not None:
@@ -409,11 +491,15 @@ class SubscriptionTable:
 
     def slices(self) -> Iterator[list[Any]]:
         """Yield the table as it is at the time of the call, in pieces for `add`."""
-        return _slices([state.copy() for _, state in sorted(self.subscriptions.items())])
+        states = [state.copy() for _, state in sorted(self.subscriptions.items())]
+        return chain([[OUTBOX, *parcel] for parcel in self.outbox], _slices(states))
 
     def add(self, piece: list[Any]) -> None:
         """Add one piece from `slices`."""
         kind, key, *values = piece
+        if kind == OUTBOX:
+            self.outbox.append(Parcel(key, *values))
+            return
         if kind == SUBSCRIPTION:
             self.subscriptions[Key(*key)] = _from_fields(Key(*key), values)
             return
@@ -432,6 +518,10 @@ class SubscriptionTable:
         elif kind == OPEN:
             for offset, *delivery in rows:
                 progress.open[offset] = Delivery(*delivery)
+        elif kind == SHELF:
+            progress.shelf = Shelf(*rows)
+        elif kind == RETURNED:
+            progress.returned.update(dict.fromkeys(rows))
         elif kind == FAILURES:
             for offset, *failure in rows:
                 progress.failures[offset] = Failure(*failure)
@@ -461,6 +551,12 @@ class SubscriptionFold(CommandFold[SubscriptionTable]):
         It gets the subscription, the producer, the epoch, and whether the transaction is committed.
         """
 
+    def apply(self, header: FrameHeader, batch: BatchHeader | None, data: memoryview) -> None:
+        super().apply(header, batch, data)
+        outbox = self.table.outbox
+        if outbox and not outbox[-1].index:
+            outbox[-1] = Parcel(header.term, header.index, outbox[-1].batch)
+
     def end_transaction(
         self, producer: ProducerId, epoch: int, time_ms: int, *, committed: bool
     ) -> None:
@@ -487,6 +583,11 @@ def _slices(subscriptions: list[Subscription]) -> Iterator[list[Any]]:
             for kind, rows in ((AHEAD, ahead), (OPEN, opened), (PARKED, parked)):
                 for start in range(0, len(rows), SLICE_ROWS):
                     yield [kind, subscription.key, log, rows[start : start + SLICE_ROWS]]
+            if progress.shelf.name:
+                yield [SHELF, subscription.key, log, list(progress.shelf)]
+            returned = sorted(progress.returned)
+            for start in range(0, len(returned), SLICE_ROWS):
+                yield [RETURNED, subscription.key, log, returned[start : start + SLICE_ROWS]]
             failures = [[offset, *why] for offset, why in sorted(progress.failures.items())]
             for start in range(0, len(failures), SLICE_FAILURES):
                 yield [FAILURES, subscription.key, log, failures[start : start + SLICE_FAILURES]]
