@@ -90,6 +90,7 @@ COMMANDS: Final = {
     "group": ("group_commands:group", "List, describe, reset and delete consumer groups."),
     "subscription": ("subscription_commands:subscription", "Manage persistent subscriptions."),
     "worker": ("worker.command:worker", "Handle the jobs of queues until Ctrl-C or SIGTERM."),
+    "later": ("later_commands:later", "List and cancel messages that wait for their time."),
     "event": ("event_commands:event", "Append and load events, and build tables from them."),
     "stream": ("stream_commands:stream", "Run stream processors."),
     "cdc": ("cdc_commands:cdc", "Capture the changes of databases into feeds."),

@@ -11,7 +11,7 @@ import codecs
 import json
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -19,6 +19,7 @@ from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.bars import Bars
 from aegis_cluster.cli.connection import Output, bootstrap_option, connect, prints, timeout_option
 from aegis_cluster.cli.feed import RowFeed
+from aegis_cluster.cli.later_commands import publish_later, when_of
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.records import (
     AUTO,
@@ -116,6 +117,14 @@ def _columns(_context: click.Context, _option: click.Parameter, value: str | Non
     show_default=False,
     help="Continue an earlier run at the line that it named. The header is still read.",
 )
+@click.option(
+    "--delay", metavar="DURATION", help="The messages arrive after this time, such as 10m."
+)
+@click.option(
+    "--at",
+    metavar="TIME",
+    help="The messages arrive at this time, such as 2031-05-01T09:00Z; without a zone it is local.",
+)
 @bootstrap_option
 @timeout_option()
 @prints
@@ -130,6 +139,8 @@ def publish(
     columns: list[str],
     encoding: str,
     first: int,
+    delay: str | None,
+    at: str | None,
     bootstrap: str | None,
     timeout_ms: int,
 ) -> Output:
@@ -151,7 +162,7 @@ def publish(
     if kind == MESSAGES and key is not None:
         raise click.UsageError("--format messages has keys of its own; leave out --key.")
     are_messages, kind = kind == MESSAGES, "jsonl" if kind == MESSAGES else kind
-    tally = Tally(first)
+    tally, when = Tally(first), when_of(delay, at)
     try:
         with open_source(file, encoding) as source, Bars("bytes") as bars:
             if columns and decided(source, kind) not in ("csv", "tsv"):
@@ -169,7 +180,7 @@ def publish(
             def advance() -> None:
                 bars.show(source.name, source.position, source.size)
 
-            asyncio.run(_publish(engine, topic, rows, keys, tally, advance))
+            asyncio.run(_publish(engine, topic, rows, keys, tally, advance, when))
     except ConfigError:
         raise  # nothing was begun
     except BadInput as error:
@@ -183,7 +194,7 @@ def publish(
         "topic": topic,
         "records": tally.published,
         "seconds": round(tally.seconds, 3),
-        "partitions": {str(n): count for n, count in sorted(tally.partitions.items())},
+        "partitions": {str(n): count for n, count in sorted(tally.partitions.items()) if n >= 0},
         "read_as": source.read_as,
         "remarks": [
             {"what": what, "count": count, "first_line": line}
@@ -193,6 +204,8 @@ def publish(
 
     def show() -> None:
         say(f"{tally.summary(topic)}, read as {source.read_as}")
+        if when:
+            note(f"They wait for their time; `aegis later list {topic}` shows them.")
         where = "in row" if source.is_parquet else "on line"
         for what, (count, line) in source.remarks.items():
             note(f"{what}: {count:,}, the first {where} {line}")
@@ -231,13 +244,18 @@ async def _publish(
     keys: KeyField,
     tally: Tally,
     advance: Callable[[], None],
+    when: dict[str, Any],
 ) -> None:
     async with engine:
         # The topic must exist even if there is nothing to publish.
         described = await engine.describe_topic(topic)
         async for chunk in RowFeed(_messages(rows, keys, described)).chunks():
             tally.sending(chunk)
-            tally.count(await engine.publish_many(topic, [row.value for row in chunk]))
+            values = [row.value for row in chunk]
+            if when:
+                tally.count(await publish_later(engine, topic, values, when))
+            else:
+                tally.count(await engine.publish_many(topic, values))
             advance()
 
 

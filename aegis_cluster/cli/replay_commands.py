@@ -12,7 +12,7 @@ import click
 
 from aegis_cluster.basics.quantities import parse_duration
 from aegis_cluster.cli.connection import Command, Output, json_option, on_cluster
-from aegis_cluster.cli.consume import as_json as message_as_json
+from aegis_cluster.cli.message_lines import as_json as message_as_json
 from aegis_cluster.cli.terminal import note, say, write, write_json
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters, Replayed
 from aegis_cluster.errors import UnsupportedVersion

@@ -211,8 +211,12 @@ async def delete(engine: StreamingEngine, name: str) -> Output:
     Example:
       aegis topic delete flights --yes
     """
+    from aegis_cluster.client.publish import later
+
+    waiting = await later.count_of(engine.cluster, name, engine.deadline(None))
     await engine.delete_topic(name)
-    return _done(name, "deleted")
+    result, text = _done(name, "deleted")
+    return result, f"{text}, with {waiting:,} messages for later" if waiting else text
 
 
 def _done(name: str, done: str) -> Output:

@@ -226,6 +226,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "cdc snapshot": ["users"],
     "stream run": ["processor:processor"],
     "worker": ["jobs:jobs"],
+    "later cancel": ["t:1:1"],
     "txn abort": ["x"],
     "txn describe": ["x"],
     "consume": ["t", "--count", "1", "--from", "earliest"],

@@ -21,7 +21,7 @@ from aegis_cluster.errors import (
     StorageFailed,
     Throttled,
 )
-from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.ids import LATER_TOPIC, is_internal_topic
 from aegis_cluster.limits import REQUESTS_WAITING_MAX, TOPIC_PARTITIONS_MAX
 from aegis_cluster.rights.model import Kind, Need, Operation
 from aegis_cluster.wire.descriptions import (
@@ -137,6 +137,8 @@ class MetadataRequests:
         is_limited = not caller.is_trusted and table.rights.version > 0
         listed, wanted = to_list(table, request, table.rights.version if is_limited else 0)
         hidden = []
+        if exchange.client.release < versions.LATER.since:  # it would take it for a user's topic
+            wanted = [name for name in wanted if name != LATER_TOPIC]
         if is_limited:
             wanted = [name for name in wanted if guard.sees_topic(caller, name)]
             hidden = [name for name in request.topics or () if not self._describes(caller, name)]

@@ -9,6 +9,7 @@ from aegis_cluster import versions
 from aegis_cluster.cli.explain.findings import counted, listed
 from aegis_cluster.ids import (
     GROUPS_TOPIC,
+    LATER_TOPIC,
     SUBSCRIPTIONS_TOPIC,
     TRANSACTIONS_TOPIC,
     is_internal_topic,
@@ -24,6 +25,7 @@ LINES_MAX: Final = 40
 _OF_COORDINATORS: Final = {
     GROUPS_TOPIC: "Groups may go back to earlier offsets, and get messages again.",
     SUBSCRIPTIONS_TOPIC: "Subscriptions may deliver settled messages again.",
+    LATER_TOPIC: "Messages for later, and those with long delays, may be lost or arrive twice.",
     TRANSACTIONS_TOPIC: "Transactional producers are fenced, and their open transactions aborted.",
 }
 _LEFT: Final = {

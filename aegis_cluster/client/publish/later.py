@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
@@ -19,7 +20,7 @@ from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.message import EPOCH, Message, Receipt, from_ms, from_record, now_ms
 from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.client.publish.pending import Pending
-from aegis_cluster.errors import CorruptRecord, KeyRequired, MessageTooLarge, Misuse
+from aegis_cluster.errors import AegisError, CorruptRecord, KeyRequired, MessageTooLarge, Misuse
 from aegis_cluster.ids import LATER_TOPIC
 from aegis_cluster.limits import LATER_DELAY_MS_MAX, LATER_LIST_MAX
 from aegis_cluster.wire.batch import check_row
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
 _ID: Final = re.compile(r"([A-Za-z0-9._-]{1,249}):([0-9]{1,18}):([0-9]{1,18})")
 UNDATED: Final = -(2**63)
 """Stands for the present in `to_row`. A message without a timestamp gets one when it arrives."""
+GLANCE_S: Final = 1.0
 _MILLISECOND: Final = timedelta(milliseconds=1)
 
 
@@ -230,6 +232,14 @@ async def count(cluster: ClusterClient, deadline: float) -> tuple[list[WaitingCo
         for row in sorted(rows, key=lambda row: row.topic)
     ]
     return counts, sum(reply.dropped for reply in replies)
+
+
+async def count_of(cluster: ClusterClient, topic: str, deadline: float) -> int:
+    """Return the number of messages that wait for a topic; 0 if that is not known at once."""
+    with suppress(AegisError):
+        counts, _ = await count(cluster, min(deadline, cluster.now() + GLANCE_S))
+        return sum(row.messages for row in counts if row.topic == topic)
+    return 0
 
 
 async def list_waiting(

@@ -14,6 +14,8 @@ from aegis_cluster.http.metrics.text import Metric
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from aegis_cluster.client.publish.later import WaitingCount
+
 NO_LEADER: Final = -1
 NOT_COMMITTED: Final = -1
 
@@ -62,6 +64,8 @@ class ClusterFigures:
     seconds: float
     """The time that it took to collect the figures."""
     disks: Mapping[int, Mapping[str, Any]] = field(default_factory=dict)
+    later: tuple[list[WaitingCount], int, float] | None = None
+    """What `client.publish.later.count` has returned, and the time of day; None: not known."""
 
 
 def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
@@ -80,9 +84,26 @@ def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
     yield from (free, low)
     yield from _topic_metrics(cluster)
     yield from _group_metrics(cluster)
+    if cluster.later is not None:
+        yield from _later_metrics(*cluster.later)
     took = Metric("aegis_metrics_collection_seconds", "Time that it took to collect these metrics.")
     took.add(round(cluster.seconds, 4))
     yield took
+
+
+def _later_metrics(counts: list[WaitingCount], dropped: int, now_s: float) -> Iterator[Metric]:
+    messages = Metric("aegis_later_messages", "Number of messages that wait for their time.")
+    size = Metric("aegis_later_bytes", "Size of the messages that wait for their time.")
+    overdue = Metric("aegis_later_overdue_seconds", "Time since the first one should have arrived.")
+    for count in counts:
+        messages.add(count.messages, topic=count.topic)
+        size.add(count.size, topic=count.topic)
+        overdue.add(round(max(0, now_s - count.next_due.timestamp()), 3), topic=count.topic)
+    yield from (messages, size, overdue)
+    if dropped:
+        gone = Metric("aegis_later_dropped_total", "Messages deleted with their topic.", "counter")
+        gone.add(dropped)
+        yield gone
 
 
 def _topic_metrics(cluster: ClusterFigures) -> Iterator[Metric]:

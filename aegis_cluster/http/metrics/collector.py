@@ -13,11 +13,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.connection.coordinators import list_groups, positions_of
 from aegis_cluster.client.connection.lagging import Lags
 from aegis_cluster.client.connection.status import ask_node, disk_of, leaders_in
+from aegis_cluster.client.publish import later
 from aegis_cluster.client.read.fetcher import fetch_once
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
 from aegis_cluster.http.metrics.cluster import (
@@ -30,7 +32,7 @@ from aegis_cluster.http.metrics.cluster import (
 )
 from aegis_cluster.http.metrics.moments import Moments
 from aegis_cluster.http.recent import OLD_S_MAX
-from aegis_cluster.ids import RecordOffset, TopicPartition, is_internal_topic
+from aegis_cluster.ids import LATER_TOPIC, RecordOffset, TopicPartition, is_internal_topic
 from aegis_cluster.wire.frame import iter_frames
 from aegis_cluster.wire.messages.records import FetchItem
 
@@ -81,12 +83,17 @@ class Collector:
         topics = self._topics(nodes)
         await self._ask_groups()
         groups = await self._group_figures(topics)
+        waiting = None
+        if LATER_TOPIC in cluster.metadata.topics:
+            with suppress(AegisError):
+                waiting = (*await later.count(cluster, cluster.deadline_in(SHARDS_S)), time.time())
         return ClusterFigures(
             {info.node: f"{info.host}:{info.base_port}" for info in infos if any(nodes[info])},
             topics,
             groups,
             time.monotonic() - began,
             {info.node: disk for info in infos if (disk := disk_of(nodes[info]))},
+            waiting,
         )
 
     def _topics(

@@ -1,0 +1,52 @@
+"""No message for later comes early, twice or never, and the simulator would notice."""
+
+import pytest
+
+from aegis_cluster.broker.later import clock, planning
+from aegis_cluster.broker.later.arrivals import Arrivals
+from aegis_cluster.broker.later.commands import Moment
+from aegis_cluster.broker.later.timetable import Timetable
+from aegis_cluster.testing.simulation import Verdict
+from chaos.later import run_seed
+from tests.planted import find
+
+pytestmark = [pytest.mark.usefixtures("quiet"), pytest.mark.timeout(600)]
+
+
+def messages_wait_by_the_time_of_day(patch):
+    def now(self):
+        wall_ms = self._machine.wall_ms()
+        return Moment(wall_ms, wall_ms, False)
+
+    patch.setattr(clock.LivedClock, "now", now)
+
+
+def a_repeated_shipment_is_appended_again(patch):
+    patch.setattr(Arrivals, "index_of", lambda *_: None)
+
+
+def the_log_is_cut_without_copies_of_what_waits(patch):
+    patch.setattr(planning, "within", lambda *_: [])
+    patch.setattr(Timetable, "needed_from", lambda self: self.progress().offset)
+
+
+MISTAKES = [
+    (messages_wait_by_the_time_of_day, "came early"),
+    (a_repeated_shipment_is_appended_again, "came twice"),
+    (the_log_is_cut_without_copies_of_what_waits, "never came"),
+]
+
+
+@pytest.mark.mistakes
+@pytest.mark.parametrize(("mistake", "says"), MISTAKES, ids=[m.__name__ for m, _ in MISTAKES])
+def test_some_seed_finds_the_planted_mistake(mistake, says, monkeypatch):
+    mistake(monkeypatch)
+    find(mistake, lambda seed: any(says in problem for problem in run_seed(seed).problems))
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize("workload", ["later", "retries"])
+def test_without_a_mistake_all_promises_are_kept(workload):
+    report = run_seed(1, workload)
+    assert report.verdict is Verdict.OK, report.problems
+    assert report.counts[workload] > 0
