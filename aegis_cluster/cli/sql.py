@@ -58,7 +58,7 @@ async def sql(
     Examples:
       aegis sql "SELECT carrier, count(*) FROM flights GROUP BY 1"
       aegis sql "DESCRIBE flights"
-      aegis sql "FROM orders WHERE time > now() - INTERVAL 1 HOUR" -o new.csv
+      aegis sql "FROM orders WHERE status = 'open'" -o open.csv
     """
     kind = "json" if is_json else kind
     if output is not None:

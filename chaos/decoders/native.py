@@ -9,6 +9,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 import msgpack
+import msgspec
 
 from aegis_cluster.broker.groups import commands as groups
 from aegis_cluster.broker.later import commands as later
@@ -398,6 +399,11 @@ DECODERS: Final[dict[str, Decoder]] = {
         FILE,
         [encode_slice(LogId(1), 0, b"state")],
         checked(SLICE_KIND, [1, 0, b"state"]),
+    ),
+    "note of a frame": Decoder(
+        later.decode_note,
+        (msgspec.DecodeError, UnicodeDecodeError),
+        [later.Note(later.Moment(1, 2), LogId(3), "t", 1, (LogId(4), 5, 6)).encode()],
     ),
     "state": Decoder(values.unpack, FILE, [values.pack(STATE), values.pack([Sample(1)])]),
     **{

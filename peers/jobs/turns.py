@@ -70,7 +70,13 @@ async def rates(
     measured = defaultdict(list)
     async with running_stage(directory, FSYNC, 3, probe=cluster_status) as stage:
         port = free_base_port(1) + PORTS_PER_NODE  # the base itself reserves the block
-        redis = [_redis() / "redis-server", "--bind", "127.0.0.1", "--port", str(port)]
+        redis: list[str | Path] = [
+            _redis() / "redis-server",
+            "--bind",
+            "127.0.0.1",
+            "--port",
+            str(port),
+        ]
         with servers.running(directory, {"redis": [*redis, "--save", "", "--dir", directory]}):
             celery = _Celery(directory, port, round(CELERY_JOBS * scale))
             await celery.prepare()
@@ -172,13 +178,14 @@ async def _turn(
 
 async def timed(marks: Path, check: Callable[[], None]) -> float:
     """Watch the marks of jobs until all are set, and return the jobs a second."""
-    while len(set(done := marks.read_bytes()) - {0}) < PROCESSES and 0 in done:
+    read = marks.read_bytes  # a small file in memory
+    while len(set(done := read()) - {0}) < PROCESSES and 0 in done:
         check()
         await asyncio.sleep(_LOOK_S)
-    left, begun = marks.read_bytes().count(0), time.perf_counter()
+    left, begun = read().count(0), time.perf_counter()
     if left < len(done) // 4:
         raise WrongCount("Most jobs were done before all processes worked.")
-    while 0 in marks.read_bytes():
+    while 0 in read():
         check()
         await asyncio.sleep(_LOOK_S)
     return left / (time.perf_counter() - begun)

@@ -357,7 +357,8 @@ def test_malformed_authentication_requests_are_refused(tmp_path: Path) -> None:
     key = zmq.utils.z85.decode(client.public)
     good = [b"1.0", b"7", CLIENTS_DOMAIN.encode(), b"127.0.0.1", b"", b"CURVE", key]
     door = Authenticator(keys)
-    assert door.answer(good) == [b"1.0", b"7", b"200", b"OK", b"client", b""]
+    who = b"client %b 127.0.0.1" % zmq.utils.z85.encode(key)
+    assert door.answer(good) == [b"1.0", b"7", b"200", b"OK", who, b""]
     wrong: list[list[bytes]] = [
         [],
         good[:-1],

@@ -218,6 +218,12 @@ def test_arbitrary_fields_after_a_valid_greeting_do_not_stop_the_shard(
     assert_serves(cluster)
 
 
+def test_a_refused_restore_gives_its_bytes_back(cluster: Cluster) -> None:
+    client = Client(cluster, cluster.elect())
+    assert client.ask(Api.RESTORE_BATCHES, [1], [batch(b"x")]).code != 0
+    assert_serves(cluster)
+
+
 def test_a_message_of_too_many_or_too_large_parts_does_not_stop_the_shard(cluster: Cluster) -> None:
     for listener in Listener:
         receive(cluster, listener, b"stranger", [b"\x90"] * (REQUEST_PARTS_MAX + 2))

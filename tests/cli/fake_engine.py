@@ -31,6 +31,7 @@ class FakeEngine:
     """An engine whose topics have two partitions; a key's first letter chooses the partition."""
 
     request_timeout = 30.0
+    cluster = None
 
     def __init__(self) -> None:
         self.topics: dict[str, list[list[ReceivedMessage]]] = {}
@@ -69,6 +70,12 @@ class FakeEngine:
         self._topic(name)
         config.changed_settings()
         self.configs[name] = config
+
+    def deadline(self, _timeout: None) -> float:
+        return self.request_timeout
+
+    async def count_waiting(self, *_: object) -> int:
+        return 0
 
     async def delete_topic(self, name: str) -> None:
         self._topic(name)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.parts import Parts
 from aegis_cluster.broker.subscriptions.requests import SubscriptionRequests
+from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.read_ahead import AheadReader
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
@@ -239,7 +240,8 @@ class _Exchange:
 
 class _Calls(SubscriptionCalls):
     def __init__(self, world: World, consumer: Consumer) -> None:
-        cluster: Any = SimpleNamespace(metadata=SimpleNamespace(topics={}), absent=str)
+        metadata = SimpleNamespace(topics={})
+        cluster: Any = SimpleNamespace(metadata=metadata, absent=str, delays=Delays())
         super().__init__(cluster, *KEY)
         self._world = world
         self._consumer = consumer

@@ -9,12 +9,13 @@ from datetime import UTC, datetime
 import pytest
 
 from aegis_cluster import Message, Producer, StreamingEngine
-from aegis_cluster.errors import MessageTooLarge
+from aegis_cluster.errors import ConfigError, MessageTooLarge, Misuse
 from aegis_cluster.wire.batch import decode_batch
 from aegis_cluster.wire.protocol import Api
 from tests.client.fake_node import fake_node, run, topic_info
 
 OPTIONS = {"key": "k", "headers": {"h": "1"}, "timestamp": datetime(2020, 1, 1, tzinfo=UTC)}
+LATER = ("delay", "at")
 
 
 def stored(call, wrap):
@@ -56,7 +57,22 @@ def test_bare_values_are_stored_like_messages(call):
 def test_the_comparison_has_every_option(call):
     """A shortcut must not drop a new one."""
     options = set(list(inspect.signature(call).parameters)[3:])
-    assert options - {"timeout"} == OPTIONS.keys()
+    assert options - {"timeout", *LATER} == OPTIONS.keys()
+
+
+@pytest.mark.parametrize("option", LATER)
+def test_a_bare_value_for_later_takes_no_shortcut(option):
+    async def test():
+        async with (
+            fake_node(topic_info()) as node,
+            StreamingEngine.connect(node.endpoint) as engine,
+            engine.producer() as producer,
+        ):
+            await (await producer.send("t", b"first"))
+            with pytest.raises((Misuse, ConfigError), match=option):
+                await producer.send("t", b"second", **{option: "some day"})
+
+    run(test())
 
 
 @pytest.mark.parametrize("keys", [None, [f"key-{number % 7}" for number in range(200)]])

@@ -32,7 +32,7 @@ def levels(answer):
 
 def test_the_first_answer_of_a_gateway_has_the_features(wire):
     answer = wire.ask(ApiVersionsRequest())
-    assert levels(answer) == {"group.version": 1, "transaction.version": 2}
+    assert levels(answer) == {"group.version": 1, "share.version": 1, "transaction.version": 2}
     assert answer.finalized_features_epoch == versions.NEWEST
     assert {one.name: one.max_version for one in answer.supported_features} == levels(answer)
     older = wire.ask(ApiVersionsRequest(), 3)

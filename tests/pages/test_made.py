@@ -25,7 +25,7 @@ def test_a_generated_page_is_up_to_date(page: str) -> None:
 def test_a_command_has_examples_with_its_own_arguments_and_options(path: str) -> None:
     page = (DOCS / "cli.md").read_text("utf-8").partition(f"# `{path}`\n")[2].partition("\n##")[0]
     code = "".join(block.text for block in blocks(page) if block.language == "sh")
-    examples = re.findall(rf"{path}\b([^\n|<>)#]*)", code.replace("\\\n", ""))
+    examples = re.findall(rf'{path}\b((?:"[^"\n]*"|[^\n|<>)#])*)', code.replace("\\\n", ""))
     assert examples
     command = COMMANDS[path]
     for example in examples:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
-from uuid import UUID
 
 import pytest
 
@@ -14,7 +13,7 @@ from aegis_cluster.stream import Count, ProcessingFailed, StreamProcessor
 from aegis_cluster.testing import TopologyTestDriver
 
 ODD: dict[str, Any] = {
-    "key": lambda s: s.key_by(lambda v: UUID(int=v) if v == 2 else v).aggregate(Count()),
+    "key": lambda s: s.key_by(lambda v: object() if v == 2 else v).aggregate(Count()),
     "value": lambda s: s.map(lambda v: object() if v == 2 else 1).key_by(lambda _: 1).to_table(),
     "size": lambda s: s.map(lambda v: "x" * (MESSAGE_BYTES_MAX if v == 2 else 1)),
     "result": lambda s: s.map(lambda v: {v} if v == 2 else v),

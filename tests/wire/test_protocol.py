@@ -219,6 +219,7 @@ def test_api_numbers_never_change() -> None:
     later |= {"NODE_ADD": 20, "ADDRESSES": 21}
     later |= {"CLUSTER_VIEW": 40, "LEASE": 41}
     later |= {"MEMBERS_READ": 50, "MEMBERS_KEEP": 51, "HOSTED_COMMIT": 52}
+    later |= {"GROUP_CONFIGS": 53, "GROUP_CONFIGURE": 54}
     later |= {"RESTORE_BATCHES": 190}
     later |= {"RULES_CHANGE": 200, "RULES_MODE": 201, "RULES_LIST": 202}
     quotas = "QUOTA_CHANGE QUOTA_LIST QUOTA_BOOK AUDIT_RECORD QUOTA_USAGE"

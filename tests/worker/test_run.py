@@ -29,7 +29,8 @@ def test_jobs_run_once_each_and_as_many_at_a_time_as_asked(world):
     assert max(most) == 20
 
 
-def test_delays_grow_and_the_letter_has_error_traceback_and_tries(world):
+def test_delays_grow_and_the_letter_has_error_traceback_and_tries(world, caplog):
+    caplog.set_level("ERROR")  # xdist cannot send a log with half a surrogate pair
     times = []
 
     async def send_mail(job):

@@ -39,7 +39,9 @@ WAITING_BYTES: Final = 1 * KIB
 """The least memory that a waiting request is assumed to take."""
 WAITING_GROWTH: Final = 8
 """The estimated limit for how many times its encoded size a request's fields take in memory."""
-HAVE_CREDITS: Final = frozenset({Api.PRODUCE, Api.FETCH, Api.FEED_APPEND, Api.EVENT_APPEND})
+HAVE_CREDITS: Final = frozenset(
+    {Api.PRODUCE, Api.FETCH, Api.FEED_APPEND, Api.EVENT_APPEND, Api.RESTORE_BATCHES}
+)
 """The handlers of these requests count the client's pending bytes themselves."""
 PEERS_MAX: Final = 4_096
 """The limit for connections of peers. Above it, the least recently used one is dropped, which is
@@ -150,7 +152,7 @@ class ClientListeners(_Listeners):
             size = WAITING_BYTES + WAITING_GROWTH * size
             self._clients.check_room(exchange.client)
             self._clients.take_waiting(exchange.client, size)
-            exchange.on_answer = partial(self._clients.give_back_waiting, exchange.client, size)
+            exchange.on_answer(partial(self._clients.give_back_waiting, exchange.client, size))
 
 
 class PeerListener(_Listeners):

@@ -66,7 +66,7 @@ class FeedRequests:
     def _append(self, exchange: Exchange, request: AppendToFeed) -> None:
         size = sum(map(len, exchange.parts))
         self._clients.take(exchange.client, size)
-        exchange.on_answer = partial(self._clients.give_back, exchange.client, size)
+        exchange.on_answer(partial(self._clients.give_back, exchange.client, size))
         partition, settings = self._of(request.log)
         position = request.major, request.minor
         batch = bytes(exchange.parts[0]) if exchange.parts else b""

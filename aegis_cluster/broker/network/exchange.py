@@ -29,13 +29,12 @@ class Exchange:
     client: the connection that the request came over.
     """
 
-    __slots__ = ("_transport", "client", "edit", "hold", "is_ended", "on_answer", "request")
+    __slots__ = ("_on_answer", "_transport", "client", "edit", "hold", "is_ended", "request")
 
     def __init__(self, request: RawRequest, client: Client, transport: Transport) -> None:
         self.request = request
         self.client = client
-        self.on_answer: Callable[[], None] | None = None
-        """Called once, before the answer is sent."""
+        self._on_answer: tuple[Callable[[], object], ...] = ()
         self.hold: Callable[[Exchange, list[Part]], None] | None = None
         """Sends a reply in the place of this object, when a quota allows it."""
         self.edit: Callable[[list[Any]], Iterable[Any]] | None = None
@@ -77,12 +76,16 @@ class Exchange:
         self.refuse(error)
         self.is_ended = True
 
+    def on_answer(self, callback: Callable[[], object]) -> None:
+        """Call this once, before the answer is sent."""
+        self._on_answer += (callback,)
+
     def _send(self, message: list[Part]) -> None:
         if self.is_ended:
             return
-        if self.on_answer is not None:
-            self.on_answer()
-            self.on_answer = None
+        callbacks, self._on_answer = self._on_answer, ()
+        for callback in callbacks:
+            callback()
         if self.hold is not None:
             self.hold(self, message)
         else:

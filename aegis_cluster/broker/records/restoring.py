@@ -34,7 +34,7 @@ def restore_batches(
     """Append the batches that the partition lacks, and reply [end] once they are committed."""
     size = sum(map(len, exchange.parts))
     clients.take(exchange.client, size)
-    exchange.on_answer = partial(clients.give_back, exchange.client, size)
+    exchange.on_answer(partial(clients.give_back, exchange.client, size))
     partition, settings = env.leader(request.log), env.settings_of(request.log)
     is_plain = not (partition.is_internal or settings.holds_events or settings.kind == FEED_KIND)
     if not is_plain or partition.name.topic in (SCHEMAS_TOPIC, AUDIT_TOPIC):

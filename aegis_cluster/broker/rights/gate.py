@@ -36,7 +36,7 @@ from aegis_cluster.wire.messages.records import Batch, CreateTopic
 from aegis_cluster.wire.protocol import convert, take_part
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable
 
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.known import Metadata
@@ -251,14 +251,9 @@ class Gate:
                 request.topics = with_reader(request.topics, caller)
         if declared.waits:
             self._waiting[exchange] = request
-            exchange.on_answer = partial(self._answered, exchange, exchange.on_answer)
+            exchange.on_answer(partial(self._waiting.pop, exchange))
         if declared.screen is not None:
             exchange.edit = partial(self._screen, caller, request, declared.screen)
-
-    def _answered(self, exchange: Exchange, on_answer: Callable[[], None] | None) -> None:
-        del self._waiting[exchange]
-        if on_answer is not None:
-            on_answer()
 
     def _screen(
         self, caller: Caller, request: Request[Any], screen: Screen, fields: list[Any]

@@ -56,7 +56,7 @@ def worker(
     The first signal lets the jobs finish that have begun; a second one ends them.
 
     \b
-    Example, with `jobs = Worker("mails", "senders", send, concurrency=20)` in app.py:
+    Example, with `jobs = Worker("mails", "senders", send)` in app.py:
       aegis worker app:jobs --processes 4
     """
     if child_of is not None:

@@ -21,13 +21,13 @@ def texts_of(reason: str | BaseException) -> tuple[str, str]:
     if len(trace) > SUBSCRIPTION_TRACE_CHARS_MAX:
         half = (SUBSCRIPTION_TRACE_CHARS_MAX - len(_GAP)) // 2
         trace = trace[:half] + _GAP + trace[-half:]
-    return _storable(in_one_line(reason))[:SUBSCRIPTION_REASON_CHARS_MAX], trace
+    return in_one_line(reason)[:SUBSCRIPTION_REASON_CHARS_MAX], trace
 
 
 def in_one_line(error: BaseException) -> str:
     """Such as "KeyError: 'price'"."""
     try:
-        text = " ".join(str(error)[:SUBSCRIPTION_TRACE_CHARS_MAX].split())
+        text = _storable(" ".join(str(error)[:SUBSCRIPTION_TRACE_CHARS_MAX].split()))
     except Exception:  # noqa: BLE001 - the `__str__` of a user's class
         text = ""
     return f"{type(error).__name__}: {text}" if text else type(error).__name__

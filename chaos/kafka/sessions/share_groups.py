@@ -79,7 +79,8 @@ class Group:
         def assigned(broker: Broker) -> Any:
             codes = {each.at[broker].beat().error_code for each in self._members}
             owned = {key for each in self._members for key in each.at[broker].partitions}
-            self._ids |= {broker: topic for topic, _ in owned}
+            for topic, _ in owned:
+                self._ids[broker] = topic
             return {"codes": codes, "partitions": sorted({number for _, number in owned})}
 
         everything = list(range(self._partitions))

@@ -248,7 +248,8 @@ def test_it_speaks_the_second_transaction_protocol(client, topic, kafka_module):
 @only_java
 def test_javas_tool_describes_the_features(client):
     rows = [line.split() for line in client.run("FeatureCommand", "describe").splitlines()]
-    assert {row[1]: row[7] for row in rows} == {"group.version": "1", "transaction.version": "2"}
+    levels = {"group.version": "1", "share.version": "1", "transaction.version": "2"}
+    assert {row[1]: row[7] for row in rows} == levels
 
 
 @only_java
