@@ -129,7 +129,7 @@ def test_kills_lose_no_message_and_redeliver_no_acknowledged_one(tmp_path: Path)
         assert (shown["unsettled"], shown["parked"], shown["max_deliveries"]) == (0, 0, 8)
         assert "work" in nodes.run("subscription", "list", "--topic", "numbers")
         replayed = nodes.run("subscription", "replay", "numbers", "work", "--only", "parked")
-            assert replayed.strip() == "replayed 0"
+        assert replayed.strip() == "replayed 0"
         assert json.loads(nodes.run("subscription", "parked", "numbers", "work", "--json")) == []
         nodes.run("subscription", "reset", "numbers", "work", "--to", "earliest", code=1)
         for process in processes:
