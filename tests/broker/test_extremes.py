@@ -13,7 +13,7 @@ import pytest
 
 from aegis_cluster.broker.events.table import EventFold, StreamSettings
 from aegis_cluster.errors import PeerViolation
-from aegis_cluster.ids import INTERNAL_TOPICS
+from aegis_cluster.ids import INTERNAL_TOPICS, LATER_TOPIC
 from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.descriptions import TopicSettings
@@ -53,6 +53,8 @@ class World:
         }
         client = Client(self.cluster, self.cluster.elect())
         for topic in INTERNAL_TOPICS:
+            if topic == LATER_TOPIC:
+                continue  # it exists only after `finalize`
             assert client.ask(Api.INTERNAL_TOPIC, [topic]).code == 0
             for placed in client.host.alive.table.topics[topic].partitions:
                 self.cluster.elect(placed.log_id)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.client.connection.delays import Delays
 from aegis_cluster.client.connection.metadata import ShardAddress
 from aegis_cluster.errors import OutcomeUnknown, Unavailable, WrongExpectedVersion
 from aegis_cluster.event import Appended, Event, EventStore, ExpectedVersion
@@ -169,6 +170,7 @@ def test_each_append_ends_at_its_own_deadline_and_says_whether_it_was_sent() -> 
         loop, sent = asyncio.get_running_loop(), asyncio.Event()
         link = type("Link", (), {"is_ready": True, "begin": lambda *_, **__: sent.set()})()
         cluster = type("Cluster", (), {"link": lambda *_: link, "now": lambda _: loop.time()})()
+        cluster.delays = Delays()
         queue, address = AppendQueue(cluster), ShardAddress(1, 0, "a", "a")
 
         def submit(name: str, seconds: float) -> Any:

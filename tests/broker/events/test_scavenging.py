@@ -137,7 +137,8 @@ def test_scavenging_starts_only_when_enough_events_are_hidden(
 def rows(host: Host) -> int:
     """Counts the entries of the index of streams."""
     index = host.alive.events._indexer._index
-    return index._connection.execute("SELECT count(*) FROM spans").fetchone()[0]
+    with index.file.opened() as connection:
+        return connection.execute("SELECT count(*) FROM spans").fetchone()[0]
 
 
 def test_removed_events_leave_neither_frames_nor_entries_of_the_index() -> None:

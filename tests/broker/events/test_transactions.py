@@ -79,7 +79,7 @@ def test_the_next_leader_holds_the_streams_of_a_prepared_transaction(*, committe
     follow = store.append(["a", 1 if committed else 0, ids(3)])
     assert follow == ([[2, 2]] if committed else [[1, 1]])
     index = store.client.host.alive.events._indexer._index
-    index.close()  # the index was in memory and is rebuilt from the log
+    index.file.close()  # the index was in memory and is rebuilt from the log
     assert len(store.values("a")) == (3 if committed else 2)
 
 
