@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 
 COMPOSE = Path(sys.prefix, "compose", "bin", "docker-compose")
 MINIO = Path(sys.prefix, "minio", "bin", "minio")
+AXE = Path(sys.prefix, "axe", "node_modules", "axe-core", "axe.min.js")
+CHROMIUM = shutil.which(os.environ.get("AEGIS_CHROMIUM") or "chromium")
 CONDA_PYTHON = Path(os.environ.get("AEGIS_OTHER_PYTHON") or f"{sys.prefix}/conda-python/bin/python")
 
 
@@ -40,3 +43,8 @@ needs_root = needs("system", "the rights of root", lambda: os.geteuid() == 0)
 needs_gcc = needs("system", "GCC", lambda: shutil.which("gcc"))
 needs_conda_python = needs("system", "conda's Python", CONDA_PYTHON.exists)
 needs_compose = needs("system", "Docker Compose", COMPOSE.exists)
+needs_browser = needs(
+    "clients",
+    "Chromium, Playwright and axe",
+    lambda: CHROMIUM and AXE.exists() and find_spec("playwright"),
+)
