@@ -1,4 +1,4 @@
-"""Import paths of release 0.1.0 that have moved: `aegis_cluster.subscriber` still works.
+"""Import paths of earlier releases that have moved: `aegis_cluster.subscriber` still works.
 
 An old path gives the same module object, so classes are identical under both paths.
 """
@@ -50,8 +50,8 @@ ROOMS = {
     "testing.verdicts": "testing.checkers testing.history testing.streams"
     " testing.transactions=__init__ testing.transactions.anomalies"
     " testing.transactions.checks=transactions testing.transactions.history=transaction_history",
-    "cli.explain": "explain=__init__ explain.findings explain.gather explain.groups"
-    " explain.partitions explain.subscriptions explain.transactions",
+    "explain": "cli.explain=__init__ cli.explain.findings cli.explain.gather cli.explain.groups"
+    " cli.explain.partitions cli.explain.subscriptions cli.explain.topics cli.explain.transactions",
 }
 
 

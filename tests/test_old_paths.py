@@ -19,9 +19,9 @@ def test_an_old_path_gives_the_moved_module(old):
 def test_an_old_path_can_be_the_first_import_and_gives_no_warning():
     program = (
         "from aegis_cluster.subscriber import Subscriber\n"
-        "import aegis_cluster.explain.gather\n"
+        "import aegis_cluster.cli.explain.gather\n"
         "from aegis_cluster import Subscriber as found\n"
         "assert Subscriber is found\n"
-        "assert aegis_cluster.explain.gather.__name__ == 'aegis_cluster.cli.explain.gather'\n"
+        "assert aegis_cluster.cli.explain.gather.__name__ == 'aegis_cluster.explain.gather'\n"
     )
     subprocess.run([sys.executable, "-W", "error", "-c", program], check=True)

@@ -18,11 +18,11 @@ from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.bars import Bars
 from aegis_cluster.cli.cdc_verify import EXIT_CODES, Steps, as_data, show_report
 from aegis_cluster.cli.connection import Output, json_option, on_cluster, until_stopped
-from aegis_cluster.cli.explain.findings import counted, seconds
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.tables import size
 from aegis_cluster.cli.terminal import note, say, write_json
 from aegis_cluster.errors import RequestTimeout, SourceError
+from aegis_cluster.explain.findings import counted, seconds
 from aegis_cluster.wire.descriptions import FEED_KIND
 
 if TYPE_CHECKING:

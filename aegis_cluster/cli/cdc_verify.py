@@ -8,8 +8,8 @@ import time
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.terminal import note, say
+from aegis_cluster.explain.findings import counted
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc import TableComparison, VerifyProgress, VerifyReport

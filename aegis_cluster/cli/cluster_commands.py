@@ -21,10 +21,10 @@ from aegis_cluster.cli.connection import (
     status_now,
     timeout_option,
 )
-from aegis_cluster.cli.explain.findings import counted, listed
 from aegis_cluster.cli.recover.commands import recover_cluster
 from aegis_cluster.cli.terminal import note
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.explain.findings import counted, listed
 from aegis_cluster.node.local import LocalCluster
 from aegis_cluster.node.node_files import LocalNode, Wanted, bootstrap_of, load_nodes
 from aegis_cluster.node.run_file import running_mark

@@ -21,11 +21,11 @@ import click
 
 from aegis_cluster.basics import system
 from aegis_cluster.basics.tasks import meanwhile
-from aegis_cluster.cli.explain.findings import listed
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.terminal import say, write_json
 from aegis_cluster.config import load_streaming_config, parse_duration
 from aegis_cluster.errors import ConfigError, Misuse
+from aegis_cluster.explain.findings import listed
 from aegis_cluster.node.here import Here, cluster_here, embedded_engines
 from aegis_cluster.node.identity import IDENTITY_NAME
 from aegis_cluster.node.node_files import NODES_DIRECTORY, load_nodes

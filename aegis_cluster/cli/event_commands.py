@@ -15,7 +15,6 @@ from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli.bars import Bars
 from aegis_cluster.cli.connection import Output, json_option, on_cluster, until_stopped
 from aegis_cluster.cli.event_rows import events_of, row_of, shown
-from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.loading import load_variable, users_code
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.terminal import note, write, write_json
@@ -28,6 +27,7 @@ from aegis_cluster.event import (
     Projection,
     ProjectionRunner,
 )
+from aegis_cluster.explain.findings import counted
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 import click
 
 from aegis_cluster.cli.connection import Output, duration, on_cluster, status_now
-from aegis_cluster.cli.explain import gather
+from aegis_cluster.explain import gather
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
-    from aegis_cluster.cli.explain.findings import Explanation
+    from aegis_cluster.explain.findings import Explanation
 
 
 @click.group()

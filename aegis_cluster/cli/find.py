@@ -12,11 +12,11 @@ import click
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.bars import Meter
 from aegis_cluster.cli.connection import on_cluster
-from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.message_lines import as_fields, as_json, format_options
 from aegis_cluster.cli.start import SINCE_HELP, parse_position, parse_since, parse_until
 from aegis_cluster.cli.terminal import note, write
 from aegis_cluster.client.read.search import Conditions
+from aegis_cluster.explain.findings import counted
 
 if TYPE_CHECKING:
     from collections.abc import Callable

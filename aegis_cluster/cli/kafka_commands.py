@@ -17,8 +17,8 @@ from aegis_cluster.cli.cluster_commands import (
     local_cluster,
 )
 from aegis_cluster.cli.connection import Output, prints, timeout_option
-from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.explain.findings import counted
 from aegis_cluster.node.kafka_probe import serves
 from aegis_cluster.node.node_files import NODES_DIRECTORY, LocalNode, Wanted, load_nodes
 from aegis_cluster.node.run_file import running_mark

@@ -18,11 +18,11 @@ import click
 
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, json_option, prints, timeout_option
-from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.log_report import print_report
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.terminal import say, write_json
 from aegis_cluster.errors import Corruption
+from aegis_cluster.explain.findings import counted
 from aegis_cluster.node import log_files
 from aegis_cluster.node.log_files import Loss, Target
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
-from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.tables import number
 from aegis_cluster.cli.terminal import say
+from aegis_cluster.explain.findings import counted
 
 _BAD = {"damaged": "red", "torn tail": "yellow", "mendable": "yellow"}
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.cli.explain.findings import counted, listed, seconds
 from aegis_cluster.cli.tables import Red, amount, show, size
 from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.errors import AegisError
+from aegis_cluster.explain.findings import counted, listed, seconds
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import settings
-from aegis_cluster.cli.explain.findings import listed
 from aegis_cluster.cli.move_report import STUCK_S, Progress
 from aegis_cluster.cli.terminal import note
 from aegis_cluster.client.connection import moves
 from aegis_cluster.client.connection.joining import add_node
 from aegis_cluster.client.connection.status import client_for, cluster_status
 from aegis_cluster.errors import ConfigError, RequestTimeout, Unavailable, WrongCluster
+from aegis_cluster.explain.findings import listed
 from aegis_cluster.ids import METADATA_TOPIC, NodeId
 from aegis_cluster.node import adding
 from aegis_cluster.node.catching_up import CatchingUp

@@ -13,11 +13,11 @@ from aegis_cluster import limits
 from aegis_cluster.basics import system
 from aegis_cluster.cli import move_report
 from aegis_cluster.cli.connection import Output, bootstrap_option, prints, timeout_option
-from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.config import NodeConfig, control_endpoint, is_loopback, load_node_config
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.explain.findings import counted
 from aegis_cluster.node.here import cluster_here, runs_here
 from aegis_cluster.node.node_files import added_node, load_nodes
 

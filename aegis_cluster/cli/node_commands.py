@@ -11,11 +11,11 @@ import click
 from aegis_cluster.cli import move_commands
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, prints, step_down, timeout_option
-from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.node_add import add
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.config import load_node_config
+from aegis_cluster.explain.findings import counted
 from aegis_cluster.ids import ShardId
 from aegis_cluster.node.formatting import format_files
 from aegis_cluster.node.log import LOG_NAME

@@ -17,8 +17,8 @@ from aegis_cluster.backup.manifest import number_of
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.cli.backup_progress import progress
 from aegis_cluster.cli.connection import Output, bootstrap_option, connect, prints, timeout_option
-from aegis_cluster.cli.explain.findings import counted
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.explain.findings import counted
 from aegis_cluster.node.node_files import Wanted
 
 if TYPE_CHECKING:

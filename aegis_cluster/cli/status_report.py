@@ -6,8 +6,6 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.wall_clock import clock_problem
-from aegis_cluster.cli.explain.findings import counted, listed, seconds
-from aegis_cluster.cli.explain.gather import metadata_topic
 from aegis_cluster.cli.tables import Red, show, size
 from aegis_cluster.cli.terminal import say
 from aegis_cluster.cli.topic_report import (
@@ -19,6 +17,8 @@ from aegis_cluster.cli.topic_report import (
     trouble_of,
     why_behind,
 )
+from aegis_cluster.explain.findings import counted, listed, seconds
+from aegis_cluster.explain.gather import metadata_topic
 from aegis_cluster.ids import INTERNAL_TOPICS, METADATA_TOPIC
 
 if TYPE_CHECKING:

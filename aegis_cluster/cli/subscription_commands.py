@@ -11,7 +11,6 @@ import click
 
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.cli.connection import Output, json_option, on_cluster
-from aegis_cluster.cli.explain.findings import are, counted
 from aegis_cluster.cli.lags import LAG_S, total_lags
 from aegis_cluster.cli.message_lines import as_json as message_as_json
 from aegis_cluster.cli.replay_commands import dead, replay
@@ -19,6 +18,7 @@ from aegis_cluster.cli.start import both_readings, positions_output, start_optio
 from aegis_cluster.cli.tables import amount, show
 from aegis_cluster.cli.terminal import note, say, write, write_json
 from aegis_cluster.client.subscriptions.notices import limit_in_words
+from aegis_cluster.explain.findings import are, counted
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping

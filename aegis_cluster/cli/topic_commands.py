@@ -10,10 +10,10 @@ import click
 
 from aegis_cluster.basics.printable import visible
 from aegis_cluster.cli.connection import Output, on_cluster, status_now
-from aegis_cluster.cli.explain.topics import settings_in_words
 from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.cli.topic_report import is_internal, note_hidden, show_partitions, show_topics
 from aegis_cluster.errors import NotReady
+from aegis_cluster.explain.topics import settings_in_words
 
 if TYPE_CHECKING:
     from collections.abc import Callable

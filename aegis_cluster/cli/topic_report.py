@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from aegis_cluster.cli.explain.findings import counted, listed
 from aegis_cluster.cli.tables import Red, amount, offsets, show, size
 from aegis_cluster.cli.terminal import note
 from aegis_cluster.client.connection.lagging import REASONS
+from aegis_cluster.explain.findings import counted, listed
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.wire.topic_rules import is_of_processor
 

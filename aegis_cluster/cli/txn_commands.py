@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import click
 
 from aegis_cluster.cli.connection import Output, on_cluster
-from aegis_cluster.cli.explain.findings import seconds
 from aegis_cluster.cli.tables import show
 from aegis_cluster.cli.terminal import say
+from aegis_cluster.explain.findings import seconds
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine

@@ -8,9 +8,9 @@ import pytest
 
 from aegis_cluster import GroupDescription, Offset
 from aegis_cluster.cli.app import run
-from aegis_cluster.cli.explain import gather
-from aegis_cluster.cli.explain.findings import Explanation, Finding
 from aegis_cluster.errors import OffsetOutOfRange
+from aegis_cluster.explain import gather
+from aegis_cluster.explain.findings import Explanation, Finding
 
 if TYPE_CHECKING:
     from tests.cli.fake_engine import FakeEngine

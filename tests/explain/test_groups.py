@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from aegis_cluster.cli.explain.findings import explanation
-from aegis_cluster.cli.explain.gather import group_facts, partitions_of
-from aegis_cluster.cli.explain.groups import GroupFacts, ProgressFacts, explain_group
-from aegis_cluster.cli.explain.partitions import PartitionFacts, ReplicaFacts
 from aegis_cluster.client.read.consumer_group import GroupDescription, MemberDescription
+from aegis_cluster.explain.findings import explanation
+from aegis_cluster.explain.gather import group_facts, partitions_of
+from aegis_cluster.explain.groups import GroupFacts, ProgressFacts, explain_group
+from aegis_cluster.explain.partitions import PartitionFacts, ReplicaFacts
 from aegis_cluster.ids import TopicPartition
 
 HERE = (ReplicaFacts("node-1", alive=True, in_sync=True),)

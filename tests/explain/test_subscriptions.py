@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from aegis_cluster import PersistentConfig, SubscriptionDescription
-from aegis_cluster.cli.explain.findings import counted, listed, seconds
-from aegis_cluster.cli.explain.partitions import PartitionFacts, ReplicaFacts
-from aegis_cluster.cli.explain.subscriptions import SubscriptionFacts, explain_subscription
 from aegis_cluster.client.subscriptions.persistent import SubscriptionConsumer
+from aegis_cluster.explain.findings import counted, listed, seconds
+from aegis_cluster.explain.partitions import PartitionFacts, ReplicaFacts
+from aegis_cluster.explain.subscriptions import SubscriptionFacts, explain_subscription
 from aegis_cluster.ids import TopicPartition
 
 PLACE = TopicPartition("orders", 0)

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from aegis_cluster import GroupListing, TopicConfig
-from aegis_cluster.cli.explain import gather
-from aegis_cluster.cli.explain.topics import ReaderFacts, TopicFacts, explain_topic
 from aegis_cluster.client.read.consumer_group import GroupDescription
 from aegis_cluster.errors import GroupNotFound, RequestTimeout
+from aegis_cluster.explain import gather
+from aegis_cluster.explain.topics import ReaderFacts, TopicFacts, explain_topic
 from aegis_cluster.ids import TopicPartition
 from tests.explain.test_partitions import LOST, THREE, WELL, dead
 

@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 
 import pytest
 
-from aegis_cluster.cli.explain.partitions import PartitionFacts, ReplicaFacts
-from aegis_cluster.cli.explain.transactions import explain_transaction
 from aegis_cluster.client.publish.transactional_ids import PastOutcome, TransactionDescription
+from aegis_cluster.explain.partitions import PartitionFacts, ReplicaFacts
+from aegis_cluster.explain.transactions import explain_transaction
 from aegis_cluster.ids import TopicPartition
 
 FIRST, SECOND = TopicPartition("orders", 0), TopicPartition("orders", 1)

@@ -7,9 +7,9 @@ from contextlib import suppress
 
 import pytest
 
-from aegis_cluster.cli.explain import gather
 from aegis_cluster.client.connection.status import cluster_status
 from aegis_cluster.errors import AegisError, Forbidden
+from aegis_cluster.explain import gather
 from aegis_cluster.testing.simulator.network import Network
 from aegis_cluster.wire.protocol import Api
 from tests.rights import native

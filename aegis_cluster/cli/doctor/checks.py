@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
-from aegis_cluster.cli.explain.findings import counted, seconds
 from aegis_cluster.cli.tables import size
 from aegis_cluster.config import HostPort
+from aegis_cluster.explain.findings import counted, seconds
 from aegis_cluster.limits import MIB
 from aegis_cluster.rights.doors import open_doors
 

@@ -13,11 +13,11 @@ from aegis_cluster.basics import system
 from aegis_cluster.cli.app import FAILED
 from aegis_cluster.cli.connection import ask_now, bootstrap_option, json_option, timeout_option
 from aegis_cluster.cli.doctor.checks import Check, judge
-from aegis_cluster.cli.explain.findings import counted, listed
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.terminal import say, write_json
 from aegis_cluster.config import load_node_config
 from aegis_cluster.errors import AegisError
+from aegis_cluster.explain.findings import counted, listed
 from aegis_cluster.ids import NodeId
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cli.doctor.checks import Check, judge, skew
-from aegis_cluster.cli.explain.findings import listed
 from aegis_cluster.client.connection.status import ask_shard
+from aegis_cluster.explain.findings import listed
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
-from aegis_cluster.cli.explain.findings import counted, listed
+from aegis_cluster.explain.findings import counted, listed
 from aegis_cluster.ids import (
     GROUPS_TOPIC,
     LATER_TOPIC,

@@ -11,22 +11,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.cli.explain.findings import Explanation, explanation
-from aegis_cluster.cli.explain.groups import GroupFacts, ProgressFacts, explain_group
-from aegis_cluster.cli.explain.partitions import (
-    PartitionFacts,
-    ReplicaFacts,
-    explain_partition,
-    without_coordinator,
-)
-from aegis_cluster.cli.explain.subscriptions import SubscriptionFacts, explain_subscription, label
-from aegis_cluster.cli.explain.topics import (
-    ReaderFacts,
-    TopicFacts,
-    explain_topic,
-    settings_in_words,
-)
-from aegis_cluster.cli.explain.transactions import explain_transaction
+from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import (
     AegisError,
     GroupNotFound,
@@ -34,6 +19,22 @@ from aegis_cluster.errors import (
     OutcomeUnknown,
     SubscriptionNotFound,
 )
+from aegis_cluster.explain.findings import Explanation, explanation
+from aegis_cluster.explain.groups import GroupFacts, ProgressFacts, explain_group
+from aegis_cluster.explain.partitions import (
+    PartitionFacts,
+    ReplicaFacts,
+    explain_partition,
+    without_coordinator,
+)
+from aegis_cluster.explain.subscriptions import SubscriptionFacts, explain_subscription, label
+from aegis_cluster.explain.topics import (
+    ReaderFacts,
+    TopicFacts,
+    explain_topic,
+    settings_in_words,
+)
+from aegis_cluster.explain.transactions import explain_transaction
 from aegis_cluster.ids import (
     GROUPS_TOPIC,
     METADATA_TOPIC,
@@ -139,8 +140,6 @@ async def partition(look: Look, name: str) -> Explanation:
 
 async def topic(engine: StreamingEngine, look: Look, name: str) -> Explanation:
     """Explain a topic, with its settings and readers. Raises `TopicNotFound` and `Unavailable`."""
-    from aegis_cluster import TopicConfig
-
     settings = (await engine.describe_topic(name, timeout=ANSWER_S)).settings
     usual = settings_in_words(TopicConfig(kind=settings.kind).settings()).items()
     partitions = partitions_of(await look())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.cli.explain.findings import Finding, blocking, counted, listed
+from aegis_cluster.explain.findings import Finding, blocking, counted, listed
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX, STREAMS_PER_PARTITION_MAX
 

@@ -6,15 +6,15 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.cli.explain.findings import Finding, blocking, counted, listed, seconds
-from aegis_cluster.cli.explain.partitions import behind_transaction, without_leader
+from aegis_cluster.explain.findings import Finding, blocking, counted, listed, seconds
+from aegis_cluster.explain.partitions import behind_transaction, without_leader
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from aegis_cluster.cli.explain.partitions import PartitionFacts
     from aegis_cluster.client.read.consumer_group import GroupDescription, MemberDescription
+    from aegis_cluster.explain.partitions import PartitionFacts
     from aegis_cluster.ids import TopicPartition
 
 REBALANCE_MINUTES: Final = 5
