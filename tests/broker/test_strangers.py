@@ -117,6 +117,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.SURVEY: [True, True],
     Api.RECOVER: [[[1, [1, "incarnation-1"], 2**21, 5, True]], [2**21, 1, [2], [[2, "other"]]]],
     Api.TRANSACTION_FATES: [0, 1, [[1, 0]]],
+    Api.TRANSACTION_OWNER: [0, 1],
     Api.RESTORE_BATCHES: [1],
     Api.EVENT_APPEND: [[[1, [["s", -2, bytes(16), None]]]]],
     Api.EVENT_READ: [1, "s", None, 10, False, 1_000],

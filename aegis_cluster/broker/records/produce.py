@@ -11,7 +11,8 @@ The broker never decodes a record. It checks the header fields that it relies on
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.network.exchange import Results
 from aegis_cluster.errors import AegisError, InvalidTopic, MessageTooLarge, PeerViolation
@@ -20,8 +21,10 @@ from aegis_cluster.limits import RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.batch import (
     BATCH_HEADER_BYTES,
     BatchHeader,
+    batch_header,
     check_client_batch,
     with_append_time,
+    with_header,
 )
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.kafka_configs import stamps_append_time
@@ -34,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from aegis_cluster.broker.environment import Environment
-    from aegis_cluster.broker.network.clients import Clients
+    from aegis_cluster.broker.network.clients import Client, Clients
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.records.elections import Elections
     from aegis_cluster.broker.replica.frames import Stamp
@@ -44,6 +47,9 @@ if TYPE_CHECKING:
     Go = Callable[[AegisError | None], None]
     Admit = Callable[[Partition, BatchHeader, str | None, Go, bool], None]
     TakeLater = Callable[[Partition, bytes, BatchHeader], Stamp]
+
+OWN_IDS_FROM: Final = 2**62
+"""Above all producer ids that the controller will ever grant."""
 
 
 class ProduceCall(Results):
@@ -159,6 +165,8 @@ class Produce:
                 batch = bytes(parts[slot])
                 settings = self._settings(partition)
                 header = check_batch(batch, settings.max_message_bytes)
+                if partition.is_internal:
+                    batch, header = _kept_apart(exchange.client, batch, header)
             except PeerViolation:
                 raise
             except AegisError as error:
@@ -211,6 +219,22 @@ def check_takes_messages(topic: TopicInfo) -> None:
     if is_audit_topic(topic):
         raise InvalidTopic(f"Only the cluster itself writes to {topic.name}.")
     _check_kind(topic.settings)
+
+
+def _kept_apart(client: Client, batch: bytes, header: BatchHeader) -> tuple[bytes, BatchHeader]:
+    """Return a batch for later under a producer id that no other user can have.
+
+    All topics share these partitions, so a guessed id would disturb the sequence of another topic's
+    writer. This holds whether or not rules are enforced, so that a repeat is always recognised. The
+    id of a transaction is checked with its coordinator instead.
+    """
+    user = client.named or client.key_owner
+    if user is None or header.producer_id < 0 or header.attributes & TRANSACTIONAL_BIT:
+        return batch, header
+    digest = sha256(f"{header.producer_id} {user.user}".encode()).digest()
+    own = OWN_IDS_FROM + int.from_bytes(digest[:8]) % OWN_IDS_FROM
+    batch = with_header(batch, header._replace(producer_id=own))
+    return batch, batch_header(batch)
 
 
 def _belongs_to_cluster(topic: str) -> InvalidTopic:

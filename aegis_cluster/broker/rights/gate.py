@@ -24,6 +24,7 @@ from aegis_cluster.broker.network.exchange import refusal
 from aegis_cluster.broker.rights.acts import details_of
 from aegis_cluster.broker.rights.implied import is_implied
 from aegis_cluster.broker.rights.needs import DECLARED, Declared, On
+from aegis_cluster.broker.rights.owners import Owners
 from aegis_cluster.broker.rights.screens import Sight
 from aegis_cluster.errors import Forbidden, InvalidBatch, NotReady, PeerViolation, TopicExists
 from aegis_cluster.ids import LATER_TOPIC, LogId
@@ -63,6 +64,7 @@ class Gate:
         self._guard = env.guard
         self._metadata = metadata
         self._clients = clients
+        self._owners = Owners(env)
         self._started_ms = env.now_ms
         self._index = -1
         self._version = -1
@@ -138,6 +140,8 @@ class Gate:
         if isinstance(request, CreateTopic):
             self._tell_if_it_exists(client.caller, request.name, declared.needs[0])
         self._check(client, request, declared.needs, request)
+        if declared.producer is not None and table.rights.mode is Mode.ENFORCE:
+            self._require_own(client.caller, request.api.name, declared.producer(request))
         if declared.items:
             return self._admit_items(exchange, request, declared)
         self._follow(exchange, request, declared)
@@ -205,6 +209,15 @@ class Gate:
         elif not self._guard.allows(caller, request, need, *on.instead):
             is_named = name is resource or self._guard.sees(caller, on.kind, name)
             raise forbidden(caller, need, is_named=is_named)
+
+    def _require_own(self, caller: Caller, request: str, producer: object) -> None:
+        """Raise unless the caller may write to the transactions of this producer."""
+        if isinstance(producer, int):
+            name = self._owners.of(caller.user, producer)
+            need = Need(Operation.WRITE, Kind.TRANSACTIONAL_ID, name)
+            is_own = is_implied(self._env.table.rights.rules, caller, need)
+            if not is_own and not self._guard.allows(caller, request, need):
+                raise forbidden(caller, need, is_named=self._guard.sees(caller, need.kind, name))
 
     def _topic_of(self, log_id: LogId) -> str | None:
         topic = self._env.topic_of(log_id)

@@ -63,7 +63,8 @@ class Declared(NamedTuple):
     screen: takes out of the reply what the caller may not see. is_act: its success is reported.
     waits: it is checked again if the rules change before its reply. repairs: a shard serves it by
     the rules that it has, even if it has not caught up with the cluster. for_gateways: no user may
-    send it, in any mode.
+    send it, in any mode. producer: returns the producer whose transaction the request enters, if
+    any; its transactional id needs `write`.
     """
 
     needs: tuple[On, ...] = ()
@@ -74,6 +75,7 @@ class Declared(NamedTuple):
     waits: bool = False
     repairs: bool = False
     for_gateways: bool = False
+    producer: Callable[[Any], object] | None = None
 
 
 def _cluster(operation: Operation) -> On:
@@ -115,6 +117,10 @@ def _joined(request: transactions.JoinTransaction) -> Iterable[str]:
 def _reshaped(request: records.AlterTopic) -> list[str]:
     has_counts = request.partitions is not None or isinstance(request.replicas, int)
     return [request.name] if has_counts or not request.settings else []
+
+
+def _republisher(request: subscriptions.ReplayLetters) -> int | None:
+    return request.producer if request.republishes else None
 
 
 def _dead_letter(request: subscriptions.OpenSubscription) -> list[str | None]:
@@ -178,7 +184,9 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
     # ---- groups and leases
     groups.Beat: Declared((_group(READ), On(READ, Kind.TOPIC, _named_topics)), waits=True),
     groups.LeaveGroup: Declared((_group(READ),)),
-    groups.CommitOffsets: Declared((_group(READ), On(READ, Kind.TOPIC, _positioned))),
+    groups.CommitOffsets: Declared(
+        (_group(READ), On(READ, Kind.TOPIC, _positioned)), producer=lambda r: r.producer_id
+    ),
     groups.AskOffsets: Declared(
         (
             _group(DESCRIBE),
@@ -207,11 +215,13 @@ DECLARED: Final[dict[type[Request[Any]], Declared]] = {
     subscriptions.PollSubscription: Declared(_queue(READ), screen=screens.dead_letter, waits=True),
     subscriptions.ReportMessages: _CONSUME,
     subscriptions.SettleMessages: _CONSUME,
-    subscriptions.SettleDeadLetters: _CONSUME,
+    subscriptions.SettleDeadLetters: Declared(_queue(READ), producer=lambda r: r.producer),
     subscriptions.LeaveSubscription: _CONSUME,
     subscriptions.ListParked: _CONSUME,
     subscriptions.ReplayParked: Declared(_queue(READ), is_act=True),
-    subscriptions.ReplayLetters: Declared((*_queue(READ), _topic(READ, "log")), is_act=True),
+    subscriptions.ReplayLetters: Declared(
+        (*_queue(READ), _topic(READ, "log")), is_act=True, producer=_republisher
+    ),
     subscriptions.ResetSubscription: Declared(_queue(READ), is_act=True),
     subscriptions.DescribeSubscription: Declared(
         _queue(DESCRIBE, DESCRIBE), screen=screens.dead_letter

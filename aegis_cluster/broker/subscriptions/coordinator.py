@@ -510,7 +510,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         live = self._known(key)
         if request.number and not versions.may_write(versions.DEAD_LETTER_STATES, self._release()):
             raise NotReady("This node has not heard yet that the cluster is finalized.")
-        if request.number and any(letter.original is None for letter in request.letters):
+        if request.republishes:
             producer = ProducerId(request.producer)
             if not self.accepts(exchange, producer, request.epoch, f"subscription {key}"):
                 return

@@ -63,6 +63,7 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
                 messages.WriteMarkers: partial(markers.write_markers, env),
                 messages.VerifyTransaction: self._verify,
                 messages.AskFates: self.answers(_fates),
+                messages.AskOwner: self.answers(_owner),
             },
         )
 
@@ -160,6 +161,12 @@ class TransactionRequests(Coordinators[TransactionCoordinator]):
 
 def _fates(coordinator: TransactionCoordinator, request: messages.AskFates) -> messages.Fates:
     return messages.Fates(recovered.fates(coordinator.fold.table.transactions.values(), request))
+
+
+def _owner(coordinator: TransactionCoordinator, request: messages.AskOwner) -> messages.Owner:
+    known = coordinator.fold.table.transactions.values()
+    names = (txn.name for txn in known if txn.identity.producer == request.producer)
+    return messages.Owner(next(names, ""))
 
 
 def _page(

@@ -449,6 +449,11 @@ class ReplayLetters(SubscriptionRequest[FreshLetters]):
     producer: Number = 0
     epoch: ProducerEpoch = 0
 
+    @property
+    def republishes(self) -> bool:
+        """Whether it is part of a transaction."""
+        return self.number > 0 and any(letter.original is None for letter in self.letters)
+
 
 class ResetSubscription(SubscriptionRequest[Nothing]):
     """keeps_others: logs without a start stay as they are; see `versions.SHARE_GROUPS`."""

@@ -196,6 +196,20 @@ class AskFates(ListRequest[Fates]):
     identities: list[Identity]
 
 
+class Owner(Message):
+    """transactional_id: empty if none in this partition has the producer."""
+
+    transactional_id: TransactionalId
+
+
+class AskOwner(ListRequest[Owner]):
+    """Ask, as a shard that enforces rules, which transactional id a producer belongs to."""
+
+    api = Api.TRANSACTION_OWNER
+    home = TRANSACTIONS_TOPIC
+    producer: Number
+
+
 class PartInTransaction(OfPartition):
     """A partition in a transaction. ended: the coordinator knows that its marker was written."""
 

@@ -1,0 +1,78 @@
+"""Finds the transactional id of a producer, for requests that name only the producer.
+
+Offsets and dead letters enter a transaction by its producer's id, which anybody can guess. The gate
+needs the transactional id to decide. A producer belongs to one for ever, so it is asked for once.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.broker.transactions.leaders import Leaders
+from aegis_cluster.errors import AegisError, NotReady, ProducerFenced
+from aegis_cluster.ids import TRANSACTIONS_TOPIC, LogId
+from aegis_cluster.wire.messages.base import read
+from aegis_cluster.wire.messages.transactions import AskOwner, Owner
+from aegis_cluster.wire.protocol import Reply
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.environment import Environment
+
+    Question = tuple[str, int]
+    """A user, and the producer that it has named."""
+
+ASK_MS: Final = 1_000
+KEPT_MAX: Final = 20_000
+
+
+class Owners:
+    """What one shard has learnt from the coordinators of transactions."""
+
+    def __init__(self, env: Environment) -> None:
+        self._env = env
+        self._leaders = Leaders(env)
+        self._names: dict[int, str] = {}
+        self._asking: set[tuple[Question, LogId]] = set()
+        self._unknown_in: dict[Question, set[LogId]] = {}
+        """By user, because one that names a producer before it exists must not bar its owner."""
+
+    def of(self, user: str, producer: int) -> str:
+        """Return a producer's transactional id. Raises `ProducerFenced` if it has none, and
+        `NotReady` while the coordinators are asked."""
+        if producer in self._names:
+            return self._names[producer]
+        question, topic = (user, producer), self._env.table.topics.get(TRANSACTIONS_TOPIC)
+        if topic is None:
+            raise NotReady("This node does not know of any transactions yet.")
+        unknown_in = self._unknown_in.get(question, ())
+        left = [one for one in topic.partitions if one.log_id not in unknown_in]
+        if not left:
+            del self._unknown_in[question]
+            raise ProducerFenced(f"No transactional id has the producer {producer} now.")
+        for partition in left:
+            self._ask(question, partition.log_id, partition.partition)
+        raise NotReady("This node is looking up the producer's transactional id; ask again.")
+
+    def _ask(self, question: Question, log: LogId, number: int) -> None:
+        key = self._leaders.of(log)
+        if key is not None and (question, log) not in self._asking:
+            self._asking.add((question, log))
+            done = partial(self._answered, question, log)
+            self._env.call(key, AskOwner(number, question[1]), done, wait_ms=ASK_MS)
+
+    def _answered(self, question: Question, log: LogId, reply: Reply | AegisError) -> None:
+        self._asking.discard((question, log))
+        if not isinstance(reply, Reply):
+            self._leaders.failed(log, reply)
+            return
+        for kept in (self._names, self._unknown_in):
+            if len(kept) >= KEPT_MAX:
+                kept.clear()
+        with suppress(AegisError):  # it is asked again
+            if name := read(Owner, reply.fields).transactional_id:
+                self._names[question[1]] = name
+                self._unknown_in.pop(question, None)
+            elif question[1] not in self._names:
+                self._unknown_in.setdefault(question, set()).add(log)
