@@ -18,6 +18,7 @@ from aegis_cluster.event.aggregate import AggregateRoot
 from aegis_cluster.event.consumer import EventConsumer, LeasedEvent
 from aegis_cluster.event.log import TOPIC
 from aegis_cluster.event.model import Appended, Event, ExpectedVersion, StreamInfo
+from aegis_cluster.event.outgoing import Outgoing
 from aegis_cluster.event.projection import Projection, ProjectionRunner, StateProjection
 from aegis_cluster.event.store import EventStore
 from aegis_cluster.event.subjects import ERASED, SubjectErased, SubjectKeys
@@ -35,6 +36,7 @@ __all__ = [
     "EventSubscription",
     "ExpectedVersion",
     "LeasedEvent",
+    "Outgoing",
     "Position",
     "Projection",
     "ProjectionRunner",

@@ -24,6 +24,7 @@ from aegis_cluster.event.fingerprint import fingerprint
 from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, whole
 from aegis_cluster.event.model import Appended, Event, ExpectedVersion
 from aegis_cluster.event.names import check_stream
+from aegis_cluster.event.outgoing import Outbox, Outgoing
 from aegis_cluster.event.state import packed, unpacked
 from aegis_cluster.event.subscription import EventSubscription, Filter, Position
 from aegis_cluster.event.transactions import EventTransactions, Part
@@ -115,35 +116,39 @@ class EventStore(EventLog):
         events: Event | Iterable[Event],
         *,
         expected_version: int | Appended = ExpectedVersion.ANY,
+        publish: Outgoing | Iterable[Outgoing] = (),
         timeout: float | None = None,
     ) -> Appended:
         """Append events to a stream, all of them or none. They get the next versions of the stream.
 
         expected_version: the version of the stream's last event, or an `ExpectedVersion`. An append
         of events with the same ids stores nothing and returns the first result, as long as the
-        events are among the newest 65,536 of the partition.
+        events are among the newest 65,536 of the partition. publish: messages, also for later, that
+        commit together with the events; a repeated append does not publish them again.
 
         Raises `WrongExpectedVersion` (`.expected`, `.actual`), `StreamDeleted`, `MessageTooLarge`,
         `UnsupportedPayload`, `Misuse`, `RequestTimeout`, `OutcomeUnknown`.
         """
         check_stream(stream)  # before it is used as a key
         versions = {stream: expected_version}
-        return (await self.append_many({stream: events}, versions, timeout=timeout))[stream]
+        done = await self.append_many({stream: events}, versions, publish=publish, timeout=timeout)
+        return done[stream]
 
     async def append_many(
         self,
         events: Mapping[str, Event | Iterable[Event]],
         expected_versions: Mapping[str, int | Appended] | None = None,
         *,
+        publish: Outgoing | Iterable[Outgoing] = (),
         timeout: float | None = None,
     ) -> dict[str, Appended]:
         """Append events to several streams, all of them or none.
 
         expected_versions: by stream. A stream that is not in it may have any version. A stream that
         is in it and not in `events` is only a condition. Streams of one partition (`partition_of`)
-        need one commit. Streams of several partitions need a transaction: reads of these streams
-        and appends to them wait until it ends, which takes milliseconds. Raises the errors of
-        `append`.
+        need one commit. Streams of several partitions, and `publish`, need a transaction: reads of
+        these streams and appends to them wait until it ends, which takes milliseconds. Raises the
+        errors of `append`.
         """
         deadline = self._engine.deadline(timeout)
         info = await self._info(deadline)
@@ -162,7 +167,7 @@ class EventStore(EventLog):
             partition: self._part(some, chosen, expected, info)
             for partition, some in by_partition.items()
         }
-        written = await self._append_parts(parts, deadline)
+        written = await self._append_parts(parts, deadline, Outbox(self._engine.session, publish))
         results = {}
         for partition, done in written.items():
             streams = [name for name in by_partition[partition] if name in chosen]
@@ -199,10 +204,10 @@ class EventStore(EventLog):
         return Part(rows, records, checked_size(records, info), is_condition)
 
     async def _append_parts(
-        self, parts: Mapping[int, Part], deadline: float
+        self, parts: Mapping[int, Part], deadline: float, outbox: Outbox | None = None
     ) -> Mapping[int, Written]:
-        if len(parts) > 1:
-            return await self._transactions.append(parts, deadline)
+        if len(parts) > 1 or outbox:
+            return await self._transactions.append(parts, outbox, deadline)
         ((partition, part),) = parts.items()
         written = await self._events.append(partition, part.rows, part.records, part.size, deadline)
         return {partition: written}
@@ -360,17 +365,25 @@ class EventStore(EventLog):
         return kind.from_events(await self.load(stream, timeout=timeout))
 
     async def save(
-        self, stream: str, aggregate: AggregateRoot, *, timeout: float | None = None
+        self,
+        stream: str,
+        aggregate: AggregateRoot,
+        *,
+        publish: Outgoing | Iterable[Outgoing] = (),
+        timeout: float | None = None,
     ) -> None:
         """Append the events that an aggregate has recorded, unless the stream has got other events
         since the aggregate was loaded. Raises the errors of `append`. After `WrongExpectedVersion`,
-        load the aggregate and decide again."""
+        load the aggregate and decide again. publish: as in `append`; if the aggregate has recorded
+        nothing, nothing is published."""
         arguments.instance(aggregate, AggregateRoot, "aggregate", "give what `load_aggregate` gave")
         stored = list(aggregate.recorded)
         if not stored:
             return
         before = aggregate.version
-        done = await self.append(stream, stored, expected_version=before, timeout=timeout)
+        done = await self.append(
+            stream, stored, expected_version=before, publish=publish, timeout=timeout
+        )
         known = set(map(id, stored))
         later = [event for event in aggregate.recorded if id(event) not in known]
         aggregate.saved(done.version)

@@ -1,4 +1,4 @@
-"""Atomic appends to streams of several partitions, each in its own transaction.
+"""Atomic appends to streams of several partitions, or with messages, each in its own transaction.
 
 The idea: each partition appends its part if its streams have the expected versions, and *holds*
 these streams until the transaction ends, so that the versions are still right at the commit.
@@ -16,11 +16,13 @@ import os
 import socket
 import uuid
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.basics.waiting import held
 from aegis_cluster.client.publish import transaction_calls
+from aegis_cluster.client.publish.batches import InTransaction
 from aegis_cluster.errors import (
     AegisError,
     OutcomeUnknown,
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.event.link import EventLink, Written
+    from aegis_cluster.event.outgoing import Outbox
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.messages.transactions import Identity
 
@@ -91,22 +94,25 @@ class EventTransactions:
         self._idle: list[_Writer] = []
         self._free_writers = asyncio.Semaphore(WRITERS_MAX)
         self._aborts = Tasks()
+        self._sticky: dict[str, int] = {}
 
-    async def append(self, parts: Mapping[int, Part], deadline: float) -> dict[int, Written]:
-        """Append all parts or none. Returns their versions and offsets by partition.
+    async def append(
+        self, parts: Mapping[int, Part], outbox: Outbox | None, deadline: float
+    ) -> dict[int, Written]:
+        """Store all parts and messages, or none. Returns versions and offsets by partition.
 
         Raises the errors of an append to one partition (`WrongExpectedVersion`, `StreamDeleted`, …)
         and `RequestTimeout`, after which nothing is appended; and `OutcomeUnknown`.
         """
         late = RequestTimeout(
-            f"{WRITERS_MAX} other appends over several partitions were under way until the"
+            f"{WRITERS_MAX} other appends with a transaction were under way until the"
             " deadline; nothing is appended."
         )
         async with held(self._free_writers, deadline, late):
             while True:
                 writer = self._idle.pop() if self._idle else _new_writer()
                 try:
-                    return await self._append_as(writer, parts, deadline)
+                    return await self._append_as(writer, parts, outbox, deadline)
                 except (ProducerFenced, TransactionAborted) as error:
                     # The transaction has exceeded its timeout, so it is certainly aborted.
                     writer.identity = None
@@ -121,12 +127,15 @@ class EventTransactions:
                         self._idle.append(writer)
 
     async def _append_as(
-        self, writer: _Writer, parts: Mapping[int, Part], deadline: float
+        self, writer: _Writer, parts: Mapping[int, Part], outbox: Outbox | None, deadline: float
     ) -> dict[int, Written]:
         identity = await self._identity_of(writer, deadline)
         partitions = [TopicPartition(self._topic, partition) for partition in sorted(parts)]
+        join = partial(
+            transaction_calls.join, self._cluster, writer.name, identity, deadline=deadline
+        )
         try:
-            await transaction_calls.join(self._cluster, writer.name, identity, partitions, deadline)
+            await join(partitions)
             written = await self._prepare_all(writer.name, identity, parts, deadline)
             appended = [written[p].known for p, part in parts.items() if not part.is_condition]
             if any(appended):
@@ -134,6 +143,10 @@ class EventTransactions:
                 if all(appended):
                     return written
                 raise _partly_known()
+            if outbox:
+                await outbox.send(
+                    InTransaction(writer.name, *identity, join, self._sticky), deadline
+                )
         except (OutcomeUnknown, RequestTimeout, StreamHeld) as error:
             await self._give_up(writer, identity)
             raise _not_done(error) from error

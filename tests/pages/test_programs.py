@@ -26,12 +26,13 @@ RUN_ELSEWHERE = {
     "from_kafka",
     "into_sql",
     "retries",
+    "shop",
     "test_with_engine",
     "web_events",
     "with_pandas",
 }
-"""`test_flights`, which has a cluster, and `test_recipes`, which checks results, run these
-examples."""
+"""`test_flights` and `test_shop`, which have a cluster, and `test_recipes`, which checks results,
+run these examples."""
 EXAMPLES = [
     pytest.param(one, id=one.stem, marks=[needs_postgres()] if "postgres" in one.stem else [])
     for one in sorted((ROOT / "examples").glob("*.py"))

@@ -78,7 +78,7 @@ def partitions_are_appended_to_one_by_one(patch: pytest.MonkeyPatch) -> None:
     right = EventStore._append_parts
 
     async def append(
-        self: EventStore, parts: Mapping[int, Part], deadline: float
+        self: EventStore, parts: Mapping[int, Part], deadline: float, *_: object
     ) -> Mapping[int, Written]:
         written: dict[int, Written] = {}
         for partition, part in parts.items():
