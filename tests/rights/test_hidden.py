@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+import msgspec
 import pytest
 
+from aegis_cluster.client.connection.coordinators import ask_coordinator, list_groups
 from aegis_cluster.client.connection.status import cluster_status
 from aegis_cluster.errors import AegisError, Forbidden
 from aegis_cluster.explain import gather
+from aegis_cluster.kafka.groups.share import ShareSummary
 from aegis_cluster.testing.simulator.network import Network
+from aegis_cluster.wire.messages.hosted import Change, Heading, KeepMembers
 from aegis_cluster.wire.protocol import Api
 from tests.rights import native
 from tests.rights.test_gate import send
@@ -109,6 +113,23 @@ def test_no_reply_to_a_user_has_a_name_that_it_may_not_see(monkeypatch):
         cluster.finish(secret)
     assert len(received) > 200
     assert [part for part in received if SECRET.encode() in part] == []
+
+
+def test_the_list_of_groups_lacks_the_topics_of_a_share_group():
+    async def host(engine):
+        state = msgspec.msgpack.encode(ShareSummary("share", topics=(SECRET,)))
+        request = KeepMembers("g", "gateway", "", 0, Change(Heading(1, state=state)))
+        await ask_coordinator(engine.cluster, request, engine.cluster.deadline_in(10))
+
+    async def listed(engine):
+        return await list_groups(engine.cluster, engine.cluster.deadline_in(10))
+
+    with keyed(nodes=1) as cluster:
+        cluster.run("admin", host)
+        assert SECRET in str(cluster.run("ann", listed))
+        cluster.enforce(allow("ann", "describe", "group", "g"))
+        (group,) = cluster.run("ann", listed)
+    assert SECRET not in str(group)
 
 
 def test_a_hidden_topic_is_refused_just_like_one_that_does_not_exist():

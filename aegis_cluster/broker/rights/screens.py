@@ -64,6 +64,8 @@ def group(sight: Sight, reply: of_groups.GroupState) -> None:
 
 def groups(sight: Sight, reply: of_groups.ListedGroups) -> None:
     reply.groups = tuple(row for row in reply.groups if sight.sees(Kind.GROUP, row.name))
+    for row in reply.groups:
+        row.hosted = b""  # only gateways read it, and a share group has its topics there
 
 
 def dead_letter(
