@@ -13,6 +13,7 @@ from aegis_cluster.cli.lags import LAG_S, total_lags
 from aegis_cluster.cli.start import both_readings, positions_output, start_option
 from aegis_cluster.cli.tables import Red, amount, show
 from aegis_cluster.cli.terminal import say
+from aegis_cluster.explain.share_groups import group_lag, shared_topics
 
 if TYPE_CHECKING:
     from aegis_cluster import GroupDescription, Offset, StreamingEngine, TopicPartition
@@ -37,7 +38,7 @@ async def list_command(engine: StreamingEngine) -> Output:
     """
     groups = await engine.list_groups()
     limit = min(LAG_S, engine.request_timeout)
-    lags = await total_lags({g.name: engine.group(g.name).lag(timeout=limit) for g in groups})
+    lags = await total_lags({g.name: group_lag(engine, g.name, limit) for g in groups})
     pairs = list(zip(groups, lags, strict=True))
     rows = [(listed.name, listed.state, listed.members, amount(lag)) for listed, lag in pairs]
     columns, empty = ("group", "state", "members", "lag"), "There are no consumer groups."
@@ -57,7 +58,8 @@ async def describe(engine: StreamingEngine, name: str) -> Output:
     """
     handle = engine.group(name)
     described, lag = await handle.describe(), await handle.lag()
-    return _as_json(described, lag), partial(_show, described, lag)
+    shared = await shared_topics(engine, described)
+    return _as_json(described, lag), partial(_show, described, lag, shared)
 
 
 @group.command()
@@ -108,7 +110,7 @@ def _as_json(described: GroupDescription, lag: dict[TopicPartition, int]) -> dic
     return {**fields, "members": members, "positions": positions}
 
 
-def _show(described: GroupDescription, lag: dict[TopicPartition, int]) -> None:
+def _show(described: GroupDescription, lag: dict[TopicPartition, int], shared: list[str]) -> None:
     say(
         f"{described.name}: {described.state}, epoch {described.epoch},"
         f" coordinator {described.coordinator}"
@@ -120,4 +122,8 @@ def _show(described: GroupDescription, lag: dict[TopicPartition, int]) -> None:
         members.append((name, member.client, member.assigned, member.revoking, connected))
     show(("member", "client", "reads", "gives up", "connected"), members)
     rows = [(*p, offset, amount(lag.get(p))) for p, offset in described.positions.items()]
-    show(("topic", "partition", "position", "lag"), rows, empty="It has committed no position yet.")
+    empty = "It has committed no position yet."
+    if shared:
+        commands = (f"`aegis subscription describe {topic} {described.name}`" for topic in shared)
+        empty = f"A share group's progress is in its subscriptions: {', '.join(commands)}."
+    show(("topic", "partition", "position", "lag"), rows, empty=empty)

@@ -11,6 +11,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import (
     AegisError,
@@ -27,6 +28,7 @@ from aegis_cluster.explain.partitions import (
     explain_partition,
     without_coordinator,
 )
+from aegis_cluster.explain.share_groups import shared_topics
 from aegis_cluster.explain.subscriptions import SubscriptionFacts, explain_subscription, label
 from aegis_cluster.explain.topics import (
     ReaderFacts,
@@ -175,7 +177,7 @@ async def _groups_of(
             members = sum(
                 any(name == topic for name, _ in member.target) for member in described.members
             )
-            if lags or members:
+            if (lags or members) and not await shared_topics(engine, described, ANSWER_S):
                 readers.append(ReaderFacts("group", described.name, members, sum(lags)))
     return readers
 
@@ -200,6 +202,8 @@ async def group(engine: StreamingEngine, look: Look, name: str, watch: float) ->
     before = partitions_of(await look())
     try:
         first = await engine.group(name).describe(timeout=ANSWER_S)
+        if topics := await _shared_topics(engine, first):
+            return await _share_group(engine, look, name, topics, watch)
         begun = time.monotonic()
         await asyncio.sleep(watch)
         after = partitions_of(await look())
@@ -213,6 +217,20 @@ async def group(engine: StreamingEngine, look: Look, name: str, watch: float) ->
     watched_ms = max(1, round((time.monotonic() - begun) * 1000))
     facts = group_facts((before, after), (first, second), watched_ms)
     return explanation("group", name, explain_group(facts))
+
+
+async def _shared_topics(engine: StreamingEngine, described: GroupDescription) -> list[str]:
+    """A consumer group must be explained also while a coordinator of subscriptions is silent."""
+    with suppress(AegisError):
+        return await shared_topics(engine, described, ANSWER_S)
+    return []
+
+
+async def _share_group(
+    engine: StreamingEngine, look: Look, name: str, topics: list[str], watch: float
+) -> Explanation:
+    parts = await together(lambda of: subscription(engine, look, f"{of}/{name}", watch), topics)
+    return explanation("group", name, [finding for part in parts for finding in part.findings])
 
 
 def group_facts(

@@ -84,6 +84,9 @@ class FakeEngine:
     async def list_groups(self) -> list[GroupListing]:
         return self.groups
 
+    async def list_subscriptions(self, **_: object) -> list[object]:
+        return []
+
     def group(self, name: str) -> Any:
         async def lag(timeout: float) -> dict[int, int]:
             if name not in self.lags:

@@ -62,6 +62,8 @@ async def share_fetch(
             await acquiring.run(deadline)
     if request.share_session_epoch == CLOSES:
         await session.end()
+    elif acquiring.loads:
+        gateway.tasks.once((session, "alive"), session.show_alive)
     rows = _by_topic(_fetched(session, acquiring, codes))
     topics = [ShareFetchedTopic(*row) for row in rows.items()]
     return ShareFetchResponse(acquisition_lock_timeout_ms=session.lock_ms, responses=topics)

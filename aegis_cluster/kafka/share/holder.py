@@ -18,6 +18,7 @@ from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, SUBSCRIPTION_IN_FLIGHT_MA
 from aegis_cluster.wire.messages.subscriptions import (
     LeaveSubscription,
     Mark,
+    Offer,
     PollSubscription,
     SettleMessages,
 )
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.ids import LogId
     from aegis_cluster.kafka.gateway import Gateway
-    from aegis_cluster.wire.messages.subscriptions import Offer, Opened, Range, Run
+    from aegis_cluster.wire.messages.subscriptions import Opened, Range, Run
 
 SETTLE_S: Final = 10.0
 KEPT_S: Final = 60.0
@@ -60,7 +61,7 @@ class Holder:
         self._numbers = itertools.count(1)
         self._held: dict[LogId, dict[int, tuple[int, float]]] = {}
         """The number of each delivery, and when it is forgotten."""
-        self._sweep_at = 0.0
+        self._sweep_at = self._locked_until = 0.0
 
     async def poll(self, offers: Sequence[Offer], want: int, *, whole: bool) -> Sequence[Run]:
         """Lock messages of the offers' logs. `hold` or `settle` must follow."""
@@ -75,14 +76,23 @@ class Holder:
     def hold(self, runs: Iterable[Run | Mark]) -> None:
         """Remember messages that the member gets."""
         now = self._gateway.cluster.now()
-        until = now + self.queue.opened.rules.ack_timeout_ms / 1000 + KEPT_S
+        lock_end = now + self.queue.opened.rules.ack_timeout_ms / 1000
         if now >= self._sweep_at:
             self._sweep_at = now + KEPT_S
             for log, held in self._held.items():
                 self._held[log] = {at: entry for at, entry in held.items() if entry[1] > now}
         for run in runs:
-            entries = dict.fromkeys(range(run.first, run.end), (run.count, until))
+            entries = dict.fromkeys(range(run.first, run.end), (run.count, lock_end + KEPT_S))
             self._held.setdefault(run.log, {}).update(entries)
+            self._locked_until = lock_end
+
+    @property
+    def has_locks(self) -> bool:
+        return self._gateway.cluster.now() < self._locked_until and any(self._held.values())
+
+    async def show_alive(self) -> None:
+        """The coordinator lists only the consumers that it hears from."""
+        await self.poll([Offer(log) for log in self._held], 0, whole=False)
 
     def marks(self, kind: str, log: LogId, first: int, end: int) -> list[Mark] | None:
         """Return the marks for these offsets; None unless the member has got them all."""
@@ -118,6 +128,7 @@ class Holder:
 
     async def leave(self) -> None:
         """Give back all messages. If that fails, their locks end by themselves."""
+        self._locked_until = 0.0
         with contextlib.suppress(AegisError):
             await self.settle(self.all_marks("nack"))  # a new coordinator does not know the holder
             await queues.ask(self._gateway, LeaveSubscription(*self._key))

@@ -39,6 +39,8 @@ CLOSES: Final = -1
 EPOCH_MAX: Final = 2**31 - 1
 CONFIGS_S: Final = 2.0
 """A session uses its group's configs for this time."""
+ALIVE_S: Final = 3.0
+"""A member sends nothing while it works on records, so the gateway speaks for it this often."""
 
 
 class Session:
@@ -132,6 +134,17 @@ class Session:
         queue = known.setdefault((info.name, group, opened.token), Queue(info.name, group, opened))
         holder = Holder(gateway, queue, self.member, str(client_of(self.caller)))
         return self.holders.setdefault(topic_id(info), holder)
+
+    async def show_alive(self) -> None:
+        """Stay a consumer of the queues in which the member holds records."""
+        while working := [holder for holder in self.holders.values() if holder.has_locks]:
+            requests = self.requests
+            await asyncio.sleep(ALIVE_S)
+            async with self.busy:
+                for holder in working:
+                    if requests == self.requests and holder.has_locks:
+                        with contextlib.suppress(AegisError):
+                            await holder.show_alive()
 
     async def end(self) -> None:
         async with self.busy:

@@ -207,3 +207,16 @@ def test_a_session_refuses_what_is_out_of_order_or_makes_no_sense(broker, wire):
     assert set_configs(wire, renew_acknowledge_enable="false") == 0
     broker.wait_until(lambda: a.fetch() and a.say(RENEW, 0, is_renew_ack=True), "it is refused")
     assert (a.take(share_session_epoch=0), a.say(ACCEPT, 0, 1)) == ({}, 0)  # it still holds them
+
+
+def test_a_member_that_works_on_records_is_shown_until_their_locks_end(broker, wire):
+    prepare(wire)
+    write(wire, b"0", b"1")
+    a, jobs = Member(broker), broker.engine.persistent_subscription("t", "g")
+    assert a.take() == {0: 1, 1: 1}
+    broker.call(asyncio.sleep, 25)
+    assert [consumer.holds for consumer in broker.call(jobs.describe).consumers] == [2]
+    assert a.say(ACCEPT, 0) == 0
+    broker.call(asyncio.sleep, 20)
+    assert not broker.call(jobs.describe).consumers
+    assert a.take() == {1: 2}
