@@ -242,6 +242,33 @@ _GROUPS: Final = (
     ),
 )
 
+_SHARE_GROUPS: Final = (
+    Difference(
+        "assignments",
+        "Each member gets all partitions of its topics.",
+        "Each gets some.",
+    ),
+    Difference(
+        "a record that has used up its deliveries",
+        "Its last delivery is alone in its fetch. Then it is parked, until `aegis subscription"
+        " replay`.",
+        "Is dropped.",
+    ),
+    Difference(
+        "`share.heartbeat.interval.ms`, `share.session.timeout.ms`,"
+        " `share.partition.max.record.locks`",
+        "Stored and described, without effect.",
+        "Take effect.",
+    ),
+    Difference(
+        "the leader in the answer to a fetch or an acknowledgement",
+        "Always -1, so a client asks for metadata when a leader has changed.",
+        "The new leader, or else 0.",
+        r"Share(Fetch|Acknowledge) \d+ with .*/current_leader/leader_(id|epoch) is -1 here, 0 in"
+        r" Kafka",
+    ),
+)
+
 _TRANSACTIONS: Final = (
     Difference(
         "a commit after an abort, in the second protocol",
@@ -284,6 +311,13 @@ _RIGHTS: Final = (
         "Are named there.",
     ),
     Difference(
+        "`__audit`",
+        "Is listed to administrators.",
+        "Refusals are in a log file.",
+        r"Metadata of all \d+ with all but describe on the topic: /topics/0 is \{'error_code':"
+        r" 'NONE', 'name': '__audit', .* here, absent in Kafka",
+    ),
+    Difference(
         "a regular expression of KIP-848",
         "Finds the topics that the member's own user may describe.",
         "Those of the member whose heartbeat has made the group look.",
@@ -306,6 +340,7 @@ DIFFERENCES: Final = {
     "Topics": _TOPICS,
     "Configs of topics": _CONFIGS,
     "Consumer groups": _GROUPS,
+    "Members of share groups": _SHARE_GROUPS,
     "Transactions": _TRANSACTIONS,
     "Rights and quotas": _RIGHTS,
 }

@@ -17,6 +17,9 @@ from chaos.kafka.apache import apache_kafka
 from chaos.kafka.differences import meant
 from chaos.kafka.pair import Broker
 from chaos.kafka.playing import play
+from chaos.kafka.rights import table
+from chaos.kafka.rights.login import PASSWORD
+from chaos.kafka.rights.node import guarded_node
 from chaos.kafka.sessions import SESSIONS
 from chaos.kafka.wire import Wire
 from tests.kafka.clients.programs import Java
@@ -109,3 +112,19 @@ def test_sessions_get_the_answers_of_apache_kafka_and_mistakes_are_found(kafka, 
             mistaken = Broker(ours, partial(Mistaken, mistake))
             outcomes = (play(session, seed, mistaken, Broker(theirs)) for seed in range(20))
             assert any(says in outcome.mismatch for outcome in outcomes), mistake.__name__
+
+
+@needs_kafka
+@pytest.mark.timeout(900)
+def test_users_get_the_answers_of_apache_kafka_with_the_same_rules():
+    def newest(versions):
+        return versions[-1:]
+
+    with guarded_node() as address:
+        ours = list(table.play(address, versions=newest))
+    with apache_kafka((table.ADMIN, PASSWORD)) as address:
+        theirs = list(table.play(address, versions=newest))
+    assert list(table.faults(ours, theirs)) == []
+    served = next(row for row in ours if row.role.name == "the exact rights" and row.sample.kinds)
+    lax = [row._replace(response=served.response) if row.role.lacks else row for row in ours]
+    assert any("not as declared" in line for line in table.faults(lax, theirs))

@@ -20,7 +20,8 @@ from aegis_cluster.rights.model import (
     principal_of,
 )
 from aegis_cluster.rights.rules import IMPLIED_BY
-from chaos.kafka.answers import has_code, plain
+from chaos.kafka.answers import has_code, plain, unequal
+from chaos.kafka.differences import meant
 from chaos.kafka.pair import PATIENCE_S, Broker, repeated
 from chaos.kafka.rights.login import logged_in, upsertion
 from chaos.kafka.rights.samples import PREFIX, SAMPLES, Stage
@@ -144,6 +145,16 @@ def play(
                 for role in roles_of(sample):
                     response = users[role.rights].ask(sample.make(stage), version)
                     yield Row(sample, version, role, response)
+
+
+def faults(ours: Sequence[Row], kafkas: Sequence[Row]) -> Iterator[str]:
+    """Describe our answers that are not as declared, or differ from Kafka's in a way that we do not
+    mean."""
+    for row, kafkas_row in zip(ours, kafkas, strict=True):
+        if not row.is_as_declared:
+            yield f"{row}: not as declared: {row.response}"
+        lines = (f"{row}: {place}" for place in unequal(row.answer, kafkas_row.answer))
+        yield from (line for line in lines if meant(line) is None)
 
 
 def _add_users(admin: Broker, names: dict[Rights, str]) -> None:

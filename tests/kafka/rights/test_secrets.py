@@ -7,12 +7,21 @@ import json
 import msgspec
 import pytest
 
-from aegis_cluster.ids import AUDIT_TOPIC
+from aegis_cluster.ids import AUDIT_TOPIC, CDC_TOPIC
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.groups import consumer_format
-from aegis_cluster.kafka.messages import cluster, groups, moves, security, topics, transactions
+from aegis_cluster.kafka.messages import (
+    cluster,
+    groups,
+    moves,
+    security,
+    share,
+    topics,
+    transactions,
+)
 from aegis_cluster.kafka.messages.records import FetchById, FetchPartition, FetchRequest
 from aegis_cluster.rights.model import Effect, Mode
+from chaos.kafka.share_member import ShareMember, acquired_in
 from tests.kafka.guarded import rule
 from tests.kafka.requests import (
     batch,
@@ -25,6 +34,7 @@ from tests.kafka.requests import (
     produced,
     values_in,
 )
+from tests.kafka.share.members import rows_of, set_configs
 
 REFUSED = ErrorCode.TOPIC_AUTHORIZATION_FAILED
 
@@ -136,6 +146,45 @@ def test_the_clusters_own_topics_cannot_be_read_with_all_rights(guarded):
     for name in ("__cluster", "__groups", "__transactions"):
         (row,) = fetched(guarded.admin.ask(fetch(name, 0)))
         assert (row.error_code, row.records) == (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, b"")
+
+
+def sharer(wire, name, names):
+    member = ShareMember(wire.ask, "g", name)
+    wire.wait_until(lambda: not member.beat(names).error_code, "it has joined")
+    return member
+
+
+def test_a_share_group_tells_nothing_of_the_topics_of_its_other_members(guarded, ids):
+    guarded.wait_until(lambda: not set_configs(guarded.admin, auto_offset_reset="earliest"), "set")
+    other = sharer(guarded.admin, "other", list(ids))
+    assert len([one for row in rows_of(other.fetch()) for one in acquired_in(row)]) == 2
+    guarded.admin.ask(produce("secret", batch(b"second")))
+    ann = guarded.user("ann", "all topic own", "all group g")
+    for request in (
+        share.ShareGroupDescribeRequest(["g"]),
+        share.DescribeShareGroupOffsetsRequest([share.AskedShareGroup("g")]),
+    ):
+        assert "secret" not in str(ann.ask(request)), request
+        assert "secret" in str(guarded.admin.ask(request)), request
+    member = sharer(ann, "ann", ["own"])
+    member.partitions = [(ids["secret"], 0)]
+    other.ask = ann.ask  # it goes on with the session of another user
+    for answer in (member.fetch(), other.fetch()):
+        rows = [(row.error_code, bytes(row.records)) for row in rows_of(answer)]
+        assert (rows, "secret" in str(answer)) == ([(REFUSED, b"")], False)
+
+
+def test_a_rule_for_all_topics_opens_none_of_the_clusters_own(guarded):
+    guarded.engine.create_topic(CDC_TOPIC)
+    ann = guarded.user("ann", "all topic *", "all topic aegis*", "all group *")
+    assert topics_of(ann) == set()
+    for name in (CDC_TOPIC, AUDIT_TOPIC):
+        member = ShareMember(ann.ask, "g", name)
+        assert member.beat([name]).error_code == REFUSED
+        (known,) = guarded.admin.ask(metadata(name)).topics
+        member.partitions = [(known.topic_id, 0)]
+        rows = [*rows_of(member.fetch()), *fetched(ann.ask(fetch(name, 0)))]
+        assert [row.error_code for row in rows] == [REFUSED, REFUSED]
 
 
 def test_naming_a_topic_creates_it_only_with_the_right(guarded):
