@@ -36,7 +36,7 @@ async def answer(
         raise Misuse("The query is not text that UTF-8 can encode.")
     if not isinstance(parameters, list | tuple | dict | None):
         raise Misuse(f"parameters is {parameters!r:.60}; give a list, or a dict of names.")
-    _require("duckdb")
+    require("duckdb")
     source = Source(session, timeout, on_progress)
 
     def work() -> T:
@@ -63,7 +63,7 @@ async def table_of(
         columns = list(dict.fromkeys(arguments.instance(n, str, "A column", hint) for n in names))
     if first == Offset.LATEST:
         raise Misuse('A table has no messages after "latest"; give an earlier start.')
-    _require()
+    require()
     source = Source(session, timeout, on_progress)
 
     def work() -> Any:
@@ -76,7 +76,7 @@ async def table_of(
     return await source.run(work)
 
 
-def _require(*modules: str) -> None:
+def require(*modules: str) -> None:
     for name in ("numpy", "pyarrow", *modules):
         if find_spec(name) is None:
             raise ConfigError(f"Tables and SQL need {name}: pip install 'aegis-cluster[sql]'.")

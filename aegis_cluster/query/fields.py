@@ -18,7 +18,7 @@ from aegis_cluster.query.shapes import WHOLE, Misfit, arrow_type, fitted, is_nam
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from aegis_cluster.http.schemas.payloads import Payloads
+    from aegis_cluster.http.schemas.payloads import Decoder
     from aegis_cluster.query.rows import Slices
     from aegis_cluster.query.shapes import Shape
 
@@ -40,7 +40,7 @@ _READ: Final = msgspec.json.Decoder().decode
 class Fields:
     """The fields of one topic, as far as they were seen. registry: gives the loaded decoder."""
 
-    def __init__(self, registry: Callable[[], Payloads]) -> None:
+    def __init__(self, registry: Callable[[], Decoder]) -> None:
         self._registry = registry
         self.shapes: dict[str, Shape] = {}
         self.lack_something = False

@@ -6,7 +6,7 @@ import asyncio
 import threading
 from concurrent.futures import CancelledError
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
@@ -21,10 +21,29 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.fetcher import Stored
     from aegis_cluster.client.read.scan import OnProgress, Piece, Ranges
     from aegis_cluster.client.session import Session
+    from aegis_cluster.http.schemas.payloads import Decoder
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.records import FoundOffsets
 
 T = TypeVar("T")
+
+
+class Topics(Protocol):
+    """What a query reads from. Each call may block."""
+
+    interrupt: Callable[[], None]
+    """The query sets it to a function that ends its work, from another thread."""
+
+    def topic(self, name: str) -> TopicInfo: ...
+
+    def offsets(self, topic: str, time_ms: int | None = None) -> dict[int, FoundOffsets]: ...
+
+    def registry(self) -> Decoder: ...
+
+    def pieces(
+        self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
+    ) -> Iterator[Piece[Stored]]:
+        """is_counted: it is part of the progress."""
 
 
 class Source:
@@ -43,7 +62,6 @@ class Source:
         self._is_closed = False
         self._read = self._total = 0
         self.interrupt: Callable[[], None] = lambda: None
-        """Ends the work of the thread, from another one."""
 
     async def run(self, work: Callable[[], T]) -> T:
         """Do the work in a thread. A cancellation ends it, too."""
@@ -96,7 +114,6 @@ class Source:
     def pieces(
         self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
     ) -> Iterator[Piece[Stored]]:
-        """is_counted: it is part of the progress."""
         pieces = scan(self._cluster, info, ranges, self._deadline, Fetcher.next_stored)
         self._scans.append(pieces)
         self._total += is_counted * sum(map(len, ranges.values()))

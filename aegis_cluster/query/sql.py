@@ -6,7 +6,7 @@ these fields are decoded, and only these offsets fetched.
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -23,7 +23,7 @@ from aegis_cluster.query.table import Table, until_it_fits
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from aegis_cluster.query.source import Source
+    from aegis_cluster.query.source import Topics
     from aegis_cluster.query.statement import Statement
 
 T = TypeVar("T")
@@ -32,6 +32,18 @@ _SETTINGS: Final = {
     "autoinstall_known_extensions": False,  # it would download code
     "python_enable_replacements": False,  # a name would find a variable of this module
 }
+_CONFINING: Final = """
+    SET threads = 2;
+    SET autoload_known_extensions = false;
+    SET allow_community_extensions = false;
+    SET allow_persistent_secrets = false;
+    SET secret_directory = '';
+    SET enable_external_access = false;
+    SET disabled_filesystems = 'LocalFileSystem';
+    SET lock_configuration = true
+"""
+_PURE_FUNCTIONS: Final = {"range", "generate_series", "unnest", "repeat", "json_each", "json_tree"}
+"""The functions for FROM that only compute. Others set up logs, or run SQL that is not parsed."""
 _RESULT_ROWS: Final = 16_384
 
 
@@ -65,23 +77,42 @@ class _DataSet(ds.Dataset):  # type: ignore[misc]  # pyarrow has no types
         )
 
 
-def run_query(source: Source, text: str, parameters: Any, take: Callable[[Any], T]) -> T:
+def run_query(
+    source: Topics,
+    text: str,
+    parameters: Any,
+    take: Callable[[Any], T],
+    *,
+    confined_to: int | None = None,
+) -> T:
     """Run a query in this thread, and return what `take` makes of its result.
 
     take: gets a `RecordBatchReader`. If that fails, it may be called again, and begins anew.
+    confined_to: it has only the topics, and so many bytes of memory.
     Raises `Misuse`, `TopicNotFound`, `QueryFailed`, and the errors of reading.
     """
-    with TemporaryDirectory(prefix="aegis-sql-") as spill:
+    with nullcontext("") if confined_to else TemporaryDirectory(prefix="aegis-sql-") as spill:
         settings: Any = _SETTINGS | {"temp_directory": spill}
         with closing(duckdb.connect(config=settings)) as connection:
             source.interrupt = lambda: _interrupt(connection)
             try:
                 connection.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
+                if confined_to:
+                    connection.execute(f"SET memory_limit = '{confined_to} bytes'; {_CONFINING}")
                 statement = parsed(connection, text)
+                if confined_to and (others := sorted(statement.functions - _PURE_FUNCTIONS)):
+                    raise Misuse(f"A query through HTTP reads only topics, and has no {others[0]}.")
                 tables = _tables(source, statement)
                 return _result(connection, statement, tables, parameters, take)
             except (duckdb.Error, OSError, pa.ArrowException) as error:
                 raise QueryFailed(f"The query has failed. {_sentence(error)}") from error
+
+
+def type_names(schema: Any) -> list[str]:
+    """DuckDB's names for the types of these columns."""
+    empty = pa.Table.from_batches([], pa.schema((str(n), t) for n, t in enumerate(schema.types)))
+    with closing(duckdb.connect(config=dict(_SETTINGS))) as connection:
+        return list(map(str, connection.from_arrow(empty).types))
 
 
 def _interrupt(connection: Any) -> None:
@@ -89,7 +120,7 @@ def _interrupt(connection: Any) -> None:
         connection.interrupt()
 
 
-def _tables(source: Source, statement: Statement) -> dict[str, Table]:
+def _tables(source: Topics, statement: Statement) -> dict[str, Table]:
     """The topics that the query names. Other names are its own, or files, or wrong."""
     tables: dict[str, Table] = {}
     for name in statement.tables:

@@ -19,13 +19,15 @@ _COLUMN_OFFSET: Final = re.compile(rb"offset(?!\w|\s*[\d?$(])", re.IGNORECASE)
 
 class Statement(NamedTuple):
     """A query. columns: all names in its expressions, in lower case. has_star: it takes columns
-    that it does not name. describes: it asks for the columns themselves."""
+    that it does not name. describes: it asks for the columns themselves. functions: those that
+    it uses as tables."""
 
     text: str
     tables: list[str]
     columns: frozenset[str]
     has_star: bool
     describes: bool
+    functions: frozenset[str]
 
 
 def parsed(connection: Any, text: str) -> Statement:
@@ -53,6 +55,11 @@ def parsed(connection: Any, text: str) -> Statement:
         frozenset(name.lower() for node in nodes for name in node.get("column_names", ())),
         has_star=any(node.get("class") == "STAR" for node in nodes),
         describes=bool(shown),
+        functions=frozenset(
+            str(node["function"].get("function_name")).lower()
+            for node in nodes
+            if node.get("type") == "TABLE_FUNCTION"
+        ),
     )
 
 

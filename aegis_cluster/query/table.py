@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.read.fetcher import Stored
     from aegis_cluster.client.read.scan import Ranges
-    from aegis_cluster.query.source import Source
+    from aegis_cluster.query.source import Topics
 
 T = TypeVar("T")
 
@@ -57,7 +57,7 @@ class Table:
     """named: the columns that the reader names, in lower case. wants_all: it takes all others."""
 
     def __init__(
-        self, source: Source, topic: str, named: Collection[str], *, wants_all: bool
+        self, source: Topics, topic: str, named: Collection[str], *, wants_all: bool
     ) -> None:
         self._source = source
         self._named = named
@@ -207,7 +207,7 @@ def until_it_fits(tables: Collection[Table], read: Callable[[], T]) -> T:
             table.survey(bounds)
 
 
-def whole_table(source: Source, topic: str, columns: Sequence[str] | None, bounds: Bounds) -> Any:
+def whole_table(source: Topics, topic: str, columns: Sequence[str] | None, bounds: Bounds) -> Any:
     """An Arrow table with these columns, or with all. Raises `Misuse` for an unknown one."""
     table = Table(source, topic, columns or (), wants_all=columns is None)
     if not set(columns or ()) <= set(table.schema.names):

@@ -28,10 +28,19 @@ if TYPE_CHECKING:
 @asynccontextmanager
 async def served(session: Session, node: int = 1) -> AsyncIterator[str]:
     """Serve a door for this session. Returns its address."""
+    own = OwnNode(NodeId(node), tuple(session.cluster._bootstrap))
+    table, gate = routes(session, own, Examiner(in_this_process)), Gate(session)
+    app = application(table, Entrance(gate, has_users=False), host="127.0.0.1")
+    try:
+        async with listening(app) as (host, port):
+            yield f"http://{host}:{port}"
+    finally:
+        await gate.close()
+
+
+@asynccontextmanager
+async def listening(app) -> AsyncIterator[tuple[str, int]]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        own = OwnNode(NodeId(node), tuple(session.cluster._bootstrap))
-        table, gate = routes(session, own, Examiner(in_this_process)), Gate(session)
-        app = application(table, Entrance(gate, has_users=False), host="127.0.0.1")
         config = uvicorn.Config(
             app, http=Connection, lifespan="off", log_config=None, timeout_graceful_shutdown=1
         )
@@ -39,11 +48,10 @@ async def served(session: Session, node: int = 1) -> AsyncIterator[str]:
         server.capture_signals = _no_signals  # pytest handles them
         serving = asyncio.create_task(server.serve(sockets=[listener]))
         try:
-            yield f"http://127.0.0.1:{listener.getsockname()[1]}"
+            yield listener.getsockname()
         finally:
             server.should_exit = True
             await serving
-            await gate.close()
 
 
 def _no_signals():

@@ -60,8 +60,8 @@ async def check_every_route(site):
                 others = [text for text in others if "x*" not in text]
             others = await site.user(f"others{number}", *others)
             expected += [(none, refusal), (others, refusal), (exact, 200)]
-        else:
-            expected.append((none, 200))
+        else:  # a query needs a process, so here its body is refused; `test_sql` has its rights
+            expected.append((none, 400 if path == "/sql" else 200))
         for visitor, status in expected:
             answer = await visitor(line, body)
             assert answer.status == status, (line, answer.text)

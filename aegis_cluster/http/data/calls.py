@@ -44,6 +44,7 @@ STATUSES: Final[dict[type[Exception], int]] = {
     errors.Unauthorized: 503,  # it is the door's key that a node does not accept
     errors.WrongCluster: 503,
     errors.Misuse: 400,
+    errors.QueryFailed: 400,
 }
 KEY_CHARS_MAX: Final = 255
 
@@ -70,14 +71,12 @@ class Call(NamedTuple):
     @property
     def topic_name(self) -> str:
         """Raises `TopicNotFound` for one of the cluster's own."""
-        name = in_path(self.request, "topic")
-        if is_internal_topic(name):
-            raise errors.TopicNotFound(f"There is no topic {name!r} that HTTP serves.")
-        return name
+        return _served(in_path(self.request, "topic"))
 
-    async def topic(self) -> TopicInfo:
-        """The topic as it is now. Raises `TopicNotFound`, `Unavailable`."""
-        name, cluster, deadline = self.topic_name, self.engine.cluster, self.engine.deadline(None)
+    async def topic(self, name: str | None = None) -> TopicInfo:
+        """This topic, or that of the path, as it is now. Raises `TopicNotFound`, `Unavailable`."""
+        name = self.topic_name if name is None else _served(name)
+        cluster, deadline = self.engine.cluster, self.engine.deadline(None)
         await cluster.catch_up([name], deadline)
         if name not in cluster.metadata.topics:  # clients take 404 as final, and this node may lag
             newest = await cluster.ask_controller(AskMetadata(0, []), deadline)
@@ -113,6 +112,12 @@ class Call(NamedTuple):
             why = "It is nested too deeply" if isinstance(error, RecursionError) else error
             raise Refusal(400, f"The body is not the JSON of this route. {why!s:.300}.") from None
         return items if isinstance(items, list) else [items]
+
+
+def _served(name: str) -> str:
+    if is_internal_topic(name):
+        raise errors.TopicNotFound(f"There is no topic {name!r} that HTTP serves.")
+    return name
 
 
 def whole(text: str, name: str) -> int:

@@ -129,7 +129,7 @@ class Following(Response):
         lift_time_limit(scope)
         with self._opened:
             await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-            async with meanwhile(self._send_all(send), _until_gone(receive)) as tasks:
+            async with meanwhile(self._send_all(send), until_gone(receive)) as tasks:
                 ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                 for task in ended:
                     task.result()
@@ -168,6 +168,6 @@ class Following(Response):
             await self._call.turns.wait()
 
 
-async def _until_gone(receive: Receive) -> None:
+async def until_gone(receive: Receive) -> None:
     while (await receive())["type"] != "http.disconnect":
         continue

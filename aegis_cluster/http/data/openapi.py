@@ -40,6 +40,7 @@ PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = {
     "position": (_TEXT, "`next` of the page before."),
     "from_version": (_NUMBER, "The version of the first event."),
     "limit": (_NUMBER, f"The most events; a page has up to {ITEMS_MAX}."),
+    "format": (_TEXT | {"enum": ["json", "csv", "parquet"]}, "The form of the result."),
     "backwards": ({"type": "boolean"}, "The newest event first."),
 }
 """Those with a capital letter are headers."""
@@ -53,7 +54,8 @@ _ERRORS: Final = {
 
 class Described(NamedTuple):
     """A route. line: its method and path. gives, takes: the shapes of its answer and its body.
-    is_followed: the answer is Server-Sent Events, whose data has that shape."""
+    is_followed: the answer is Server-Sent Events, whose data has that shape. file_types: other
+    forms of the answer, of a route that only reads."""
 
     name: str
     line: str
@@ -64,6 +66,7 @@ class Described(NamedTuple):
     parameters: tuple[str, ...] = ()
     takes: Any = None
     is_followed: bool = False
+    file_types: tuple[str, ...] = ()
 
 
 def description_of(table: Sequence[Described]) -> dict[str, Any]:
@@ -87,7 +90,8 @@ def description_of(table: Sequence[Described]) -> dict[str, Any]:
 
 def _operation(row: Described, gives: Any, takes: Any, problem: Any) -> dict[str, Any]:
     in_path = re.findall(r"{(\w+)}", row.line)
-    done = {"description": "Done.", "content": {JSON_TYPE: {"schema": gives}}}
+    files: dict[str, Any] = {kind: {} for kind in row.file_types}
+    done = {"description": "Done.", "content": {JSON_TYPE: {"schema": gives}, **files}}
     if row.is_followed:
         done = {
             "description": "Server-Sent Events with this data. A last one of the type `problem`"
@@ -97,7 +101,7 @@ def _operation(row: Described, gives: Any, takes: Any, problem: Any) -> dict[str
     failed = {
         status: {"description": text, "content": {JSON_TYPE: {"schema": problem}}}
         for status, text in _ERRORS.items()
-        if row.takes or status in ("4XX", "503")
+        if (row.takes and not files) or status in ("4XX", "503")
     }
     operation = {
         "operationId": row.name,

@@ -17,6 +17,7 @@ from aegis_cluster.http.data.calls import Call, Turns, answer, problem_of
 from aegis_cluster.http.data.openapi import Described, description_of
 from aegis_cluster.http.data.publishing import Publishing
 from aegis_cluster.http.guards import may_be_a_strangers, name_in
+from aegis_cluster.http.sql.route import FILE_TYPES, Queries
 from aegis_cluster.rights.model import Kind, Operation
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ _RESUME: Final = ("from", "Last-Event-ID", "last_event_id")
 _STREAM: Final = "/topics/{topic}/streams/{stream}"
 
 
-def _table(publishing: Publishing) -> list[Described]:
+def _table(publishing: Publishing, queries: Queries) -> list[Described]:
     return [
         Described(
             "list_topics", "GET /topics", Open.TO_USERS, topics.names,
@@ -73,6 +74,11 @@ def _table(publishing: Publishing) -> list[Described]:
             "Follow events; without `from`, the stored ones first.", shapes.StoredEvent,
             (*_RESUME, "streams", "type"), is_followed=True,
         ),
+        Described(
+            "sql", "POST /sql", Open.TO_USERS, queries.ask,
+            "Run a query. It needs the right `read` on each of its topics.", shapes.QueryResult,
+            ("format",), shapes.Query, file_types=tuple(FILE_TYPES.values()),
+        ),
     ]  # fmt: skip
 
 
@@ -83,7 +89,7 @@ class DataRoutes:
         self._engines = engines
         self._turns = Turns()
         self._readers = following.Readers()
-        self.table = _table(Publishing())
+        self.table = _table(Publishing(), Queries())
 
     def routes(self) -> list[Declared]:
         paths: defaultdict[str, dict[str, tuple[Needs, Handler]]] = defaultdict(dict)

@@ -122,6 +122,28 @@ class Streams(Struct):
     next: str | None
 
 
+class Query(Struct, forbid_unknown_fields=True):
+    """One query in DuckDB's SQL. `parameters`: a list for each `?`, or an object for `$name`."""
+
+    query: str
+    parameters: list[Any] | dict[str, Any] | None = None
+
+
+class Column(Struct):
+    """A column of a result. `type` is DuckDB's name for it."""
+
+    name: str
+    type: str
+
+
+class QueryResult(Struct):
+    """`truncated`: the query has more rows than these."""
+
+    columns: list[Column]
+    rows: list[list[Any]]
+    truncated: bool
+
+
 class Problem(Struct):
     """An error. `error` is its name in Python. If only a part of the messages is known to be
     stored, `receipts` has null for the others."""

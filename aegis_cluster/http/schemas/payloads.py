@@ -43,18 +43,57 @@ def names_a_schema(value: object) -> bool:
     return isinstance(value, bytes) and len(value) >= PREFIX_BYTES and value[0] == 0
 
 
-class Payloads:
+class Decoder:
+    """find: gives the schema with an id, if there is one."""
+
+    def __init__(self, find: Callable[[int], Source | None]) -> None:
+        self._find = find
+        self._readers: dict[int, Read] = {}
+        self._warned: set[int] = set()
+
+    def _warn(self, schema_id: int, sentence: str) -> None:
+        if schema_id not in self._warned:
+            self._warned.add(schema_id)
+            log.warning("%.500s", sentence)
+
+    def text_of(self, data: bytes) -> str | None:
+        """The value as text, or as JSON; None if it cannot be decoded."""
+        value = self.value_of(data)
+        if isinstance(value, bytes):
+            return None
+        return value if isinstance(value, str) else msgspec.json.encode(value).decode()
+
+    def value_of(self, data: bytes) -> Any:
+        """The value; the bytes themselves if they cannot be decoded."""
+        if not names_a_schema(data):
+            return data
+        schema_id = int.from_bytes(data[1:PREFIX_BYTES])
+        try:
+            if schema_id not in self._readers:
+                if (source := self._find(schema_id)) is None:
+                    return data
+                self._readers[schema_id] = _reader(source)
+            return self._readers[schema_id](data[PREFIX_BYTES:])
+        except Exception as error:  # noqa: BLE001  # each library has its own, for any bytes
+            why = str(error) or type(error).__name__
+            if isinstance(error, ImportError):
+                why = "That needs `pip install 'aegis-cluster[http]'`."
+            self._warn(schema_id, f"A message cannot be decoded by schema {schema_id}. {why}")
+            self._readers.setdefault(schema_id, lambda _: _refuse())
+            return data
+
+
+class Payloads(Decoder):
     """Reads the registry when the first value needs it. deadline: that of this reading."""
 
     def __init__(self, session: Session, deadline: Callable[[], float]) -> None:
+        super().__init__(self.source_of)
         self._session = session
         self._deadline = deadline
         self._store = SchemaStore(session)
         self._registry = Registry()
         self._tried: set[int] = set()
         """The ids for which the registry was read."""
-        self._readers: dict[int, Read] = {}
-        self._warned: set[int] = set()
 
     async def decoded(self, message: ReceivedMessage) -> ReceivedMessage:
         """The message with the value of its payload, and that of its key as text."""
@@ -90,36 +129,10 @@ class Payloads:
         except Unauthorized as error:
             self._warn(0, f"Messages with a schema stay bytes. {error}")
 
-    def _warn(self, schema_id: int, sentence: str) -> None:
-        if schema_id not in self._warned:
-            self._warned.add(schema_id)
-            log.warning("%.500s", sentence)
-
-    def text_of(self, data: bytes) -> str | None:
-        """The value as text, or as JSON; None if it cannot be decoded."""
-        value = self.value_of(data)
-        if isinstance(value, bytes):
-            return None
-        return value if isinstance(value, str) else msgspec.json.encode(value).decode()
-
-    def value_of(self, data: bytes) -> Any:
-        """The value; the bytes themselves if they cannot be decoded. It needs `load`."""
-        if not names_a_schema(data):
-            return data
-        schema_id = int.from_bytes(data[1:PREFIX_BYTES])
-        try:
-            if schema_id not in self._readers:
-                if not (versions := self._registry.users_of(schema_id)):
-                    return data
-                self._readers[schema_id] = _reader(source_of(versions[0].schema, self._registry))
-            return self._readers[schema_id](data[PREFIX_BYTES:])
-        except Exception as error:  # noqa: BLE001  # each library has its own, for any bytes
-            why = str(error) or type(error).__name__
-            if isinstance(error, ImportError):
-                why = "That needs `pip install 'aegis-cluster[http]'`."
-            self._warn(schema_id, f"A message cannot be decoded by schema {schema_id}. {why}")
-            self._readers.setdefault(schema_id, lambda _: _refuse())
-            return data
+    def source_of(self, schema_id: int) -> Source | None:
+        """The schema with this id, if there is one. It needs `load`. Raises `InvalidSchema`."""
+        versions = self._registry.users_of(schema_id)
+        return source_of(versions[0].schema, self._registry) if versions else None
 
 
 def _refuse() -> None:

@@ -1,0 +1,101 @@
+"""Runs one query in a worker.
+
+The rule it protects: whatever a query does, it costs one process for a limited time, with limited
+memory. That process has neither the environment nor a file or socket of the door.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import psutil
+from msgspec import msgpack
+
+from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.errors import ConfigError, Misuse, QueryFailed, Throttled, TopicNotFound
+from aegis_cluster.http.sql import talk
+from aegis_cluster.limits import MIB
+
+if TYPE_CHECKING:
+    from aegis_cluster.http.sql.reading import Reading
+
+LOOK_S: Final = 0.02
+"""The time between two looks at a worker's memory."""
+_ERRORS: Final = {kind.__name__: kind for kind in (ConfigError, Misuse, TopicNotFound)}
+_FOR_PYTHON: Final = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "PYTHONHOME")
+_FROM_WORKER: Final = msgpack.Decoder(talk.Ask | talk.Done | talk.Failed)
+
+
+async def result_of(job: talk.Job, reading: Reading) -> memoryview:
+    """Raises `QueryFailed`, `Misuse`, `TopicNotFound`, and the errors of reading."""
+    worker = await _started()
+    try:
+        async with meanwhile(_serve(worker, job, reading), _watch(worker.pid)) as tasks:
+            ended, _ = await asyncio.wait(
+                tasks, timeout=talk.QUERY_S, return_when=asyncio.FIRST_COMPLETED
+            )
+            if not ended:
+                raise QueryFailed(_over_limit(f"{talk.QUERY_S:g} s"))
+            result: memoryview = ended.pop().result()
+            return result
+    finally:
+        with suppress(ProcessLookupError):
+            worker.kill()
+        await worker.communicate()
+
+
+async def _started() -> asyncio.subprocess.Process:
+    environment = {name: os.environ[name] for name in _FOR_PYTHON if name in os.environ} | {
+        "PYTHONPATH": os.pathsep.join(str(Path(entry).absolute()) for entry in sys.path),  # noqa: ASYNC240
+        "OPENBLAS_NUM_THREADS": "1",
+    }
+    try:
+        return await asyncio.create_subprocess_exec(
+            *(sys.executable, "-P", "-m", f"{__package__}.worker", str(os.getpid())),
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            env=environment,
+            cwd=os.sep,
+            limit=MIB,
+        )
+    except OSError as error:
+        raise Throttled(f"No process can run the query now: {error}.") from error
+
+
+async def _serve(worker: asyncio.subprocess.Process, job: talk.Job, reading: Reading) -> memoryview:
+    assert worker.stdin is not None
+    assert worker.stdout is not None
+    worker.stdin.write(talk.framed(job))
+    while True:
+        try:
+            size = int.from_bytes(await worker.stdout.readexactly(talk.SIZE_BYTES))
+            if size > talk.FILE_BYTES_MAX + MIB:
+                raise QueryFailed(_over_limit(f"{talk.FILE_BYTES_MAX // MIB} MB in its result"))
+            message = _FROM_WORKER.decode(await worker.stdout.readexactly(size))
+        except asyncio.IncompleteReadError:
+            raise QueryFailed("The process of the query has died; see the node's log.") from None
+        match message:
+            case talk.Done(body):
+                return body
+            case talk.Failed(error, text):
+                raise _ERRORS.get(error, QueryFailed)(text)
+        worker.stdin.write(talk.framed(await reading.answer(message)))
+
+
+async def _watch(pid: int) -> None:
+    """DuckDB's own limit counts neither single values nor what Arrow and Python hold."""
+    with suppress(psutil.NoSuchProcess):
+        process = psutil.Process(pid)
+        while process.memory_info().rss <= talk.MEMORY_BYTES_MAX:  # noqa: ASYNC110
+            await asyncio.sleep(LOOK_S)
+        raise QueryFailed(_over_limit(f"{talk.MEMORY_BYTES_MAX // MIB} MB of memory"))
+    await asyncio.Event().wait()  # the end of its output tells the rest
+
+
+def _over_limit(limit: str) -> str:
+    return f"A query through HTTP may have {limit}. Narrow it, or use `aegis sql`."

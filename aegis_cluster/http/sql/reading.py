@@ -1,0 +1,94 @@
+"""Answers the requests of a worker, by the engine of the query's user.
+
+The rule it protects: a worker learns nothing that its user may not read, whatever it asks.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.client.read.scan import scan
+from aegis_cluster.errors import InvalidTopic, TopicNotFound
+from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.schemas.model import InvalidSchema
+from aegis_cluster.http.schemas.payloads import Payloads
+from aegis_cluster.http.sql import talk
+from aegis_cluster.rights.model import Kind, Need, Operation
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from aegis_cluster.client.read.fetcher import Stored
+    from aegis_cluster.client.read.scan import Piece
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.schemas.jobs import Source
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+SCANS_MAX: Final = 4
+"""Each has a buffer. One that was closed to make room begins again where it was."""
+
+
+class Reading:
+    """The topics, for one query."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self._cluster = call.engine.cluster
+        self._deadline = partial(call.engine.deadline, None)
+        self._topics: dict[str, TopicInfo] = {}
+        self._scans: dict[int, AsyncGenerator[Piece[Stored]]] = {}
+        self._payloads: Payloads | None = None
+
+    async def answer(self, asked: talk.Ask) -> Any:
+        """Raises `Forbidden`, and the errors of reading."""
+        await self._call.turns.wait()
+        match asked:
+            case talk.AskTopic(name):
+                return await self._topic(name)
+            case talk.AskOffsets(name, time_ms):
+                name = self._topics[name].name
+                return await list_offsets(self._cluster, name, self._deadline(), time_ms=time_ms)
+            case talk.AskPiece():
+                return await self._piece(asked)
+            case talk.AskSchema(schema_id):
+                return await self._schema(schema_id)
+
+    async def _topic(self, name: str) -> TopicInfo | None:
+        visit = visit_of(self._call.request)
+        if not visit.permits(Operation.DESCRIBE, Kind.TOPIC, name):
+            return None
+        try:
+            info = await self._call.topic(name)
+        except (TopicNotFound, InvalidTopic):
+            return None
+        visit.require(Need(Operation.READ, Kind.TOPIC, name))
+        return self._topics.setdefault(name, info)
+
+    async def _piece(self, asked: talk.AskPiece) -> talk.Piece:
+        pieces = self._scans.pop(asked.scan, None)
+        if pieces is None:
+            if len(self._scans) >= SCANS_MAX:
+                await self._scans.pop(next(iter(self._scans))).aclose()
+            ranges = {number: range(*ends) for number, ends in asked.left.items()}
+            info = self._topics[asked.topic]
+            pieces = scan(self._cluster, info, ranges, self._deadline, Fetcher.next_stored)
+        self._scans[asked.scan] = pieces
+        partition, offsets, batches = await anext(pieces)
+        stored = [(memoryview(batch), annotation) for batch, annotation in batches]
+        return talk.Piece(partition, offsets.stop, stored)
+
+    async def _schema(self, schema_id: int) -> Source | None:
+        if self._payloads is None:
+            self._payloads = Payloads(self._call.engine.session, self._deadline)
+            await self._payloads.load()
+        try:
+            return self._payloads.source_of(schema_id)
+        except InvalidSchema:
+            return None
+
+    async def aclose(self) -> None:
+        for pieces in self._scans.values():
+            await pieces.aclose()

@@ -1,0 +1,87 @@
+"""`POST /sql`, and the number of queries that a door runs at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import aclosing, asynccontextmanager
+from typing import TYPE_CHECKING, Final
+
+from starlette.requests import ClientDisconnect
+from starlette.responses import Response
+
+from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.errors import Throttled
+from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.answers import JSON_TYPE, Refusal
+from aegis_cluster.http.data.following import until_gone
+from aegis_cluster.http.data.shapes import Query
+from aegis_cluster.http.sql.process import result_of
+from aegis_cluster.http.sql.reading import Reading
+from aegis_cluster.http.sql.talk import Job
+from aegis_cluster.limits import KIB
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from aegis_cluster.http.data.calls import Call
+
+QUERIES_MAX: Final = 3
+QUERIES_OF_A_USER_MAX: Final = 2
+WAITING_OF_A_USER_MAX: Final = 16
+WAIT_S: Final = 10.0
+BODY_BYTES_MAX: Final = 256 * KIB
+FILE_TYPES: Final = {"csv": "text/csv", "parquet": "application/vnd.apache.parquet"}
+
+
+class Queries:
+    """The queries of one door."""
+
+    def __init__(self) -> None:
+        self._running: Counter[str] = Counter()
+        self._waiting: Counter[str] = Counter()
+        self._ended = asyncio.Event()
+
+    async def ask(self, call: Call) -> Response:
+        kind, body = call.choice("format", "json", *FILE_TYPES), await call.request.body()
+        if len(body) > BODY_BYTES_MAX:
+            raise Refusal(413, f"A query and its parameters may have {BODY_BYTES_MAX} bytes.")
+        await call.written(Query)
+        running = self._run(call, Job(body, kind))
+        async with meanwhile(running, until_gone(call.request.receive)) as tasks:
+            ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            if (result := ended.pop().result()) is None:
+                raise ClientDisconnect
+        if kind not in FILE_TYPES:
+            return Response(result, media_type=JSON_TYPE)
+        saved = {"content-disposition": f'attachment; filename="result.{kind}"'}
+        return Response(result, headers=saved, media_type=FILE_TYPES[kind])
+
+    async def _run(self, call: Call, job: Job) -> memoryview:
+        user = visit_of(call.request).caller.user
+        async with self._turn_of(user), aclosing(Reading(call)) as reading:
+            return await result_of(job, reading)
+
+    @asynccontextmanager
+    async def _turn_of(self, user: str) -> AsyncIterator[None]:
+        """Raises `Throttled`."""
+        one, running = Counter([user]), self._running
+        self._waiting += one
+        try:
+            async with asyncio.timeout(WAIT_S * (self._waiting[user] <= WAITING_OF_A_USER_MAX)):
+                while running.total() >= QUERIES_MAX or running[user] >= QUERIES_OF_A_USER_MAX:
+                    self._ended.clear()
+                    await self._ended.wait()
+        except TimeoutError:
+            raise Throttled(
+                f"This door runs {QUERIES_MAX} queries at a time, {QUERIES_OF_A_USER_MAX} of one"
+                " user; try again, or at another node."
+            ) from None
+        finally:
+            self._waiting -= one
+        running += one
+        try:
+            yield
+        finally:
+            running -= one
+            self._ended.set()

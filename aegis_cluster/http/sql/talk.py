@@ -1,0 +1,82 @@
+"""What a door and the worker of a query tell each other, and the limits of a query.
+
+The door sends a `Job`. The worker sends requests, each of which gets one answer, and ends with
+`Done` or `Failed`. A message is its size in four bytes, and MessagePack.
+"""
+
+from typing import Any, Final
+
+from msgspec import Struct, msgpack
+
+from aegis_cluster.limits import MIB
+
+QUERY_S: Final = 30.0
+MEMORY_BYTES_MAX: Final = 1024 * MIB
+"""Of the whole process. DuckDB gets half of it."""
+JSON_ROWS_MAX: Final = 10_000
+JSON_BYTES_MAX: Final = 8 * MIB
+FILE_BYTES_MAX: Final = 64 * MIB
+SIZE_BYTES: Final = 4
+
+
+class Job(Struct):
+    """body: that of the request, which the door has checked. kind: the format of the result."""
+
+    body: bytes
+    kind: str
+
+
+class AskTopic(Struct, tag=True):
+    """The answer is a `TopicInfo`, or None if the user sees no such topic."""
+
+    name: str
+
+
+class AskOffsets(Struct, tag=True):
+    """The answer has `FoundOffsets` by partition."""
+
+    topic: str
+    time_ms: int | None
+
+
+class AskPiece(Struct, tag=True):
+    """The next `Piece` of a scan, of which these offsets are left, by partition."""
+
+    scan: int
+    topic: str
+    left: dict[int, tuple[int, int]]
+
+
+class Piece(Struct):
+    """The batches of a partition up to the offset `end`, each with its annotation."""
+
+    partition: int
+    end: int
+    batches: list[tuple[memoryview, bytes]]
+
+
+class AskSchema(Struct, tag=True):
+    """The answer is the `Source` of the schema with this id, or None."""
+
+    id: int
+
+
+class Done(Struct, tag=True):
+    body: memoryview
+
+
+class Failed(Struct, tag=True):
+    """error: the name of its class."""
+
+    error: str
+    message: str
+
+
+Ask = AskTopic | AskOffsets | AskPiece | AskSchema
+
+
+def framed(message: Any) -> bytearray:
+    data = bytearray(SIZE_BYTES)
+    msgpack.Encoder().encode_into(message, data, SIZE_BYTES)
+    data[:SIZE_BYTES] = (len(data) - SIZE_BYTES).to_bytes(SIZE_BYTES)
+    return data

@@ -1,0 +1,153 @@
+"""The process of one query. It asks the door for all that it reads, by its input and output."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import os
+import sys
+import threading
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+from msgspec import Raw, json, msgpack
+
+from aegis_cluster.basics import system
+from aegis_cluster.basics.orphans import die_with_parent
+from aegis_cluster.client.read.fetcher import Stored
+from aegis_cluster.client.read.scan import Piece
+from aegis_cluster.errors import AegisError, QueryFailed, TopicNotFound
+from aegis_cluster.http.data.shapes import Column, Query, QueryResult
+from aegis_cluster.http.schemas.jobs import Source
+from aegis_cluster.http.schemas.payloads import Decoder
+from aegis_cluster.http.sql import talk
+from aegis_cluster.limits import MIB
+from aegis_cluster.query import results
+from aegis_cluster.query.calls import require
+from aegis_cluster.wire.descriptions import TopicInfo
+from aegis_cluster.wire.messages.records import FoundOffsets
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from aegis_cluster.client.read.scan import Ranges
+
+
+class Door:
+    """The topics as the door tells them; see `query.source.Topics`."""
+
+    def __init__(self, from_door: BinaryIO, to_door: BinaryIO) -> None:
+        self._input, self._output = from_door, to_door
+        self._lock = threading.Lock()
+        self._scans = itertools.count()
+        self._decoder = Decoder(lru_cache(1_000)(self._schema))
+        self.interrupt: Callable[[], None] = lambda: None
+
+    def receive(self, shape: Any) -> Any:
+        size = int.from_bytes(self._input.read(talk.SIZE_BYTES))
+        return msgpack.decode(self._input.read(size), type=shape)
+
+    def _ask(self, asked: Any, shape: Any) -> Any:
+        with self._lock:  # DuckDB reads from several threads
+            self._output.write(talk.framed(asked))
+            self._output.flush()
+            return self.receive(shape)
+
+    def end_with(self, outcome: talk.Done | talk.Failed) -> None:
+        self._lock.acquire()
+        self._output.write(talk.framed(outcome))
+        self._output.flush()
+
+    def topic(self, name: str) -> TopicInfo:
+        info: TopicInfo | None = self._ask(talk.AskTopic(name), TopicInfo | None)
+        if info is None:
+            raise TopicNotFound(f"There is no topic {name!r}.")
+        return info
+
+    def offsets(self, topic: str, time_ms: int | None = None) -> dict[int, FoundOffsets]:
+        return dict(self._ask(talk.AskOffsets(topic, time_ms), dict[int, FoundOffsets]))
+
+    def _schema(self, schema_id: int) -> Source | None:
+        source: Source | None = self._ask(talk.AskSchema(schema_id), Source | None)
+        return source
+
+    def registry(self) -> Decoder:
+        return self._decoder
+
+    def pieces(
+        self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
+    ) -> Iterator[Piece[Stored]]:
+        scan = next(self._scans)
+        left = {number: (rest.start, rest.stop) for number, rest in ranges.items() if rest}
+        while left:
+            piece = self._ask(talk.AskPiece(scan, info.name, left), talk.Piece)
+            start, stop = left.pop(piece.partition)
+            if piece.end < stop:
+                left[piece.partition] = piece.end, stop
+            batches = list(itertools.starmap(Stored, piece.batches))
+            yield Piece(piece.partition, range(start, piece.end), batches)
+
+
+class _File(io.BytesIO):
+    def write(self, data: Any) -> int:
+        if self.tell() + len(data) > talk.FILE_BYTES_MAX:
+            raise QueryFailed(
+                f"A result through HTTP may have {talk.FILE_BYTES_MAX // MIB} MB. Narrow the query,"
+                " or use `aegis sql --output`."
+            )
+        return super().write(data)
+
+
+def _as_json(result: Any) -> bytes:
+    from aegis_cluster.query.sql import type_names
+
+    columns = list(map(Column, results.names_of(result), type_names(result.schema)))
+    rows: list[Any] = []
+    size = 0
+    for row in map(json.encode, results.rows_of(result)):
+        size += len(row) + 1
+        if len(rows) == talk.JSON_ROWS_MAX or size > talk.JSON_BYTES_MAX:
+            return json.encode(QueryResult(columns, rows, truncated=True))
+        rows.append(Raw(row))
+    return json.encode(QueryResult(columns, rows, truncated=False))
+
+
+def answer(job: talk.Job, door: Door) -> bytes:
+    """The body of the answer. Raises the errors of `run_query`, and `ConfigError`."""
+    require("duckdb")
+    from aegis_cluster.query.sql import run_query
+
+    def take(result: Any) -> bytes:
+        if job.kind == "json":
+            return _as_json(result)
+        file = _File()
+        results.WRITERS[job.kind](result, file)
+        return file.getvalue()
+
+    asked = json.decode(job.body, type=Query)
+    memory = talk.MEMORY_BYTES_MAX // 2
+    return run_query(door, asked.query, asked.parameters, take, confined_to=memory)
+
+
+class _WithoutPandas:
+    """Arrow loads pandas if it can, which would double the time to start."""
+
+    def find_spec(self, name: str, *_: object, **__: object) -> None:
+        if name == "pandas":
+            raise ModuleNotFoundError(name, name=name)
+
+
+def main(parent: int) -> None:
+    die_with_parent(parent)
+    system.be_nice(10)  # the node's writers go first
+    door = Door(sys.stdin.buffer, os.fdopen(os.dup(1), "wb"))
+    os.dup2(2, 1)  # whatever a library prints is not a message
+    sys.meta_path.insert(0, _WithoutPandas())
+    try:
+        door.end_with(talk.Done(memoryview(answer(door.receive(talk.Job), door))))
+    except AegisError as error:
+        door.end_with(talk.Failed(type(error).__name__, f"{error!s:.2000}"))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

@@ -1,0 +1,125 @@
+"""SQL at the door of a real node, where each query has a process."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+from contextlib import asynccontextmanager, closing
+
+import psutil
+import pytest
+from pyarrow import parquet
+
+from aegis_cluster import StreamingEngine
+from aegis_cluster.http.access import Entrance, Gate
+from aegis_cluster.http.app import application, routes
+from aegis_cluster.http.data.engines import Engines
+from aegis_cluster.http.data.routes import DataRoutes
+from aegis_cluster.http.sql import reading, route, talk
+from tests.http.door import listening
+from tests.http.visitors import Site
+from tests.waiting import PATIENCE_S
+
+pytestmark = pytest.mark.processes
+
+ENDLESS = {"query": "SELECT sum(hash(range)) FROM range(1000000000000000)"}
+
+
+@asynccontextmanager
+async def door(path):
+    async with StreamingEngine.open(path, durability="memory") as engine:
+        await engine.create_topic("t", partitions=2)
+        await engine.publish_many("t", [{"n": n, "=text": "=1+1"} for n in range(100)])
+        gate, engines = Gate(engine.session), Engines(lambda _: engine._node.another_client())
+        table = routes(engine.session, None, None) + DataRoutes(engines).routes()
+        app = application(table, Entrance(gate, has_users=True), host="127.0.0.1")
+        async with listening(app) as address:
+            yield Site(engine, address)
+        await engines.close()
+        await gate.close()
+
+
+def at_a_door(test):
+    def run(tmp_path, monkeypatch):
+        async def main():
+            async with door(tmp_path) as site:
+                await test(site, await site.user("ann", "read topic t"), monkeypatch)
+
+        asyncio.run(main())
+
+    return run
+
+
+def workers():
+    children = psutil.Process().children()
+    return [c for c in children if c.status() != "zombie" and "sql.worker" in " ".join(c.cmdline())]
+
+
+async def until(condition):
+    async with asyncio.timeout(PATIENCE_S):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+@at_a_door
+async def test_results_come_as_json_csv_and_parquet(site, ann, monkeypatch):
+    monkeypatch.setattr(reading, "SCANS_MAX", 1)
+    query = "SELECT count(*) AS n, max(a.n) AS n FROM t a JOIN t b USING (n) WHERE a.n >= ?"
+    assert (await ann("POST /sql", {"query": query, "parameters": [90]})).json == {
+        "columns": [{"name": "n", "type": "BIGINT"}, {"name": "n_2", "type": "BIGINT"}],
+        "rows": [[10, 99]],
+        "truncated": False,
+    }
+    many = (await ann("POST /sql", {"query": "FROM range(1000000000000)"})).json
+    assert (len(many["rows"]), many["truncated"]) == (talk.JSON_ROWS_MAX, True)
+    one = {"query": 'SELECT "=text" FROM t LIMIT 1'}
+    assert (await ann("POST /sql?format=csv", one)).text == "'=text\r\n'=1+1\r\n"
+    reader, writer = await ann.send("POST /sql?format=parquet", one)
+    with closing(writer):
+        file = (await reader.read()).partition(b"\r\n\r\n")[2]
+    assert parquet.read_table(io.BytesIO(file)).to_pylist() == [{"=text": "=1+1"}]
+    assert not workers()
+
+
+@at_a_door
+async def test_a_hidden_topic_is_like_none_and_a_seen_one_needs_read(site, ann, monkeypatch):
+    await site.enforce()
+    await site.allow("ann", "describe topic seen")
+    for name in ("hidden", "seen"):
+        await site.engine.create_topic(name, partitions=1)
+    names = ("hidden", "absent", "seen")
+    hidden, absent, seen = [await ann("POST /sql", {"query": f"FROM {name}"}) for name in names]
+    assert (hidden.status, hidden.text) == (404, absent.text.replace("absent", "hidden"))
+    assert seen.status == 403
+
+
+@at_a_door
+async def test_a_query_ends_with_its_client_and_others_wait_their_turn(site, ann, monkeypatch):
+    monkeypatch.setenv("A_SECRET", "1")
+    monkeypatch.setattr(route, "QUERIES_OF_A_USER_MAX", 1)
+    monkeypatch.setattr(route, "WAIT_S", 0.01)
+    _, writer = await ann.send("POST /sql", ENDLESS)
+    await until(workers)
+    assert "A_SECRET" not in workers()[0].environ()
+    assert (await ann("POST /sql", ENDLESS)).status == 429
+    monkeypatch.setattr(route, "WAIT_S", PATIENCE_S)
+    waiting = asyncio.create_task(ann("POST /sql", {"query": "SELECT 1"}))
+    assert (await ann("GET /topics")).status == 200
+    writer.close()
+    assert (await waiting).json["rows"] == [[1]]
+    assert not workers()
+
+
+@at_a_door
+async def test_each_limit_ends_a_query_with_a_sentence(site, ann, monkeypatch):
+    large = {"query": "SELECT repeat('x', 1000000) FROM range(70)"}
+    assert "may have 64 MB" in (await ann("POST /sql?format=csv", large)).text
+    assert (await ann("POST /sql", {"query": " " * route.BODY_BYTES_MAX})).status == 413
+    for name, limit, words in (("MEMORY_BYTES_MAX", 2**25, "32 MB"), ("QUERY_S", 0.01, "0.01 s")):
+        with monkeypatch.context() as patch:
+            patch.setattr(talk, name, limit)
+            answer = await ann("POST /sql", ENDLESS)
+        assert answer.status == 400
+        assert words in json.loads(answer.text)["message"]
+    assert not workers()
