@@ -124,7 +124,8 @@ def test_users_get_the_answers_of_apache_kafka_with_the_same_rules():
         ours = list(table.play(address, versions=newest))
     with apache_kafka((table.ADMIN, PASSWORD)) as address:
         theirs = list(table.play(address, versions=newest))
-    assert list(table.faults(ours, theirs)) == []
+    found = list(table.faults(ours, theirs))
+    assert not found, "\n".join(found)
     served = next(row for row in ours if row.role.name == "the exact rights" and row.sample.kinds)
     lax = [row._replace(response=served.response) if row.role.lacks else row for row in ours]
     assert any("not as declared" in line for line in table.faults(lax, theirs))

@@ -90,12 +90,14 @@ class Stage:
         return QUEUE
 
     def share_fetch(self) -> q.ShareFetchRequest:
-        """Return the first request of a session."""
+        """Return the first request of a session. Kafka leaves out a partition while it loads it."""
         topics = [q.ShareTopic(self.topic_id, [q.SharePartition(0)])]
-        return q.ShareFetchRequest(self.sharers(), "member", 0, 0, 0, 1, 1, 1, topics=topics)
+        request = q.ShareFetchRequest(self.sharers(), "member", 0, 0, 0, 1, 1, 1, topics=topics)
+        repeated(lambda: self.admin.ask(request), lambda got: got.responses, PATIENCE_S)
+        return request
 
     def share_acknowledge(self) -> q.ShareAcknowledgeRequest:
-        self.admin.ask(self.share_fetch())
+        self.share_fetch()
         rows = [q.SharePartition(0, [q.AcknowledgementBatch(1_000, 1_000, [1])])]
         return q.ShareAcknowledgeRequest(
             SHARERS, "member", 1, False, [q.ShareTopic(self.topic_id, rows)]
