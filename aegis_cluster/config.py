@@ -518,6 +518,13 @@ class NodeConfig:
     """Whether clients of HTTP can publish and read messages and events."""
     http_metrics: HostPort | None = setting(SERVED_AT, default=None)
     """An address at which it serves only metrics and health, and asks for no login."""
+    http_ui: bool = setting(BOOLEAN, default=False)
+    """Whether HTTP serves the dashboard, and with it all that `http_data` does."""
+
+    @property
+    def serves_data(self) -> bool:
+        """Whether clients of HTTP reach messages."""
+        return self.http_data or self.http_ui
 
     @property
     def address(self) -> NodeAddress:

@@ -608,16 +608,15 @@ class StreamingEngine(EarlierCalls):
         """
         from aegis_cluster.backup.create import create_backup
         from aegis_cluster.backup.location import open_archive
+        from aegis_cluster.backup.notice import noticed
         from aegis_cluster.backup.summary import summary_of
 
-        on_progress = _progress(on_progress)
-        manifest = await create_backup(
-            self.cluster,
-            open_archive(location),
-            patience_s=self.request_timeout if timeout is None else arguments.seconds(timeout),
-            full=full,
-            on_progress=on_progress,
-        )
+        on_progress, archive = _progress(on_progress), open_archive(location)
+        patience_s = self.request_timeout if timeout is None else arguments.seconds(timeout)
+        async with contextlib.nullcontext() if self.is_embedded else noticed(self.cluster):
+            manifest = await create_backup(
+                self.cluster, archive, patience_s=patience_s, full=full, on_progress=on_progress
+            )
         return await asyncio.to_thread(summary_of, manifest)
 
     def _go_back(self, owner: Any) -> None:

@@ -42,8 +42,8 @@ FRONT = (
     "client.connection", "client.home_loop", "client.session", "client.message", "client.topics",
     "client.read", "client.health", "client.publish", "client.subscriptions", "client", "kafka",
     "http", "query", "backup", "embedded", "engine", "worker", "event", "explain",
-    "http.data", "http.sql", "http.data.routes", "http.server", "http.__main__",
-    "cdc", "stream", "sync",
+    "http.data", "http.sql", "http.data.routes",
+    "cdc", "http.ui", "http.server", "http.__main__", "http.ui.local", "stream", "sync",
     "integrations", "testing", "bench", "cli",
 )  # fmt: skip
 FLOORS = (*BOTH_SIDES, *MACHINE, *FRONT)

@@ -85,6 +85,7 @@ COMMANDS: Final = {
     "topic": ("topic_commands:topic", "Create, list, describe, alter and delete topics."),
     "publish": ("publish:publish", "Publish the rows of a file to a topic."),
     "consume": ("consume:consume", "Print the messages of a topic."),
+    "ui": ("ui:ui", "Open the dashboard in a browser."),
     "find": ("find:find", "Search the stored messages of a topic."),
     "sql": ("sql:sql", "Ask topics in SQL."),
     "group": ("group_commands:group", "List, describe, reset and delete consumer groups."),

@@ -123,6 +123,7 @@ def _what_runs() -> str:
 )
 @click.option("--secure", is_flag=True, help="Encrypt the connections of nodes and clients.")
 @http_options
+@click.option("--ui", is_flag=True, help="Like --http, with the dashboard and all messages.")
 @timeout_option("60s")
 @prints
 def up(
@@ -132,6 +133,7 @@ def up(
     secure: bool,
     http: bool,
     http_port: int | None,
+    ui: bool,
     timeout_ms: int,
 ) -> Output:
     """Start the nodes that ./nodes describes, and return when all of them serve.
@@ -140,8 +142,8 @@ def up(
     keys are created in ./nodes/keys, and ./aegis.toml makes commands and programs in this directory
     use them.
 
-    --secure and --http can be added later, and stay on. Nodes that run are then restarted: for HTTP
-    one after the other, for keys all at once.
+    --secure, --http and --ui can be added later, and stay on. Nodes that run are then restarted:
+    for HTTP one after the other, for keys all at once.
 
     \b
     Examples:
@@ -149,8 +151,8 @@ def up(
       aegis cluster up --base-port 8000     (a second one, in another directory)
       aegis cluster up --secure --http
     """
-    wanted = Wanted(nodes, shards, base_port, secure, http=http, http_port=http_port)
-    running = bring_up(wanted, timeout_ms)
+    wanted = Wanted(nodes, shards, base_port, secure, http=http or ui, http_port=http_port)
+    running = bring_up(wanted._replace(http_ui=ui or None), timeout_ms)
     addresses = bootstrap_of(running)
     listed = [
         {"name": node.name, "endpoint": node.config.endpoint, "data": str(node.config.data)}
@@ -160,6 +162,8 @@ def up(
     urls = http_urls(running)
     if urls:
         text.append(f"HTTP: {' '.join(urls)}")
+    if with_ui := http_urls([node for node in running if node.config.http_ui]):
+        text.append(f"Dashboard: {with_ui[0]}/ui/")
     return {"bootstrap": addresses, "nodes": listed, "http": urls}, text
 
 

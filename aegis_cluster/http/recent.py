@@ -42,6 +42,9 @@ class Recent(Generic[T]):
         # The search goes on if this request is cancelled, because others may wait for it.
         return await asyncio.shield(self._search)
 
+    async def close(self) -> None:
+        await self._tasks.close()
+
     async def _run(self, began: float) -> T:
         try:
             return await self._find()

@@ -16,7 +16,7 @@ from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
-from aegis_cluster.http.access import Entrance, Gate
+from aegis_cluster.http.access import Entrance, Gate, Open
 from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.guards import REQUESTS_MAX
 from aegis_cluster.http.own_node import OwnNode
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from aegis_cluster.client.gateway_start import GatewayStart
+    from aegis_cluster.http.data.openapi import Described
     from aegis_cluster.network.gateway_arguments import GatewayArguments
 
 CONNECTIONS_MAX: Final = REQUESTS_MAX + 256
@@ -100,8 +101,20 @@ class Door:
             from aegis_cluster.http.data.routes import DataRoutes
 
             engines = Engines(partial(cluster_of, given))
-            self._routes += DataRoutes(engines).routes()
             self._close.append(engines.close)
+            more = self._dashboard(session) if given.serves_ui else []
+            self._routes = DataRoutes(engines, more).routes() + self._routes
+
+    def _dashboard(self, session: Session) -> list[Described]:
+        """Add the pages, and return the routes that they use."""
+        from aegis_cluster.http.ui.pages import page_routes
+        from aegis_cluster.http.ui.routes import dashboard_routes
+        from aegis_cluster.http.ui.watch import Watch
+
+        watch = Watch(session)
+        self._close.append(watch.close)
+        self._routes += page_routes(Open.TO_USERS)  # so a browser asks for the login at once
+        return dashboard_routes(watch)
 
     async def close(self) -> None:
         for close in self._close:
@@ -110,10 +123,11 @@ class Door:
     def configured(self, host: str, *, is_monitor: bool = False) -> uvicorn.Config:
         """The application and limits of an address at this host."""
         entrance = Entrance(self.gate, self._has_users, is_monitor)
-        return _configured(application(self._routes, entrance, host=host))
+        return config_of(application(self._routes, entrance, host=host))
 
 
-def _configured(app: ASGIApp) -> uvicorn.Config:
+def config_of(app: ASGIApp) -> uvicorn.Config:
+    """The limits for the connections of an application."""
     config = uvicorn.Config(
         app,
         http=Connection,

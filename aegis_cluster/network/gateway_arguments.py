@@ -62,6 +62,8 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """Whether clients must log in."""
     serves_data: bool = False
     """Whether HTTP has the routes of messages and events."""
+    serves_ui: bool = False
+    """Whether it also has the dashboard."""
     first_join_ms: int = 0
     """How long an empty group waits for more members before it assigns partitions."""
     create_topics: bool = True

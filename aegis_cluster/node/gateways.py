@@ -98,7 +98,7 @@ def warnings_of(config: NodeConfig) -> Iterator[str]:
         "read the metrics, and change and delete schemas",
     )
     for key, name, at, acts in (
-        ("http_users", "HTTP", config.http, anything if config.http_data else schemas),
+        ("http_users", "HTTP", config.http, anything if config.serves_data else schemas),
         ("kafka_users", "Kafka's port", config.kafka, anything),
     ):
         if at and not getattr(config, key) and (logins or config.has_keys):
@@ -121,7 +121,8 @@ def arguments_of(config: NodeConfig, cluster_id: str = "") -> GatewayArguments:
         cluster_id=cluster_id,
         shards=tuple(config.control_endpoint(ShardId(shard)) for shard in range(config.shards)),
         insecure=config.insecure,
-        serves_data=config.http_data,
+        serves_data=config.serves_data,
+        serves_ui=config.http_ui,
         first_join_ms=config.kafka_first_join_ms,
         create_topics=config.kafka_create_topics,
         partitions=config.kafka_partitions,

@@ -76,7 +76,7 @@ def _doors(config: NodeConfig) -> list[dict[str, Any]]:
             "is_local": is_loopback(host),
             "has_login": has_login,
             "is_encrypted": is_encrypted,
-            "has_data": kind in ("native", "kafka") or (kind == "http" and config.http_data),
+            "has_data": kind in ("native", "kafka") or (kind == "http" and config.serves_data),
         }
         for kind, host, port, has_login, is_encrypted in doors
     ]

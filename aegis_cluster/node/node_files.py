@@ -102,9 +102,10 @@ class Wanted(NamedTuple):
     http_port: int | None = None
     kafka_create_topics: bool | None = None
     kafka_partitions: int | None = None
+    http_ui: bool | None = None
 
 
-_CHANGEABLE: Final = ("kafka_create_topics", "kafka_partitions")
+_CHANGEABLE: Final = ("kafka_create_topics", "kafka_partitions", "http_ui")
 """The options that replace the settings of the same names."""
 
 

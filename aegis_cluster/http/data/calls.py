@@ -32,6 +32,8 @@ STATUSES: Final[dict[type[Exception], int]] = {
     errors.OutcomeUnknown: UNKNOWN,
     errors.Forbidden: 403,
     errors.TopicNotFound: 404,
+    errors.GroupNotFound: 404,
+    errors.SubscriptionNotFound: 404,
     errors.ProducerFenced: 409,
     errors.OutOfOrderSequence: 409,
     errors.InvalidTopic: 409,

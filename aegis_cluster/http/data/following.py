@@ -118,7 +118,10 @@ class Readers:
 class Following(Response):
     """The answer that goes on. opened: is closed at its end."""
 
-    media_type = MEDIA_TYPE
+    media_type: str = MEDIA_TYPE
+    meaning = (
+        "Server-Sent Events with this data. A last one of the type `problem` says why they end."
+    )
 
     def __init__(self, call: Call, items: Items, opened: Any) -> None:
         self.status_code = 200
@@ -146,8 +149,11 @@ class Following(Response):
                     async for piece in pieces:
                         await write(piece)
             except (AegisError, Refusal) as error:
-                last = _event_of(problem_of(error))
+                last = self._last(problem_of(error))
             await write(last, more=False)
+
+    def _last(self, problem: Problem) -> bytes:
+        return _event_of(problem)
 
     async def _pieces(self) -> AsyncGenerator[bytes]:
         now = asyncio.get_running_loop().time

@@ -10,11 +10,11 @@ import msgspec
 from aegis_cluster import versions
 from aegis_cluster.http.access import Right
 from aegis_cluster.http.answers import JSON_TYPE
-from aegis_cluster.http.data.following import MEDIA_TYPE
+from aegis_cluster.http.data.following import Following
 from aegis_cluster.http.data.shapes import ITEMS_MAX, Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from aegis_cluster.http.access import Needs
     from aegis_cluster.http.data.calls import Call
@@ -67,6 +67,10 @@ class Described(NamedTuple):
     takes: Any = None
     is_followed: bool = False
     file_types: tuple[str, ...] = ()
+    form: type[Following] = Following
+    """The answer of a route that is followed."""
+    glossary: Mapping[str, tuple[dict[str, Any], str]] = PARAMETERS
+    """What its parameters mean."""
 
 
 def description_of(table: Sequence[Described]) -> dict[str, Any]:
@@ -93,11 +97,8 @@ def _operation(row: Described, gives: Any, takes: Any, problem: Any) -> dict[str
     files: dict[str, Any] = {kind: {} for kind in row.file_types}
     done = {"description": "Done.", "content": {JSON_TYPE: {"schema": gives}, **files}}
     if row.is_followed:
-        done = {
-            "description": "Server-Sent Events with this data. A last one of the type `problem`"
-            " says why they end.",
-            "content": {MEDIA_TYPE: {"schema": gives}},
-        }
+        content = {row.form.media_type: {"schema": gives}}
+        done = {"description": row.form.meaning, "content": content}
     failed = {
         status: {"description": text, "content": {JSON_TYPE: {"schema": problem}}}
         for status, text in _ERRORS.items()
@@ -106,18 +107,21 @@ def _operation(row: Described, gives: Any, takes: Any, problem: Any) -> dict[str
     operation = {
         "operationId": row.name,
         "summary": row.summary,
-        "parameters": [_parameter(name, name in in_path) for name in (*in_path, *row.parameters)],
+        "parameters": [
+            _parameter(row, name, name in in_path) for name in (*in_path, *row.parameters)
+        ],
         "responses": {"200": done, **failed},
     }
     if isinstance(row.needs, Right):
-        operation["description"] = f"It needs the right `{row.needs.operation}` on the topic."
+        needed, kind, _ = row.needs
+        operation["description"] = f"It needs the right `{needed}` on the {kind}."
     if row.takes:
         operation["requestBody"] = {"required": True, "content": {JSON_TYPE: {"schema": takes}}}
     return operation
 
 
-def _parameter(name: str, is_in_path: bool) -> dict[str, Any]:
-    schema, text = PARAMETERS[name]
+def _parameter(row: Described, name: str, is_in_path: bool) -> dict[str, Any]:
+    schema, text = row.glossary[name]
     where = "path" if is_in_path else "query" if name.islower() else "header"
     return {
         "name": name,

@@ -23,7 +23,14 @@ from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.errors import AegisError, Misuse, ProducerFenced
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.data.calls import UNKNOWN, answer, problem_of, whole
-from aegis_cluster.http.data.shapes import NewMessages, Published, Receipt, from_shape, looks_binary
+from aegis_cluster.http.data.shapes import (
+    NewMessages,
+    Problem,
+    Published,
+    Receipt,
+    from_shape,
+    looks_binary,
+)
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import Batch, Produce, Produced
@@ -69,7 +76,13 @@ class Publishing:
         """The door's own producers, for requests that name none. Each has one at a time."""
 
     async def publish(self, call: Call) -> Response:
-        messages = await call.written(NewMessages)
+        outcome = await self.store(call, await call.written(NewMessages))
+        if isinstance(outcome, Problem):
+            return answer(outcome, outcome.error_code)
+        return answer(Published(outcome))
+
+    async def store(self, call: Call, messages: list[NewMessage]) -> list[Receipt] | Problem:
+        """Publish to the topic of the path. Raises only before anything is sent."""
         given = await _given_stamp(call)
         info = await call.topic()
         await call.turns.wait()
@@ -90,7 +103,7 @@ class Publishing:
             for count, slot in enumerate(slots[partition]):
                 receipts[slot] = Receipt(partition, outcome + count)
         if not failures:
-            return answer(Published([receipt for receipt in receipts if receipt is not None]))
+            return [receipt for receipt in receipts if receipt is not None]
         problem = max(failures, key=lambda failure: failure.error_code == UNKNOWN)
         if len(failures) < len(batches):
             problem.error_code, problem.error, problem.receipts = (
@@ -98,7 +111,7 @@ class Publishing:
                 "PartlyPublished",
                 receipts,
             )
-        return answer(problem, problem.error_code)
+        return problem
 
     @contextmanager
     def _own_stamp(self) -> Iterator[Stamp]:

@@ -21,6 +21,8 @@ from aegis_cluster.http.sql.route import FILE_TYPES, Queries
 from aegis_cluster.rights.model import Kind, Operation
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from starlette.requests import Request
 
     from aegis_cluster.http.access import Entrance, Handler, Needs
@@ -83,13 +85,13 @@ def _table(publishing: Publishing, queries: Queries) -> list[Described]:
 
 
 class DataRoutes:
-    """The routes of one door."""
+    """The routes of one door. more: those of the dashboard."""
 
-    def __init__(self, engines: Engines) -> None:
+    def __init__(self, engines: Engines, more: Sequence[Described] = ()) -> None:
         self._engines = engines
         self._turns = Turns()
         self._readers = following.Readers()
-        self.table = _table(Publishing(), Queries())
+        self.table = [*_table(Publishing(), Queries()), *more]
 
     def routes(self) -> list[Declared]:
         paths: defaultdict[str, dict[str, tuple[Needs, Handler]]] = defaultdict(dict)
@@ -113,8 +115,8 @@ class DataRoutes:
             if isinstance(result, Response):
                 return result
             if request.method == "HEAD":
-                return Response(media_type=following.MEDIA_TYPE)
-            return following.Following(call, result, opened.pop_all())
+                return Response(media_type=row.form.media_type)
+            return row.form(call, result, opened.pop_all())
 
 
 class _DataRoute(Declared):

@@ -81,8 +81,7 @@ class Collector:
         answers = await asyncio.gather(*(ask_node(cluster, info, deadline) for info in infos))
         nodes = dict(zip(infos, answers, strict=True))
         topics = self._topics(nodes)
-        await self._ask_groups()
-        groups = await self._group_figures(topics)
+        groups = await self._groups_in(topics)
         waiting = None
         if LATER_TOPIC in cluster.metadata.topics:
             with suppress(AegisError):
@@ -128,6 +127,18 @@ class Collector:
         return topics
 
     # ---- groups
+
+    async def groups_at(
+        self, nodes: Mapping[NodeInfo, list[ShardStatus | None]]
+    ) -> dict[str, GroupFigures]:
+        """Only the groups, for a caller that has the reports of all shards."""
+        return await self._groups_in(self._topics(nodes))
+
+    async def _groups_in(
+        self, topics: Mapping[str, Mapping[int, PartitionFigures]]
+    ) -> dict[str, GroupFigures]:
+        await self._ask_groups()
+        return await self._group_figures(topics)
 
     async def _ask_groups(self) -> None:
         """Renew the offsets of as many groups as the time allows, those with the oldest first."""

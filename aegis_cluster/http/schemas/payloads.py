@@ -177,7 +177,7 @@ def _protobuf(source: Source) -> Read:
 
     def read(data: bytes) -> Any:
         stream = io.BytesIO(data)
-        path = tuple(_number(stream) for _ in range(_number(stream))) or (0,)
+        path = type_path(stream)
         if path not in classes:
             classes[path] = schema.message_class(path)
         return MessageToDict(
@@ -189,6 +189,11 @@ def _protobuf(source: Source) -> Read:
         )
 
     return read
+
+
+def type_path(stream: io.BytesIO) -> tuple[int, ...]:
+    """Read which message of its Protobuf file a payload is."""
+    return tuple(_number(stream) for _ in range(_number(stream))) or (0,)
 
 
 def _number(stream: io.BytesIO) -> int:

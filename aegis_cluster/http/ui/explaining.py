@@ -1,0 +1,66 @@
+"""The route of `explain`. It asks as its user, because findings name topics and readers."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from aegis_cluster.basics.tasks import together
+from aegis_cluster.client.connection.metadata_status import metadata_status
+from aegis_cluster.client.connection.status import ask_node, topics_status
+from aegis_cluster.errors import Misuse
+from aegis_cluster.explain import gather
+from aegis_cluster.http.answers import in_path
+
+if TYPE_CHECKING:
+    from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.ui.watch import Watch
+
+KINDS: Final = ("topic", "partition", "group", "subscription", "txn")
+WATCH_S: Final = 1.0
+"""The time between the two looks at a reader."""
+SHARD_S: Final = 1.0
+
+
+async def explain(watch: Watch, call: Call) -> dict[str, Any]:
+    kind, name = (in_path(call.request, part) for part in ("what", "name"))
+    engine, look = call.engine, partial(_status, call.engine.cluster)
+    match kind:
+        case "topic":
+            found = await gather.topic(engine, look, name)
+        case "partition":
+            found = await gather.partition(look, name)
+        case "group":
+            found = await gather.group(engine, look, name, WATCH_S)
+        case "subscription":
+            found = await gather.subscription(engine, look, name, WATCH_S)
+        case "txn":
+            found = await gather.transaction(engine, look, name)
+        case _:
+            raise Misuse(f"{kind[:40]!r} cannot be explained; allowed: {', '.join(KINDS)}.")
+    return found.as_json()
+
+
+async def _status(cluster: ClusterClient) -> dict[str, Any]:
+    """What `gather` needs of the cluster's status."""
+    await cluster.catch_up(None, cluster.deadline_in(gather.ANSWER_S))
+    infos, deadline = list(cluster.metadata.nodes.values()), cluster.deadline_in(SHARD_S)
+    answers = await together(lambda info: ask_node(cluster, info, deadline), infos)
+    nodes = dict(zip(infos, answers, strict=True))
+    topics = await topics_status(cluster, cluster.deadline_in(SHARD_S))
+    return {
+        "metadata": metadata_status(nodes),
+        "topics": topics,
+        "nodes": [
+            {"name": info.name, "alive": all(shards), "shards": list(map(_shard, shards))}
+            for info, shards in nodes.items()
+        ],
+    }
+
+
+def _shard(report: dict[str, Any] | None) -> dict[str, Any]:
+    if report is None:
+        return {"alive": False}
+    why = report["identity"].get("no_majority")
+    return {"alive": True, "damaged": report["damaged"], "no_majority": why}

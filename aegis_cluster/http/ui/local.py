@@ -1,0 +1,121 @@
+"""The dashboard of `aegis ui`: a door on this machine that acts with the key of its command.
+
+The rule it protects: only who has the secret of its link gets the rights of that key. The secret is
+no cookie, because a browser would send that to every port of this machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import secrets
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING
+from urllib.parse import parse_qs
+
+from uvicorn.server import ServerState
+
+from aegis_cluster.http.access import Entrance, Gate, Open
+from aegis_cluster.http.answers import Refusal
+from aegis_cluster.http.app import application
+from aegis_cluster.http.data.engines import CLUSTER_S, Engines
+from aegis_cluster.http.data.routes import DataRoutes
+from aegis_cluster.http.logins import Logins
+from aegis_cluster.http.schemas.examiner import Examiner
+from aegis_cluster.http.schemas.routes import SchemaRoutes
+from aegis_cluster.http.schemas.workers import Workers
+from aegis_cluster.http.server import STOP_S, Connection, config_of
+from aegis_cluster.http.ui.pages import page_routes
+from aegis_cluster.http.ui.routes import dashboard_routes
+from aegis_cluster.http.ui.watch import Watch
+from aegis_cluster.rights.model import ANONYMOUS
+from aegis_cluster.rights.table import Rights
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import AsyncIterator
+
+    from starlette.types import ASGIApp, Receive, Scope, Send
+
+    from aegis_cluster.client.session import Session
+    from aegis_cluster.engine import StreamingEngine
+
+
+class _Secret(Logins):
+    """The only login."""
+
+    def __init__(self, session: Session, secret: str) -> None:
+        super().__init__(session, lambda _name, _host: None)
+        self._header = f"Bearer {secret}".encode()
+
+    async def user_of(self, header: str, host: str) -> str:
+        if not hmac.compare_digest(header.encode(errors="replace"), self._header):
+            raise Refusal(
+                401,
+                "Open the link that `aegis ui` has printed; it has a new secret at each start.",
+                {"www-authenticate": 'Bearer realm="aegis ui"'},
+            )
+        return ANONYMOUS
+
+
+class _KeyGate(Gate):
+    """It has no rules: the nodes judge each request by the key."""
+
+    def __init__(self, session: Session, secret: str) -> None:
+        super().__init__(session)
+        self.rights.rights, self.rights.is_known = Rights(), True
+        self.logins = _Secret(session, secret)
+
+    async def know_rules(self, seconds: float) -> None:
+        return
+
+
+async def _with_login(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+    """An `EventSource` cannot send headers, so it has the secret in its query. A request without
+    any gets a wrong one, so that no browser asks for a password."""
+    if not any(name == b"authorization" and value for name, value in scope["headers"]):
+        secret = parse_qs(scope["query_string"].decode("latin-1")).get("secret", [""])[0]
+        login = b"authorization", b"Bearer " + secret.encode(errors="replace")
+        scope = {**scope, "headers": [login, *scope["headers"]]}
+    await app(scope, receive, send)
+
+
+@asynccontextmanager
+async def dashboard(engine: StreamingEngine, listener: socket.socket) -> AsyncIterator[str]:
+    """Serve the dashboard of an open engine during the block. Yields the link to it."""
+    session, secret, (host, port) = engine.session, secrets.token_urlsafe(), listener.getsockname()
+    connect = session._connect
+    assert connect is not None
+    session.request_timeout = min(session.request_timeout, CLUSTER_S)
+    gate, workers, watch = _KeyGate(session, secret), Workers(), Watch(session)
+    engines = Engines(lambda _: connect())
+    table = [
+        *SchemaRoutes(session, Examiner(workers.answer)).routes(),
+        *DataRoutes(engines, dashboard_routes(watch)).routes(),
+        *page_routes(Open.TO_ALL),
+    ]
+    app = application(table, Entrance(gate, has_users=True), host=host)
+
+    async def with_login(scope: Scope, receive: Receive, send: Send) -> None:
+        await _with_login(app, scope, receive, send)
+
+    state = ServerState()
+    async with AsyncExitStack() as ends:
+        for part in (gate, workers, watch, engines):
+            ends.push_async_callback(part.close)
+        ends.push_async_callback(_end_requests, state)
+        accept = partial(Connection, config_of(with_login), state, {})
+        server = await asyncio.get_running_loop().create_server(accept, sock=listener)
+        ends.callback(server.close)
+        yield f"http://{host}:{port}/ui/#secret={secret}"
+
+
+async def _end_requests(state: ServerState) -> None:
+    for connection in list(state.connections):
+        connection.shutdown()
+    if state.tasks:
+        await asyncio.wait(state.tasks, timeout=STOP_S)
+    for task in state.tasks:
+        task.cancel()
+    await asyncio.gather(*state.tasks, return_exceptions=True)

@@ -1,0 +1,219 @@
+"""The routes of persistent subscriptions, their dead letters, and messages for later."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Final
+
+from msgspec import structs
+
+from aegis_cluster.basics.tasks import together
+from aegis_cluster.client.message import ReceivedMessage
+from aegis_cluster.client.read.search import Conditions
+from aegis_cluster.client.subscriptions.replay import DeadLetters
+from aegis_cluster.errors import AegisError, Misuse
+from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.answers import in_path
+from aegis_cluster.http.data.calls import answer, problem_of
+from aegis_cluster.http.ui import shapes
+from aegis_cluster.http.ui.asking import count, page, sight, wanted
+from aegis_cluster.http.ui.contents import Codec, content_of, shown
+from aegis_cluster.http.ui.watch import SURVEY_S
+from aegis_cluster.limits import MIB
+from aegis_cluster.rights.model import Kind, Need, Operation
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from starlette.responses import Response
+
+    from aegis_cluster.client.subscriptions.persistent import (
+        PersistentSubscription,
+        SubscriptionDescription,
+        SubscriptionListing,
+    )
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.ui.watch import Watch
+
+AT_ONCE: Final = 4
+PAGE_BYTES: Final = 8 * MIB
+
+
+async def listed(watch: Watch, call: Call) -> shapes.Queues:
+    text, sees, sees_queue = wanted(call), sight(call), sight(call, Kind.QUEUE)
+    rows = [
+        row if sees(row.dead_letter_topic or row.topic) else _without_letters(row)
+        for row in await watch.shared(_queues)
+        if text in f"{row.topic}/{row.name}".casefold() and sees(row.topic) and sees_queue(row.name)
+    ]
+    return shapes.Queues(len(rows), page(call, rows))
+
+
+def _without_letters(row: shapes.QueueRow) -> shapes.QueueRow:
+    return structs.replace(row, dead_letter_topic=None)
+
+
+async def _queues(watch: Watch) -> list[shapes.QueueRow]:
+    """Those that do not answer in time have only the figures of the list."""
+    engine = watch.engine
+    listings = await engine.list_subscriptions()
+    deadline = engine.deadline(SURVEY_S)
+
+    async def row(listing: SubscriptionListing) -> shapes.QueueRow:
+        handle = engine.persistent_subscription(listing.topic, listing.name)
+        try:
+            if (left_s := deadline - engine.cluster.now()) > 0:
+                return _row(await handle.describe(timeout=left_s))
+        except AegisError:
+            pass
+        return shapes.QueueRow(listing.topic, listing.name, listing.consumers, listing.parked)
+
+    return await together(row, listings, AT_ONCE)
+
+
+def _row(queue: SubscriptionDescription) -> shapes.QueueRow:
+    return shapes.QueueRow(
+        queue.topic,
+        queue.name,
+        len(queue.consumers),
+        queue.parked,
+        sum(queue.lag.values()),
+        queue.ready,
+        queue.held,
+        queue.delayed,
+        queue.config.dead_letter,
+    )
+
+
+def _handle(call: Call, on_topic: Operation) -> PersistentSubscription:
+    """Raises `Forbidden`."""
+    visit_of(call.request).require(Need(on_topic, Kind.TOPIC, call.topic_name))
+    return call.engine.persistent_subscription(call.topic_name, in_path(call.request, "queue"))
+
+
+def _letters(call: Call, handle: PersistentSubscription) -> DeadLetters:
+    return DeadLetters(handle._calls, lambda: call.engine.deadline(None))
+
+
+async def describe(watch: Watch, call: Call) -> shapes.Queue:
+    queue = await _handle(call, Operation.DESCRIBE).describe()
+    row, config = _row(queue), queue.config
+    if not sight(call)(config.dead_letter or queue.topic):
+        row = _without_letters(row)
+    return shapes.Queue(
+        **structs.asdict(row),
+        consumer_list=[
+            shapes.Consumer(each.name, each.client, each.holds, each.silent_ms)
+            for each in queue.consumers
+        ],
+        config={
+            "ack_timeout_ms": config.ack_timeout_ms,
+            "max_deliveries": config.max_deliveries,
+            "strategy": config.strategy,
+            "ordered": config.ordered,
+        },
+    )
+
+
+# ---- messages that have failed
+
+
+async def dead(watch: Watch, call: Call) -> shapes.Letters:
+    limit, text, codec = count(call), wanted(call), Codec(watch, call)
+    conditions, letters, size = Conditions(text=text), list[shapes.Letter](), 0
+    async with aclosing(_failed(call)) as failed:
+        async for letter, stored in failed:
+            decoded = stored and await codec.decoded(stored)
+            if text in letter.error.casefold() or (decoded and conditions.matches(decoded)):
+                if len(letters) == limit or size > PAGE_BYTES:
+                    return shapes.Letters(more=True, letters=letters)
+                if stored and decoded:
+                    letter.message = shown(stored, decoded)
+                    size += _size(letter.message)
+                letters.append(letter)
+    return shapes.Letters(more=False, letters=letters)
+
+
+def _size(content: shapes.Content) -> int:
+    return len(content.json or str(content.payload))
+
+
+async def _failed(call: Call) -> AsyncGenerator[tuple[shapes.Letter, ReceivedMessage | None]]:
+    handle = _handle(call, Operation.READ)
+    async for each in handle._each_parked(None, lambda: call.engine.deadline(None)):
+        facts = each.partition, each.offset, each.delivery_count, each.reason, "", each.parked_at
+        yield shapes.Letter("parked", *facts, None), each.message
+    if not await _reads_letters(call, handle):
+        return
+    async with aclosing(_letters(call, handle).each()) as letters:
+        async for it in letters:
+            facts = it.partition, it.offset, it.delivery_count, it.error, it.traceback, it.died_at
+            yield shapes.Letter("dead", *facts, None), it.message
+
+
+async def _reads_letters(call: Call, handle: PersistentSubscription) -> bool:
+    topic = (await handle._calls.open("look", call.engine.deadline(None))).rules.dead_letter
+    return bool(topic) and visit_of(call.request).permits(Operation.READ, Kind.TOPIC, topic)
+
+
+async def replay(watch: Watch, call: Call) -> shapes.Replayed | Response:
+    handle, (asked,) = _handle(call, Operation.READ), await call.written(shapes.Replay)
+    if asked.all == bool(asked.messages):
+        raise Misuse(
+            'Give either `messages`, each with `partition` and `offset`, or `"all": true`.'
+        )
+    places = {(place.partition, place.offset) for place in asked.messages}
+    found = [await handle._parked_at(*at, call.engine.deadline(None)) for at in sorted(places)]
+    reads_letters = await _reads_letters(call, handle)
+    try:
+        total = await handle.replay_parked(None if asked.all else list(filter(None, found)))
+        remarks = []
+        if reads_letters and (asked.all or total < len(places)):
+            letters = await _letters(call, handle).replay(
+                lambda letter: asked.all or (letter.partition, letter.offset) in places
+            )
+            total, remarks = total + letters.count, letters.remarks(handle.topic)
+    except AegisError as error:
+        problem = problem_of(error, is_write=True)
+        return answer(problem, problem.error_code)
+    if total < len(places):
+        remarks.append(f"{len(places) - total:,} of these messages had nothing to replay.")
+    return shapes.Replayed(total, remarks)
+
+
+# ---- messages for later
+
+
+async def waiting_topics(watch: Watch, call: Call) -> shapes.WaitingTopics:
+    sees = sight(call)
+    return shapes.WaitingTopics([row for row in await watch.shared(_counts) if sees(row.topic)])
+
+
+async def _counts(watch: Watch) -> list[shapes.WaitingRow]:
+    return [shapes.WaitingRow(**asdict(row)) for row in await watch.engine.count_waiting()]
+
+
+async def waiting(watch: Watch, call: Call) -> shapes.WaitingMessages:
+    codec, messages, size = Codec(watch, call), [], 0
+    for each in await call.engine.list_waiting(call.topic_name, count(call)):
+        key, payload, headers = each.message.key, each.message.payload, each.message.headers
+        stored = ReceivedMessage(key, payload, headers, each.due, each.topic, -1, -1)
+        fields = content_of(stored, await codec.decoded(stored))
+        for name in ("topic", "partition", "offset", "timestamp"):
+            del fields[name]
+        messages.append(shapes.Waiting(id=each.id, due=each.due, **fields))
+        if (size := size + _size(messages[-1])) > PAGE_BYTES:
+            break
+    return shapes.WaitingMessages(messages)
+
+
+async def cancel(watch: Watch, call: Call) -> shapes.Cancelled | Response:
+    (asked,) = await call.written(shapes.Cancel)
+    if not asked.id.startswith(f"{call.topic_name}:"):
+        raise Misuse(f"{asked.id[:300]!r} is not the id of a message for {call.topic_name}.")
+    try:
+        return shapes.Cancelled(await call.engine.cancel(asked.id))
+    except AegisError as error:
+        problem = problem_of(error, is_write=True)
+        return answer(problem, problem.error_code)

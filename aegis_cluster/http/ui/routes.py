@@ -1,0 +1,186 @@
+"""The JSON routes of the dashboard: what each needs, takes and answers."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from starlette.responses import Response
+
+from aegis_cluster.http.access import Open, Right
+from aegis_cluster.http.data.calls import answer
+from aegis_cluster.http.data.openapi import PARAMETERS, Described
+from aegis_cluster.http.data.publishing import Publishing
+from aegis_cluster.http.data.shapes import ITEMS_MAX, Receipt
+from aegis_cluster.http.ui import (
+    explaining,
+    groups,
+    nodes,
+    queues,
+    searching,
+    sending,
+    shapes,
+    topics,
+)
+from aegis_cluster.rights.model import Kind, Operation
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from aegis_cluster.http.access import Needs
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.ui.watch import Watch
+
+    Handler = Callable[[Watch, Call], Awaitable[Any]]
+
+_TEXT: Final = {"type": "string"}
+_TEXTS: Final = {"type": "array", "items": _TEXT}
+_NUMBER: Final = {"type": "integer", "minimum": 0}
+_COUNT: Final = {"type": "integer", "minimum": 1, "maximum": ITEMS_MAX}
+_PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = PARAMETERS | {
+    "group": (_TEXT, "The name of the consumer group."),
+    "queue": (_TEXT, "The name of the persistent subscription."),
+    "partition": (_NUMBER, "The number of the partition."),
+    "offset": (_NUMBER, "The offset of the message."),
+    "what": (_TEXT | {"enum": list(explaining.KINDS)}, "The kind of thing to explain."),
+    "name": (_TEXT, "Its name, such as orders, orders/0 or orders/billing."),
+    "q": (_TEXT, "Only those with this text, in any case."),
+    "skip": (_NUMBER, "How many come before the page."),
+    "limit": (_COUNT, "The most items."),
+    "kind": (_TEXT, "Only topics of this kind, such as events or cdc."),
+    "sort": (
+        _TEXT,
+        "name; or the largest first: messages, bytes or rate of topics, lag of groups.",
+    ),
+    "key": (_TEXT, "Only messages with this key."),
+    "text": (_TEXT, "Only those with this text in key, payload or headers, in any case."),
+    "header": (_TEXTS, "Only those with this header: NAME, or NAME=VALUE."),
+    "field": (_TEXTS, "Only those whose JSON has this: PATH=VALUE, such as customer.id=7."),
+    "from": (_TEXT, "An offset, a time, or how long ago, such as 1h."),
+    "until": (_TEXT, "Only before this time, or so long ago."),
+    "last": (_COUNT, "Only so many of the newest."),
+}
+_PAGE: Final = ("q", "skip", "limit")
+_CONDITIONS: Final = ("key", "text", "header", "field", "partition")
+_SEARCH: Final = (*_CONDITIONS, "from", "until", "limit")
+_SEE, _READ, _WRITE = (
+    Right(operation, Kind.TOPIC, "topic")
+    for operation in (Operation.DESCRIBE, Operation.READ, Operation.WRITE)
+)
+_SEE_QUEUE, _READ_QUEUE = (
+    Right(operation, Kind.QUEUE, "queue") for operation in (Operation.DESCRIBE, Operation.READ)
+)
+_SEE_NODES: Final = Right(Operation.DESCRIBE)
+_ANY: Final = Open.TO_USERS
+_QUEUE: Final = "/queues/{topic}/{queue}"
+
+
+def dashboard_routes(watch: Watch) -> list[Described]:
+    """The rows for `DataRoutes`."""
+
+    def row(
+        name: str, line: str, needs: Needs, handler: Handler, *more: Any, **options: Any
+    ) -> Described:
+        async def handle(call: Call) -> Any:
+            result = await handler(watch, call)
+            is_ready = isinstance(result, Response) or options.get("is_followed")
+            return result if is_ready else answer(result)
+
+        line = line.replace(" ", " /ui/api")
+        described = Described(f"ui_{name}", line, needs, handle, *more, **options)
+        return described._replace(glossary=_PARAMETERS)
+
+    return [
+        row("me", "GET /me", _ANY, nodes.me, "Who asks, and what is switched on.", shapes.Me),
+        row(
+            "cluster", "GET /cluster", _SEE_NODES, nodes.cluster,
+            "The nodes, and the partitions that they lead.", shapes.Cluster,
+        ),
+        row(
+            "rates", "GET /rates", _ANY, nodes.rates,
+            "Throughput and lag of the last two minutes, as far as somebody has asked in them.",
+            shapes.Rates, ("topic", "group"),
+        ),
+        row(
+            "work", "GET /work", _SEE_NODES, nodes.work,
+            "The moves and backups that are under way.", shapes.Work,
+        ),
+        row(
+            "topics", "GET /topics", _ANY, topics.listed,
+            "A page of the topics, with their figures.", shapes.Topics, (*_PAGE, "kind", "sort"),
+        ),
+        row(
+            "topic", "GET /topics/{topic}", _SEE, topics.describe,
+            "A topic with its partitions, settings and groups.", shapes.TopicDetails,
+        ),
+        row(
+            "search", "GET /topics/{topic}/search", _READ, searching.search,
+            "Search the stored messages.", shapes.Line, (*_SEARCH, "last"),
+            is_followed=True, form=searching.Lines,
+        ),
+        row(
+            "keys", "GET /topics/{topic}/keys", _READ, searching.keys,
+            "The newest record of each key, the newest first.", shapes.Line, _SEARCH,
+            is_followed=True, form=searching.Lines,
+        ),
+        row(
+            "tail", "GET /topics/{topic}/tail", _READ, searching.tail,
+            "Follow new messages, or the newest of them if there are many.", shapes.Shown,
+            (*_CONDITIONS, "Last-Event-ID", "last_event_id"), is_followed=True,
+        ),
+        row(
+            "message", "GET /topics/{topic}/messages/{partition}/{offset}", _READ, searching.one,
+            "One message.", shapes.Shown,
+        ),
+        row(
+            "send", "POST /topics/{topic}/messages", _WRITE, partial(sending.send, Publishing()),
+            "Publish a message, or a stored one again with changes.", Receipt,
+            ("Idempotency-Key",), shapes.Draft,
+        ),
+        row(
+            "groups", "GET /groups", _ANY, groups.listed,
+            "A page of the consumer groups, with their lags.", shapes.Groups, (*_PAGE, "sort"),
+        ),
+        row(
+            "group", "GET /groups/{group}", Right(Operation.DESCRIBE, Kind.GROUP, "group"),
+            groups.describe, "A consumer group with its members and positions.", shapes.Group,
+        ),
+        row(
+            "queues", "GET /queues", _ANY, queues.listed,
+            "A page of the persistent subscriptions.", shapes.Queues, _PAGE,
+        ),
+        row(
+            "queue", f"GET {_QUEUE}", _SEE_QUEUE, queues.describe,
+            "A persistent subscription. It also needs `describe` on the topic.", shapes.Queue,
+        ),
+        row(
+            "dead", f"GET {_QUEUE}/dead", _READ_QUEUE, queues.dead,
+            "Parked messages and dead letters. It also needs `read` on their topics.",
+            shapes.Letters, ("q", "limit"),
+        ),
+        row(
+            "replay", f"POST {_QUEUE}/replay", _READ_QUEUE, queues.replay,
+            "Deliver them again, each once. It also needs `read` on their topics.",
+            shapes.Replayed, (), shapes.Replay,
+        ),
+        row(
+            "later", "GET /later", _ANY, queues.waiting_topics,
+            "How many messages wait for their time, by topic.", shapes.WaitingTopics,
+        ),
+        row(
+            "waiting", "GET /later/{topic}", _READ, queues.waiting,
+            "The next messages that will arrive in a topic.", shapes.WaitingMessages, ("limit",),
+        ),
+        row(
+            "cancel", "POST /later/{topic}/cancel", _WRITE, queues.cancel,
+            "Cancel a message for later.", shapes.Cancelled, (), shapes.Cancel,
+        ),
+        row(
+            "feeds", "GET /feeds", _ANY, topics.feeds,
+            "The change feeds, and what their connectors do.", shapes.Feeds,
+        ),
+        row(
+            "explain", "GET /explain/{what}/{name}", _ANY, explaining.explain,
+            "Why something makes no progress, and what to do.", shapes.Explanation,
+        ),
+    ]  # fmt: skip

@@ -1,0 +1,293 @@
+"""The routes that read messages: search, the newest of each key, the tail, and one by its place."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import heapq
+from contextlib import aclosing
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from aegis_cluster.basics.tasks import meanwhile
+from aegis_cluster.client.message import Offset
+from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.client.read.search import Conditions, Search, Searcher, moment, search_of
+from aegis_cluster.errors import Misuse
+from aegis_cluster.http.access import still_admitted
+from aegis_cluster.http.answers import Refusal, in_path
+from aegis_cluster.http.data import following
+from aegis_cluster.http.data.calls import whole
+from aegis_cluster.http.ui import shapes
+from aegis_cluster.http.ui.asking import count
+from aegis_cluster.http.ui.contents import Codec, shown
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from aegis_cluster.client.read.scan import Ranges
+    from aegis_cluster.client.read.search import FoundMessage
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.data.shapes import Problem
+    from aegis_cluster.http.ui.watch import Watch
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+FOUND: Final = 100
+TELL_S: Final = 0.25
+KEYS_MAX: Final = 200_000
+TAIL_S: Final = 0.5
+TAIL_MAX: Final = 100
+"""The messages that a tail shows at a time. No person reads more, and writers would pay for it."""
+TAIL_SEARCHED_MAX: Final = 5_000
+"""Those that a tail with conditions looks at."""
+
+
+class Lines(following.Following):
+    """An answer of JSON lines, which ends with its connection."""
+
+    media_type = "application/x-ndjson"
+    meaning = "Lines with this JSON. Close the connection to cancel."
+
+    def _last(self, problem: Problem) -> bytes:
+        return _line(shapes.Line(problem=problem))
+
+    async def _pieces(self) -> AsyncGenerator[bytes]:
+        now = asyncio.get_running_loop().time
+        look_at = now() + following.LOOK_S
+        async for _, line in self._items:
+            if now() >= look_at:
+                await still_admitted(self._call.request)
+                look_at = now() + following.LOOK_S
+            yield _line(line)
+
+
+def _line(line: shapes.Line) -> bytes:
+    return msgspec.json.encode(line) + b"\n"
+
+
+class _Reader(Searcher):
+    """A search for the user of a request. ranges: where, if not as the search says."""
+
+    def __init__(
+        self, call: Call, codec: Codec, search: Search, ranges: Ranges | None = None
+    ) -> None:
+        def deadline() -> float:
+            return call.engine.deadline(None)
+
+        super().__init__(call.engine.cluster, search, codec, deadline)
+        self._given = ranges
+
+    async def _ranges(self) -> Ranges:
+        return await super()._ranges() if self._given is None else self._given
+
+    @property
+    def progress(self) -> shapes.Line:
+        total = sum(map(len, self.ranges.values()))
+        return shapes.Line(progress=shapes.Progress(self._read, total))
+
+    async def with_pauses(self) -> AsyncGenerator[FoundMessage | None]:
+        """The matches, and None whenever it is time to tell the progress."""
+        found: asyncio.Queue[FoundMessage] = asyncio.Queue(FOUND)
+
+        async def search() -> None:
+            async with aclosing(self.run()) as matches:
+                async for message in matches:
+                    await found.put(message)
+
+        now = asyncio.get_running_loop().time
+        tell_at = now() + TELL_S
+        async with meanwhile(search()) as (searching,):
+            while not (searching.done() and found.empty()):
+                if found.empty():
+                    async with meanwhile(found.get()) as (getting,):
+                        both = searching, getting
+                        await asyncio.wait(both, timeout=TELL_S, return_when="FIRST_COMPLETED")
+                    if not getting.cancelled():
+                        yield getting.result()
+                else:
+                    yield found.get_nowait()
+                if now() >= tell_at:
+                    tell_at = now() + TELL_S
+                    yield None
+            searching.result()
+        yield None
+
+
+# ---- the conditions in a query
+
+
+def _search_in(call: Call, info: TopicInfo) -> Search:
+    """Raises `Misuse`, `Refusal`."""
+    query, partition = call.request.query_params, call.number("partition")
+    if partition is not None and partition >= len(info.partitions):
+        raise Misuse(f"{info.name} has the partitions 0 to {len(info.partitions) - 1}.")
+    headers, fields = (
+        [pair.partition("=") for pair in query.getlist(n)] for n in ("header", "field")
+    )
+    if not all(name and is_pair for name, is_pair, _ in fields):
+        raise Misuse("Write `field` as PATH=VALUE, such as customer.id=7.")
+    for pairs in (headers, fields):
+        if len({name for name, _, _ in pairs}) < len(pairs):
+            raise Misuse("A header or a field is given twice.")
+    conditions = Conditions(
+        query.get("key"),
+        {name: value if is_pair else None for name, is_pair, value in headers},
+        query.get("text") or None,
+        {name: value for name, _, value in fields},
+    )
+    since, until = query.get("from") or "earliest", query.get("until")
+    if since in ("earliest", "latest"):
+        start = Offset.of(since)
+    elif since.isdecimal():
+        start = Offset.at(whole(since, "from"))
+    else:
+        start = Offset.at_time(_time(since, "`from`"))
+    return search_of(
+        info.name,
+        conditions,
+        start=start,
+        until=_time(until, "`until`") if until else None,
+        partition=partition,
+        offset=None,
+        last=count(call, "last", 0) or None,
+    )
+
+
+def _time(text: str, what: str) -> datetime:
+    try:
+        time = datetime.fromisoformat(text)
+    except ValueError:
+        return moment(text, what)
+    return time if time.tzinfo else time.replace(tzinfo=UTC)
+
+
+# ---- the routes
+
+
+async def at(call: Call, codec: Codec, info: TopicInfo, place: shapes.Place) -> FoundMessage:
+    """The message at a place. Raises `Refusal`."""
+    if place.partition < len(info.partitions):
+        search = Search(info.name, partition=place.partition, offset=place.offset)
+        async with aclosing(_Reader(call, codec, search).run()) as matches:
+            async for message in matches:
+                return message
+    raise Refusal(
+        404,
+        f"{info.name} has no message at {place.partition}/{place.offset}. Retention, compaction and"
+        " transactions leave offsets without one.",
+    )
+
+
+async def one(watch: Watch, call: Call) -> shapes.Shown:
+    numbers = (whole(in_path(call.request, name), name) for name in ("partition", "offset"))
+    message = await at(call, Codec(watch, call), await call.topic(), shapes.Place(*numbers))
+    return shown(message.stored, message)
+
+
+async def search(watch: Watch, call: Call) -> following.Items:
+    asked = _search_in(call, await call.topic())
+    reader, limit = (
+        _Reader(call, Codec(watch, call), asked),
+        asked.last or count(call, default=FOUND),
+    )
+
+    async def lines() -> following.Items:
+        found, is_complete = 0, True
+        async with aclosing(reader.with_pauses()) as matches:
+            async for message in matches:
+                if message is None:
+                    yield "", reader.progress
+                    continue
+                yield "", shapes.Line(message=shown(message.stored, message))
+                if (found := found + 1) == limit and not asked.last:
+                    is_complete = False
+                    yield "", reader.progress
+                    break
+        yield "", shapes.Line(end=shapes.End(found, is_complete))
+
+    return lines()
+
+
+async def keys(watch: Watch, call: Call) -> following.Items:
+    """Conditions choose among the newest records, so they never bring back an older one. Only the
+    places are kept, and the records that are shown are read again."""
+    info, codec, limit = await call.topic(), Codec(watch, call), count(call, default=FOUND)
+    asked = replace(_search_in(call, info), last=None)
+    reader = _Reader(call, codec, replace(asked, conditions=Conditions(asked.conditions.key)))
+
+    async def lines() -> following.Items:
+        newest: dict[bytes, tuple[datetime, int, int, bool]] = {}
+        async with aclosing(reader.with_pauses()) as records:
+            async for it in records:
+                if it is None:
+                    yield "", reader.progress
+                elif (key := it.stored.key) is not None and it.timestamp is not None:
+                    data = key.encode() if isinstance(key, str) else key
+                    before = newest.get(name := hashlib.blake2b(data, digest_size=16).digest())
+                    if before is None or before[1] == it.partition or before[0] <= it.timestamp:
+                        is_shown = it.stored.payload is not None and asked.conditions.matches(it)
+                        newest[name] = it.timestamp, it.partition, it.offset, is_shown
+                    if len(newest) > KEYS_MAX:
+                        raise Misuse(
+                            f"{info.name} has more than {KEYS_MAX:,} keys. Name a key or a"
+                            " partition, begin at a later time, or ask in SQL."
+                        )
+        places = [place for place in newest.values() if place[-1]]
+        found = 0
+        for _, partition, offset, _ in heapq.nlargest(limit, places):
+            again = _Reader(call, codec, Search(info.name), {partition: range(offset, offset + 1)})
+            for message in [message async for message in again.run()]:
+                found += 1
+                yield "", shapes.Line(message=shown(message.stored, message))
+        yield "", shapes.Line(end=shapes.End(found, found == len(places), len(places)))
+
+    return lines()
+
+
+async def tail(watch: Watch, call: Call) -> following.Items:
+    """It passes over messages while more arrive than it shows, and says how many."""
+    info, codec, cluster = await call.topic(), Codec(watch, call), call.engine.cluster
+    asked, text = _search_in(call, info), following.last_id(call)
+    following.check_width(len(info.partitions))
+    search = Search(info.name, asked.conditions)
+    most = TAIL_MAX if search.conditions == Conditions() else TAIL_SEARCHED_MAX
+
+    async def bounds() -> Ranges:
+        ends = await list_offsets(cluster, info.name, call.engine.deadline(None))
+        if cluster.metadata.topic(info.name).partitions[0].log_id != info.partitions[0].log_id:
+            raise cluster.topic_gone(info.name)
+        chosen = (number for number in ends if asked.partition in (None, number))
+        return {n: range(ends[n].log_start, ends[n].last_stable_offset) for n in chosen}
+
+    if text:
+        offsets = (await following.resumed(call, info, text)).as_dict()
+    else:
+        offsets = {number: stored.stop for number, stored in (await bounds()).items()}
+
+    def event_id() -> str:
+        return following.id_of(info, ",".join(f"{n}:{offset}" for n, offset in offsets.items()))
+
+    async def events() -> following.Items:
+        skipped = 0
+        while True:
+            yield event_id(), None
+            await asyncio.sleep(TAIL_S)
+            stored = await bounds()
+            new = {n: range(max(offsets.get(n, 0), r.start), r.stop) for n, r in stored.items()}
+            if sum(map(len, new.values())) > most:
+                each = max(1, most // sum(map(bool, new.values())))
+                skipped += sum(len(span[:-each]) for span in new.values())
+                new = {number: span[-each:] for number, span in new.items()}
+            if any(new.values()):
+                async with aclosing(_Reader(call, codec, search, new).run()) as matches:
+                    async for message in matches:
+                        offsets[message.partition] = message.offset + 1
+                        item = shown(message.stored, message)
+                        item.skipped, skipped = skipped or msgspec.UNSET, 0
+                        yield event_id(), item
+            offsets.update({n: max(offsets.get(n, 0), r.stop) for n, r in stored.items()})
+
+    return events()

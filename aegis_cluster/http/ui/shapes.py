@@ -1,0 +1,435 @@
+"""The JSON of the dashboard's routes. A figure that is not known is null."""
+
+from datetime import datetime
+from typing import Annotated, Any, Literal
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from aegis_cluster.http.data.shapes import ITEMS_MAX, Binary, Problem
+
+_Number = Annotated[int, Meta(ge=0, lt=2**62)]
+
+
+class Me(Struct):
+    """Who asks, and what is switched on. `user` is null without logins."""
+
+    user: str | None
+    version: str
+    cluster_id: str
+    embedded: bool
+    sql: bool
+    data: bool
+    sees_nodes: bool
+
+
+class Disk(Struct):
+    """The disk with a node's data."""
+
+    free_bytes: int
+    total_bytes: int
+    is_low: bool
+
+
+class Node(Struct):
+    """A node. It is `alive` if all its shards answer."""
+
+    name: str
+    endpoint: str
+    alive: bool
+    state: str
+    version: str | None
+    rack: str | None
+    leaders: int
+    replicas: int
+    disk: Disk | None
+
+
+class Cluster(Struct):
+    """The nodes, and numbers of partitions. `troubled`: some topics that lack a replica."""
+
+    controller: str | None
+    nodes: list[Node]
+    topics: int
+    partitions: int
+    leaderless: int
+    under_replicated: int
+    troubled: list[str]
+
+
+class Point(Struct):
+    """New messages in a second, and those that groups have not read."""
+
+    time_ms: int
+    messages: float
+    lag: int | None
+
+
+class Rates(Struct):
+    """The oldest point first."""
+
+    points: list[Point]
+
+
+class Move(Struct, rename={"origin": "from"}):
+    """A partition that moves between nodes. `stuck`: why it does not go on."""
+
+    topic: str
+    partition: int
+    origin: list[str]
+    to: list[str]
+    bytes: int
+    bytes_left: int
+    stuck: str | None
+
+
+class Backup(Struct):
+    """A backup that is being taken, by a program on the machine `host`."""
+
+    id: str
+    host: str
+
+
+class Work(Struct):
+    """`waiting`: the moves that have not begun."""
+
+    moves: list[Move]
+    waiting: int
+    bytes_left: int
+    rebalancing: bool
+    backups: list[Backup]
+
+
+class TopicRow(Struct):
+    """A topic. `messages` counts offsets, also those that compaction has left empty."""
+
+    name: str
+    kind: str
+    holds_events: bool
+    compacted: bool
+    partitions: int
+    replicas: int
+    messages: int | None
+    bytes: int | None
+    rate: float
+    leaderless: int
+    under_replicated: int
+
+
+class Topics(Struct):
+    """A page of `total` topics."""
+
+    total: int
+    topics: list[TopicRow]
+
+
+class PartitionRow(Struct):
+    """A partition, with the names of its nodes."""
+
+    partition: int
+    leader: str | None
+    replicas: list[str]
+    in_sync: list[str]
+    start: int | None
+    end: int | None
+    bytes: int | None
+
+
+class May(Struct):
+    """The user's rights on a topic."""
+
+    read: bool
+    write: bool
+
+
+class Reader(Struct):
+    """A group, and its lag in one topic."""
+
+    name: str
+    lag: int | None
+
+
+class TopicDetails(TopicRow):
+    """A topic with its partitions, settings and readers."""
+
+    settings: dict[str, Any] | None
+    may: May
+    partition_list: list[PartitionRow]
+    groups: list[Reader]
+
+
+class Content(Struct, kw_only=True):
+    """What a message has. `json`: the payload, or what is `decoded` of it, as exact JSON text; null
+    for bytes. `text`: bytes that are UTF-8."""
+
+    key: str | Binary | None
+    headers: dict[str, str | Binary]
+    payload: Any
+    json: str | None
+    payload_as: Literal["json"] | UnsetType = UNSET
+    text: str | UnsetType = UNSET
+    decoded: Any | UnsetType = UNSET
+    decoded_key: Any | UnsetType = UNSET
+
+
+class Shown(Content, kw_only=True):
+    """A message, as `aegis find --json` prints it. `skipped`: how many offsets a tail has passed
+    over before it."""
+
+    topic: str
+    partition: int
+    offset: int
+    timestamp: str
+    skipped: int | UnsetType = UNSET
+
+
+class Progress(Struct):
+    """The offsets that were read, of all."""
+
+    done: int
+    total: int
+
+
+class End(Struct):
+    """`complete`: false if the limit has ended the search. `keys`: how many there are."""
+
+    found: int
+    complete: bool
+    keys: int | UnsetType = UNSET
+
+
+class Line(Struct):
+    """A line of a search, with one of these fields. The last line has `end` or `problem`."""
+
+    progress: Progress | UnsetType = UNSET
+    message: Shown | UnsetType = UNSET
+    end: End | UnsetType = UNSET
+    problem: Problem | UnsetType = UNSET
+
+
+class Place(Struct, forbid_unknown_fields=True, frozen=True):
+    """Where a message is in its topic."""
+
+    partition: _Number
+    offset: _Number
+
+
+class Original(Place, frozen=True):
+    """A stored message."""
+
+    topic: str
+
+
+class Draft(Struct, forbid_unknown_fields=True):
+    """A message with one of `payload`, `json` (JSON text) and `text` (bytes, as UTF-8). With
+    `like`, what is left out is as in that message, and `json` is encoded as its payload is."""
+
+    like: Original | None = None
+    key: str | Binary | UnsetType | None = UNSET
+    headers: dict[str, str | Binary] | UnsetType = UNSET
+    payload: Any | UnsetType = UNSET
+    payload_as: Literal["json"] | None = None
+    json: str | UnsetType = UNSET
+    text: str | UnsetType = UNSET
+    partition: _Number | None = None
+
+
+class GroupRow(Struct):
+    """A consumer group. `lag_s`: the age of the oldest message that it has not read."""
+
+    name: str
+    members: int
+    lag: int | None
+    lag_s: float | None
+    topics: list[str]
+
+
+class Groups(Struct):
+    """A page of `total` groups."""
+
+    total: int
+    groups: list[GroupRow]
+
+
+class Source(Struct):
+    """A partition of a topic."""
+
+    topic: str
+    partition: int
+
+
+class Member(Struct):
+    """A member of a group, with the partitions that it reads, gives up and will have."""
+
+    member_id: str
+    client: str
+    connected: bool
+    static: bool
+    assigned: list[Source]
+    revoking: list[Source]
+    target: list[Source]
+
+
+class Position(Source):
+    """What a group has committed."""
+
+    offset: int
+    lag: int | None
+
+
+class Group(Struct):
+    """A consumer group with its members and positions."""
+
+    name: str
+    state: str
+    epoch: int
+    coordinator: str
+    members: list[Member]
+    positions: list[Position]
+
+
+class QueueRow(Struct):
+    """A persistent subscription, and the numbers of its messages."""
+
+    topic: str
+    name: str
+    consumers: int
+    parked: int
+    lag: int | None = None
+    ready: int | None = None
+    held: int | None = None
+    delayed: int | None = None
+    dead_letter_topic: str | None = None
+
+
+class Queues(Struct):
+    """A page of `total` persistent subscriptions."""
+
+    total: int
+    queues: list[QueueRow]
+
+
+class Consumer(Struct):
+    """A consumer, the messages that it holds, and the time since its last request."""
+
+    name: str
+    client: str
+    holds: int
+    silent_ms: int
+
+
+class Queue(QueueRow, kw_only=True):
+    """A persistent subscription with its consumers and options."""
+
+    consumer_list: list[Consumer]
+    config: dict[str, Any]
+
+
+class Letter(Struct):
+    """A message that has failed. `partition`, `offset`: where it is in the queue's topic."""
+
+    kind: Literal["dead", "parked"]
+    partition: int
+    offset: int
+    delivery_count: int
+    error: str
+    traceback: str
+    died_at: datetime
+    message: Shown | None
+
+
+class Letters(Struct):
+    """Parked messages, then dead letters that were not replayed."""
+
+    more: bool
+    letters: list[Letter]
+
+
+class Replay(Struct, forbid_unknown_fields=True):
+    """Either `messages` or `all`."""
+
+    messages: Annotated[list[Place], Meta(max_length=ITEMS_MAX)] = []
+    all: bool = False
+
+
+class Replayed(Struct):
+    """`remarks`: about those that did not go back in the usual way."""
+
+    replayed: int
+    remarks: list[str]
+
+
+class WaitingRow(Struct):
+    """The messages that wait for one topic. `size`: about their bytes."""
+
+    topic: str
+    messages: int
+    size: int
+    next_due: datetime
+
+
+class WaitingTopics(Struct):
+    """The topics that have messages for later."""
+
+    topics: list[WaitingRow]
+
+
+class Waiting(Content, kw_only=True):
+    """A message for later."""
+
+    id: str
+    due: datetime
+
+
+class WaitingMessages(Struct):
+    """The next one first."""
+
+    messages: list[Waiting]
+
+
+class Cancel(Struct, forbid_unknown_fields=True):
+    """The id of a message for later."""
+
+    id: str
+
+
+class Cancelled(Struct):
+    """False if it is too late."""
+
+    cancelled: bool
+
+
+class Feed(Struct):
+    """A change feed. `status` and `skipped` are as in `aegis cdc status --json`, and need the right
+    `read` on the topic aegis.cdc."""
+
+    feed: str
+    partitions: int
+    records: int | None
+    status: dict[str, Any] | None
+    skipped: list[dict[str, Any]]
+
+
+class Feeds(Struct):
+    """All change feeds."""
+
+    feeds: list[Feed]
+
+
+class Finding(Struct):
+    """A reason, and what to do about it."""
+
+    code: str
+    what: str
+    do: str
+    blocks: bool
+    who: list[str]
+
+
+class Explanation(Struct):
+    """As `aegis explain --json` prints it."""
+
+    kind: str
+    name: str
+    blocked: bool
+    summary: str
+    findings: list[Finding]

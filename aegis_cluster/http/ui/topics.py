@@ -1,0 +1,94 @@
+"""The routes that list and describe topics and feeds."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import asdict, replace
+
+from aegis_cluster.cdc.bad_changes import SKIPPED
+from aegis_cluster.cdc.commands import statuses
+from aegis_cluster.cdc.control_topic import newest
+from aegis_cluster.errors import Forbidden
+from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.ui import shapes
+from aegis_cluster.http.ui.asking import page, sight, wanted
+from aegis_cluster.http.ui.groups import lag_in
+from aegis_cluster.ids import CDC_TOPIC
+from aegis_cluster.limits import CONNECTOR_SILENT_S
+from aegis_cluster.rights.model import Kind, Operation
+
+if TYPE_CHECKING:
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.ui.watch import Watch
+
+SKIPPED_MAX: Final = 100
+
+
+async def listed(watch: Watch, call: Call) -> shapes.Topics:
+    order = call.choice("sort", "name", "messages", "bytes", "rate")
+    kind, text, sees = call.request.query_params.get("kind"), wanted(call), sight(call)
+    survey, rates = await watch.survey(), watch.history.rates
+    rows = [
+        replace(row, rate=round(rates.get(name, 0.0), 1))
+        for name, row in survey.rows.items()
+        if text in name.casefold()
+        and (not kind or kind == ("events" if row.holds_events else row.kind))
+        and sees(name)
+    ]
+    if order != "name":
+        rows.sort(key=lambda row: -(getattr(row, order) or 0))
+    return shapes.Topics(len(rows), page(call, rows))
+
+
+async def describe(watch: Watch, call: Call) -> shapes.TopicDetails:
+    info, sees = await call.topic(), sight(call, Kind.GROUP)
+    name, permits = info.name, visit_of(call.request).permits
+    survey, groups = await watch.survey_of(info), await watch.groups_soon()
+    row = replace(survey.rows[name], rate=round(watch.history.rates.get(name, 0.0), 1))
+    return shapes.TopicDetails(
+        **asdict(row),
+        settings=dataclasses.asdict(info.settings),
+        may=shapes.May(
+            *(permits(op, Kind.TOPIC, name) for op in (Operation.READ, Operation.WRITE))
+        ),
+        partition_list=survey.partitions[name],
+        groups=[
+            shapes.Reader(reader, lag_in(group, [name]))
+            for reader, group in groups.items()
+            if name in group.progress and sees(reader)
+        ],
+    )
+
+
+async def feeds(watch: Watch, call: Call) -> shapes.Feeds:
+    sees = sight(call)
+    rows = [row for row in (await watch.survey()).rows.values() if row.kind == "cdc"]
+    rows = [row for row in rows if sees(row.name)]
+    may_read = visit_of(call.request).permits(Operation.READ, Kind.TOPIC, CDC_TOPIC)
+    known, skipped = await watch.shared(_connectors) if rows and may_read else ({}, [])
+    return shapes.Feeds(
+        [
+            shapes.Feed(
+                row.name,
+                row.partitions,
+                row.messages,
+                known.get(row.name),
+                [record for record in skipped if record.get("feed") == row.name][-SKIPPED_MAX:],
+            )
+            for row in rows
+        ]
+    )
+
+
+async def _connectors(watch: Watch) -> tuple[dict[str, dict[str, Any]], list[dict[str, Any]]]:
+    """The statuses by feed, and the records of skipped changes."""
+    try:
+        known, skipped = await statuses(watch.engine), await newest(watch.engine, SKIPPED)
+    except Forbidden:  # to the key of `aegis ui`
+        return {}, []
+    for status in known.values():
+        if status["silent_s"] > CONNECTOR_SILENT_S and status.get("role") != "stopped":
+            status["role"] = "silent"
+    return known, [message.payload for message in skipped.values()]
