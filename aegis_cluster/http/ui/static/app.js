@@ -1,0 +1,151 @@
+// The frame around all views, and the view for each address.
+
+import { api, json, poll, takeSecret } from "./lib/api.js";
+import { clusterHealth, startWatching, watch } from "./lib/cluster.js";
+import { fill, h, patch } from "./lib/dom.js";
+import { icon } from "./lib/icons.js";
+import { jump } from "./lib/jump.js";
+import { badge, button, empty, heading, link, notice } from "./lib/parts.js";
+import { explain } from "./views/explain.js";
+import { feeds } from "./views/feeds.js";
+import { group, groups } from "./views/groups.js";
+import { later, waiting } from "./views/later.js";
+import { message } from "./views/message.js";
+import { overview } from "./views/overview.js";
+import { queue, queues } from "./views/queues.js";
+import { subject, subjects } from "./views/schemas.js";
+import { sql } from "./views/sql.js";
+import { store, stores, stream } from "./views/streams.js";
+import { partition, topic } from "./views/topic.js";
+import { topics } from "./views/topics.js";
+import { work } from "./views/work.js";
+
+// The first part of an address, its title, and the views for 0, 1, 2 and 3 names after it.
+const SECTIONS = [
+  ["", "Overview", [overview]],
+  ["topics", "Topics", [topics, topic, partition, message]],
+  ["groups", "Groups", [groups, group]],
+  ["queues", "Queues", [queues, null, queue]],
+  ["later", "Waiting messages", [later, waiting]],
+  ["streams", "Event streams", [stores, store, stream]],
+  ["feeds", "Feeds", [feeds]],
+  ["schemas", "Schemas", [subjects, subject]],
+  ["sql", "SQL", [sql]],
+  ["work", "Moves and backups", [work]],
+  ["explain", "Explain", [explain]],
+];
+const THEME = "aegis.theme";
+
+const main = h("main", { id: "main", tabindex: -1 });
+const navigation = h("nav", { id: "views", "aria-label": "Views" });
+const [state, banner, account] = [h("a.state", { href: "/ui/" }), h("div.banner"), h("span.muted")];
+let me;
+let shown;
+
+function lost() {
+  return [heading("Not found"), h("div.card", empty("There is no such view", link("/ui/", "Go to the overview")))];
+}
+
+function namesInAddress() {
+  try {
+    return location.pathname.replace(/^\/ui\/?|\/$/g, "").split("/").map(decodeURIComponent);
+  } catch {
+    return [null];
+  }
+}
+
+function show() {
+  shown?.abort();
+  shown = new AbortController();
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+  const [first, ...names] = namesInAddress();
+  const view = SECTIONS.find(([name]) => name === first)?.[2][names.length] ?? lost;
+  const query = new URLSearchParams(location.search);
+  const remember = (parameters) => {
+    for (const [name, value] of Object.entries(parameters)) value ? query.set(name, value) : query.delete(name);
+    history.replaceState(null, "", location.pathname + (query.size ? `?${query}` : ""));
+  };
+  fill(main, view({ me, query, remember, go, signal: shown.signal }, ...names));
+  patch(navigation, SECTIONS.map(([name, title]) =>
+    h("a", { href: `/ui/${name}`, "aria-current": name === first && "page" }, icon(name || "overview"), title)));
+  showMenu(false);
+}
+
+function go(address) {
+  const [before, focused] = [location.pathname, document.activeElement.id];
+  if (address !== location.pathname + location.search) history.pushState(null, "", address);
+  show();
+  if (location.pathname !== before) scrollTo(0, 0);
+  const same = location.pathname === before && (document.getElementById(focused) ?? main.querySelector("[aria-current]"));
+  (same || main.querySelector("h1")).focus({ preventScroll: true });
+}
+
+function followLink(event) {
+  const anchor = event.target.closest("a[href^='/ui/']");
+  if (!anchor || !me || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
+  event.preventDefault();
+  go(anchor.getAttribute("href"));
+}
+
+const openJump = () => jump(SECTIONS.map(([name, title]) => [`/ui/${name}`, title]));
+
+function shortcut(event) {
+  if (document.querySelector("dialog")) return;
+  if (event.key === "k" && (event.ctrlKey || event.metaKey)) openJump();
+  else if (event.key === "/" && !event.target.matches("input, textarea, select")) main.querySelector("input, textarea")?.focus();
+  else return;
+  event.preventDefault();
+}
+
+function switchTheme() {
+  const root = document.documentElement;
+  const isDark = root.dataset.theme ? root.dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  localStorage.setItem(THEME, (root.dataset.theme = isDark ? "light" : "dark"));
+}
+
+function showMenu(isOpen) {
+  menu.ariaExpanded = String(isOpen);
+  document.body.classList.toggle("menu-open", isOpen);
+}
+
+function showState({ cluster, problem }) {
+  const isLost = problem?.status === 0;
+  document.body.classList.toggle("lost", isLost);
+  const said = isLost
+    ? "The connection to the server is lost, so what you see may be out of date. Trying again…"
+    : problem?.status === 401 ? "You are not logged in. Open the link that aegis ui has printed, or reload to log in." : problem?.message;
+  patch(banner, said && notice(said));
+  patch(state, badge(...(problem ? [isLost ? "Not connected" : "Unknown", "bad"] : cluster ? clusterHealth(cluster) : ["Connected", "good"])));
+}
+
+const iconButton = (name, label, onclick) => h(`button.plain.${name}`, { type: "button", "aria-label": label, title: label, onclick }, icon(name));
+const menu = iconButton("menu", "Menu", () => showMenu(menu.ariaExpanded !== "true"));
+
+takeSecret();
+document.documentElement.dataset.theme = localStorage.getItem(THEME) ?? "";
+fill(document.body,
+  h("header.side",
+    button("Skip to the content", () => main.focus(), "skip"),
+    h("div.brand", h("a", { href: "/ui/" }, h("img", { src: "/ui/icon.svg", alt: "", width: 24, height: 24 }), "Aegis Cluster"), state, menu),
+    button([icon("search"), "Go to…", h("kbd", "Ctrl K")], openJump, "go"),
+    navigation,
+    h("div.account", account, iconButton("theme", "Switch between dark and light", switchTheme))),
+  h("div.page", banner, main),
+  h("div.toasts", { role: "status" }));
+fill(state, badge("Connecting"));
+addEventListener("click", followLink);
+addEventListener("keydown", shortcut);
+addEventListener("popstate", () => (takeSecret() ? location.reload() : me && show()));
+
+poll({
+  signal: new AbortController().signal,
+  load: (signal) => json(api`/me`, { signal }),
+  fail: (problem) => showState({ problem }),
+  show(answer) {
+    me = answer;
+    fill(account, [me.user, me.embedded && "embedded", `v${me.version}`].filter(Boolean).join(" · "));
+    watch(showState);
+    startWatching(me);
+    show();
+  },
+});

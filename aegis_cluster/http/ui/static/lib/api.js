@@ -1,0 +1,146 @@
+// Requests to the server: single ones, repeated ones, and answers that go on.
+
+const API = "/ui/api";
+const SECRET = "aegis.secret";
+const RETRY_MS = 1000;
+const PATIENCE_MS = 35_000; // the server ends a request after 30 s
+
+export class Problem extends Error {
+  constructor(status, message) {
+    super(message);
+    this.status = status; // 0: no answer
+  }
+
+  /** Whether the same request may succeed in a moment. */
+  get passes() {
+    return this.status === 0 || this.status === 429 || this.status >= 500;
+  }
+}
+
+/** `aegis ui` puts its secret into the fragment, which browsers never send. */
+export function takeSecret() {
+  const secret = new URLSearchParams(location.hash.slice(1)).get("secret");
+  if (!secret) return false;
+  localStorage.setItem(SECRET, secret);
+  history.replaceState(null, "", location.pathname + location.search);
+  return true;
+}
+
+/** path`/topics/${name}` encodes the names. */
+export function path(parts, ...names) {
+  return String.raw({ raw: parts }, ...names.map(encodeURIComponent));
+}
+
+export const api = (parts, ...names) => API + path(parts, ...names);
+
+/** Adds the parameters that have a value; a list repeats its name. */
+export function withQuery(url, parameters) {
+  const pairs = Object.entries(parameters)
+    .flatMap(([name, values]) => [values].flat().map((value) => [name, value]))
+    .filter(([, value]) => value != null && value !== "");
+  return pairs.length ? `${url}${url.includes("?") ? "&" : "?"}${new URLSearchParams(pairs)}` : url;
+}
+
+/** Parses users' data. A number that JavaScript would round or respell stays as it was written. */
+export function parseExactly(text) {
+  return JSON.parse(text, (_, value, context) =>
+    typeof value === "number" && context && context.source !== String(value) ? JSON.rawJSON(context.source) : value,
+  );
+}
+
+const noAnswer = () => new Problem(0, "The server does not answer.");
+
+/** With a body, it is a POST. Throws `Problem`. */
+export async function request(url, { signal, body, headers = {} } = {}) {
+  const secret = localStorage.getItem(SECRET);
+  const options = { signal, headers: { ...headers, ...(secret && { Authorization: `Bearer ${secret}` }) } };
+  if (body !== undefined) {
+    Object.assign(options, { method: "POST", body: JSON.stringify(body) });
+    options.headers["Content-Type"] = "application/json";
+  }
+  // A relative address would inherit a login in the page's own, which `fetch` refuses.
+  const answer = await fetch(location.origin + url, options).catch(() => Promise.reject(noAnswer()));
+  if (answer.ok) return answer;
+  const said = await answer.json().catch(() => ({}));
+  throw new Problem(answer.status, said.message ?? `The server has answered with the status ${answer.status}.`);
+}
+
+export async function json(url, { parse = JSON.parse, ...options } = {}) {
+  const answer = await request(url, options);
+  return parse(await answer.text().catch(() => Promise.reject(noAnswer())));
+}
+
+export const post = (url, body, headers) => json(url, { body, headers });
+
+function sleep(ms) {
+  return new Promise((resolve) => setTimeout(resolve, ms));
+}
+
+/** A tab that nobody looks at asks nothing. */
+async function untilSeen() {
+  while (document.hidden) {
+    await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+  }
+}
+
+/** Calls `load(signal)` until `signal` aborts, and then `show(data)` or `fail(problem)` each time.
+ * Without `every`, only passing problems are tried again. */
+export async function poll({ signal, every, patience = PATIENCE_MS, load, show, fail }) {
+  while (!signal.aborted) {
+    try {
+      const data = await load(AbortSignal.any([signal, AbortSignal.timeout(patience)]));
+      if (!signal.aborted) show(data);
+      if (!every) return;
+    } catch (error) {
+      if (!signal.aborted) fail(error);
+      if (!every && !error.passes) return;
+    }
+    await sleep(every ?? RETRY_MS);
+    await untilSeen();
+  }
+}
+
+/** Yields the whole lines of each piece of an answer. */
+export async function* lines(url, signal) {
+  const reader = (await request(url, { signal })).body.pipeThrough(new TextDecoderStream()).getReader();
+  for (let rest = ""; ; ) {
+    const { value, done } = await reader.read().catch(() => Promise.reject(noAnswer()));
+    if (done) return;
+    const whole = (rest + value).split("\n");
+    rest = whole.pop();
+    yield whole;
+  }
+}
+
+/** Follows Server-Sent Events, and goes on after `cursor.id` whenever the connection ends.
+ * An `EventSource` could neither send the secret in a header, nor tell why it was refused. */
+export async function follow(url, { signal, cursor, receive, report }) {
+  while (!signal.aborted) {
+    await untilSeen();
+    try {
+      let event = {};
+      for await (const piece of lines(withQuery(url, { last_event_id: cursor.id }), signal)) {
+        const texts = [];
+        let problem = null;
+        for (const line of piece) {
+          const colon = line.indexOf(": ");
+          if (colon > 0) event[line.slice(0, colon)] = line.slice(colon + 2);
+          if (line) continue;
+          if (event.event === "problem") problem = JSON.parse(event.data);
+          else if (event.data) texts.push(event.data);
+          cursor.id = event.id ?? cursor.id;
+          event = {};
+        }
+        receive(texts);
+        if (problem) throw new Problem(problem.error_code, problem.message);
+        report(null);
+      }
+      throw noAnswer();
+    } catch (error) {
+      if (signal.aborted) return;
+      report(error);
+      if (!error.passes) return;
+    }
+    await sleep(RETRY_MS);
+  }
+}

@@ -1,0 +1,35 @@
+// Figures, sizes and times for people. An unknown one is a dash, never a zero.
+
+export const UNKNOWN = "–";
+const WHOLE = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
+
+const known = (format) => (value) => (value == null ? UNKNOWN : format(value));
+
+export const number = known(WHOLE.format);
+export const short = known(SHORT.format);
+export const rate = known((value) => `${value < 10 ? short(value) : number(value)}/s`);
+export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
+
+export const size = known((bytes) => {
+  const power = Math.min(Math.floor(Math.log10(Math.max(bytes, 1)) / 3), 5);
+  const scaled = bytes / 1000 ** power;
+  return `${scaled.toFixed(power && scaled < 100 ? 1 : 0)} ${["B", "kB", "MB", "GB", "TB", "PB"][power]}`;
+});
+
+export const duration = known((seconds) => {
+  const units = [[86_400, "d"], [3600, "h"], [60, "min"]];
+  const [length, unit] = units.find(([length]) => seconds >= 2 * length) ?? [1, "s"];
+  return `${seconds < 10 ? short(seconds) : number(seconds / length)} ${unit}`;
+});
+
+/** In the reader's time zone. */
+export const time = known((when) => {
+  const date = new Date(when);
+  return Number.isNaN(date.getTime()) ? String(when) : date.toLocaleString("sv");
+});
+
+/** A key or a header, which is text or {"base64": …}. */
+export const textOf = (value) => (typeof value?.base64 === "string" ? `base64:${value.base64}` : value);
+
+export const cut = (text, length) => (text.length > length ? `${text.slice(0, length)}…` : text);

@@ -1,0 +1,59 @@
+// A table of what arrives, newest first.
+
+import { follow, parseExactly } from "./api.js";
+import { fill, h, patch } from "./dom.js";
+import { count } from "./format.js";
+import { badge, button, empty, muted, notice } from "./parts.js";
+
+const ROWS_MAX = 200;
+const DRAW_MS = 200;
+
+/** makeTable(opened) gives an `openable` table. It pauses when a row is opened, and while its tab is
+ * hidden, because a browser has only six connections to a server. It then goes on where it was. */
+export function tail(page, url, noun, makeTable) {
+  const [status, problem] = [h("footer.top"), h("div")];
+  const waiting = empty(`Waiting for ${noun}s`, "New ones appear here as they are stored.");
+  const list = makeTable(() => run(false));
+  const body = list.querySelector("tbody");
+  const cursor = {};
+  let [running, isWanted, state, total, fresh] = [null, true, null, 0, []];
+
+  function draw() {
+    if (fresh.length) body.prepend(...fresh.reverse().map((text) => list.row(parseExactly(text))));
+    while (body.children.length > ROWS_MAX && fresh.length) body.lastChild.remove();
+    fresh = [];
+    [list.hidden, waiting.hidden] = [!total, total > 0];
+    patch(status,
+      h("div.actions", badge(...(isWanted ? state : ["Paused"])),
+        muted(count(total, noun), total > ROWS_MAX && `, of which the newest ${ROWS_MAX} are shown`)),
+      button(isWanted ? "Pause" : "Resume", () => run(!isWanted)));
+  }
+
+  function run(wanted) {
+    running?.abort();
+    running = new AbortController();
+    [isWanted, state] = [wanted, ["Connecting", "warn"]];
+    if (wanted && !document.hidden) {
+      follow(url, {
+        signal: AbortSignal.any([page.signal, running.signal]),
+        cursor,
+        receive(texts) {
+          total += texts.length;
+          fresh = fresh.concat(texts).slice(-ROWS_MAX);
+        },
+        report(error) {
+          state = !error ? ["Live", "good"] : error.passes ? ["Connecting again", "warn"] : ["Stopped", "bad"];
+          if (error) patch(problem, notice(error.message));
+          else fill(problem);
+        },
+      });
+    }
+    draw();
+  }
+
+  const timer = setInterval(draw, DRAW_MS);
+  page.signal.addEventListener("abort", () => clearInterval(timer));
+  document.addEventListener("visibilitychange", () => run(isWanted), { signal: page.signal });
+  run(true);
+  return h("div.stack", status, problem, list, waiting);
+}

@@ -1,0 +1,34 @@
+// The feeds of captured databases, and their connectors.
+
+import { api } from "../lib/api.js";
+import { h } from "../lib/dom.js";
+import { UNKNOWN, duration, number } from "../lib/format.js";
+import { badge, card, command, empty, figures, heading, live, meter, muted, notice, table, topicLink } from "../lib/parts.js";
+import { explainLink } from "./explain.js";
+
+const ROLES = { running: ["Running", "good"], starting: ["Starting", "warn"], silent: ["Silent", "bad"], stopped: ["Stopped", "warn"] };
+const text = (value) => (typeof value === "string" ? value : JSON.stringify(value));
+
+function feed({ feed: name, partitions, records, status, skipped }) {
+  const state = !status ? ["No connector seen"] : status.error ? ["Failed", "bad"] : (ROLES[status.role] ?? [status.role]);
+  const snapshot = status?.snapshot;
+  return card(topicLink(name), [
+    figures(["Records", number(records)], ["Partitions", number(partitions)], ["Behind the database", duration(status?.lag_seconds)],
+      ["Last report", status?.silent_s == null ? UNKNOWN : `${duration(status.silent_s)} ago`]),
+    status?.error && notice(status.error),
+    status?.warning && notice(status.warning, "warn"),
+    snapshot && h("footer", muted(`Snapshot of ${snapshot.table}: ${number(snapshot.rows)} of about ${number(snapshot.estimate)} rows`),
+      meter("Snapshot", snapshot.rows, snapshot.estimate)),
+    skipped?.length > 0 && table("Skipped changes", [
+      ["Skipped change", (row) => text(row.id), "mono"],
+      ["Key", (row) => text(row.key), "mono.wrap"],
+      ["Reason", (row) => row.reason, "wrap"],
+      ["By", (row) => row.by, "wrap.wide"],
+    ], skipped),
+  ], h("div.actions", muted(status?.holder), badge(...state), state[1] !== "good" && explainLink("topic", name)));
+}
+
+export function feeds(page) {
+  const none = () => h("div.card", empty("No feeds yet", "Capture the changes of a database with ", command("aegis cdc"), "."));
+  return [heading("Feeds"), live(page, api`/feeds`, ({ feeds }) => (feeds.length ? feeds.map(feed) : none()), 2000)];
+}

@@ -1,0 +1,71 @@
+// Consumer groups, and how far each is behind.
+
+import { api } from "../lib/api.js";
+import { h, patch } from "../lib/dom.js";
+import { explanations } from "../lib/explanation.js";
+import { UNKNOWN, duration, number } from "../lib/format.js";
+import { positionLink } from "../lib/messages.js";
+import { badge, card, command, empty, figures, heading, link, listing, live, meter, table, to, topicLink } from "../lib/parts.js";
+import { plots } from "../lib/plot.js";
+import { explainLink } from "./explain.js";
+
+export const groupLink = (name) => link(to`/groups/${name}`, name);
+
+export function groupState({ name, members, lag }) {
+  if (members) return badge("Active", "good");
+  return lag ? [badge("No members", "warn"), " ", explainLink("group", name)] : badge("Idle");
+}
+
+export function groups(page) {
+  return [
+    heading("Groups"),
+    listing(page, {
+      source: api`/groups`,
+      noun: "groups",
+      sorts: [["name", "By name"], ["lag", "By lag"]],
+      columns: [
+        ["Group", (row) => groupLink(row.name)],
+        ["State", groupState],
+        ["Topics", (row) => row.topics.map((name, index) => [index > 0 && ", ", topicLink(name)]), "wide"],
+        ["Members", (row) => number(row.members), "number.wide"],
+        ["Lag", (row) => number(row.lag), "number"],
+        ["Behind by", (row) => duration(row.lag_s), "number.wide"],
+      ],
+      none: () => empty("No groups yet", "Start one with ", command("aegis consume orders --group billing"), "."),
+    }),
+  ];
+}
+
+function positions({ positions, members }) {
+  if (!positions.length) return empty("No offsets", "This group has not committed anything yet.");
+  const most = positions.reduce((most, row) => Math.max(most, row.lag ?? 0), 0);
+  const owners = new Map(members.flatMap((member) => member.assigned.map((row) => [`${row.topic}/${row.partition}`, member.member_id])));
+  return table("Offsets", [
+    ["Topic", (row) => topicLink(row.topic)],
+    ["Next message", (row) => (row.lag && row.offset != null ? positionLink(row) : `${row.partition}/${row.offset ?? UNKNOWN}`), "mono"],
+    ["Member", (row) => owners.get(`${row.topic}/${row.partition}`) ?? UNKNOWN, "wide"],
+    ["Lag", (row) => h("div.actions.end", meter("Lag", row.lag, most), h("span.figure", number(row.lag))), "number"],
+  ], positions);
+}
+
+function members({ members }) {
+  if (!members.length) return empty("No members", "No consumer is in this group now.");
+  return table("Members", [
+    ["Member", (row) => row.member_id, "wrap"],
+    ["Client", (row) => row.client ?? UNKNOWN, "wrap.wide"],
+    ["State", (row) => (row.connected ? badge("Connected", "good") : badge("Not connected", "warn"))],
+    ["Partitions", (row) => number(row.assigned.length), "number"],
+  ], members);
+}
+
+export function group(page, name) {
+  const [why, rest] = [explanations(page, "group"), h("div.stack")];
+  const summary = live(page, api`/groups/${name}`, (group) => {
+    const lag = group.positions.reduce((sum, row) => sum + (row.lag ?? 0), 0);
+    why.of(lag ? [name] : []);
+    patch(rest, card("Offsets", positions(group)), card("Members", members(group)));
+    return figures(["Lag", number(lag)], ["Members", number(group.members.length)],
+      ["State", group.state ?? UNKNOWN], ["Coordinator", group.coordinator ?? UNKNOWN]);
+  }, 1000);
+  return [heading(name, { under: link("/ui/groups", "Groups") }), summary, plots(page, { group: name }), why, rest];
+}

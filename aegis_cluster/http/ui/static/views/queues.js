@@ -1,0 +1,119 @@
+// Queues, and the messages that their workers have given up.
+
+import { api, json, parseExactly, post, withQuery } from "../lib/api.js";
+import { h, patch } from "../lib/dom.js";
+import { explanations } from "../lib/explanation.js";
+import { UNKNOWN, count, duration, number } from "../lib/format.js";
+import { icon } from "../lib/icons.js";
+import { contents, keyOf, openable, positionLink, preview } from "../lib/messages.js";
+import {
+  badge, block, button, card, command, dialog, empty, facts, figures, filter, heading, link, listing, live, muted, table, tabs, to, topicLink, when,
+} from "../lib/parts.js";
+import { send } from "../lib/send.js";
+import { explainLink } from "./explain.js";
+import { waitingMessages } from "./later.js";
+
+const LETTERS_MAX = 200;
+
+function state({ topic, name, consumers, lag }) {
+  if (consumers) return badge("Active", "good");
+  return lag ? [badge("No workers", "warn"), " ", explainLink("subscription", `${topic}/${name}`)] : badge("Idle");
+}
+
+export function queues(page) {
+  return [
+    heading("Queues"),
+    listing(page, {
+      source: api`/queues`,
+      noun: "queues",
+      columns: [
+        ["Queue", (row) => link(to`/queues/${row.topic}/${row.name}`, row.name)],
+        ["Topic", (row) => topicLink(row.topic), "wide"],
+        ["State", state],
+        ["Workers", (row) => number(row.consumers), "number.wide"],
+        ["Unsettled", (row) => number(row.lag), "number"],
+        ["In work", (row) => number(row.held), "number.wide"],
+        ["Parked", (row) => number(row.parked), "number.wide"],
+        ["Dead letters in", (row) => (row.dead_letter_topic ? topicLink(row.dead_letter_topic) : UNKNOWN), "wide"],
+      ],
+      none: () => empty("No queues yet", "A worker creates one with ", command("engine.persistent_subscription(…)"), "."),
+    }),
+  ];
+}
+
+function deadLetters(page, topic, name) {
+  const url = api`/queues/${topic}/${name}`;
+
+  const replay = (title, text, body) => dialog(title, h("p", text), "Replay", async () => {
+    const { replayed, remarks } = await post(`${url}/replay`, body);
+    list.reload();
+    return [`${count(replayed, "message")} replayed.`, ...remarks].join(" ");
+  });
+
+  const details = ({ error, traceback, message, partition, offset }) => [
+    (traceback || error) && h("div", h("p.label", "Error"), block([error && !traceback?.includes(error) && `${error}\n`, traceback])),
+    message ? contents(message) : h("p.muted", "The message itself is no longer stored, or you may not read it."),
+    h("div.actions",
+      button("Replay", () => replay("Replay this message", `The queue ${name} gets ${partition}/${offset} again, unchanged.`, { messages: [{ partition, offset }] })),
+      message && button([icon("send"), "Edit and send again"], () =>
+        send(topic, message, `This publishes a new message, which every queue of ${topic} gets. The letter stays in this list.`))),
+  ];
+
+  const draw = ({ letters, more }) => {
+    if (!letters.length) {
+      return page.query.get("q") ? empty("No letters match", "The text is in no error, key or payload.") : empty("No dead letters", "No message is dead or parked.");
+    }
+    return [
+      openable("Dead letters", [
+        ["Position", (row) => positionLink({ ...row, topic }), "mono.tight.wide"],
+        ["Kind", (row) => (row.kind === "dead" ? badge("Dead", "bad") : badge("Parked", "warn")), "tight.wide"],
+        ["Since", (row) => when(row.died_at), "tight.wide"],
+        ["Tries", (row) => number(row.delivery_count), "number.tight.wide"],
+        ["Key", (row) => row.message && keyOf(row.message), "key"],
+        ["Error", (row) => row.error || muted("none given"), "rest.half"],
+        ["Payload", (row) => row.message && preview(row.message), "rest.half.wide"],
+      ], letters, details),
+      h("footer", muted(count(letters.length, "letter"), more && "; there are more, so narrow the search")),
+    ];
+  };
+
+  const load = (signal) => json(withQuery(`${url}/dead`, { q: page.query.get("q"), limit: LETTERS_MAX }), { signal, parse: parseExactly });
+  const list = live(page, load, draw);
+  return h("section.card",
+    h("header", filter(page, "Search errors, keys and payloads", list.reload),
+      h("div.actions", button("Refresh", list.reload),
+        button("Replay all", () => replay("Replay all", `The queue ${name} gets all its dead and parked messages again, also those that the search hides.`, { all: true })))),
+    list);
+}
+
+function workers(queue) {
+  return [
+    card("Workers", queue.consumer_list.length
+      ? table("Workers", [
+        ["Worker", (row) => row.name, "wrap"],
+        ["Client", (row) => row.client ?? UNKNOWN, "wrap.wide"],
+        ["Holds", (row) => number(row.holds), "number"],
+        ["Silent for", (row) => duration(row.silent_ms == null ? null : row.silent_ms / 1000), "number"],
+      ], queue.consumer_list)
+      : empty("No workers", "No consumer is connected to this queue.")),
+    queue.config && card("Settings", facts(queue.config)),
+  ];
+}
+
+export function queue(page, topic, name) {
+  const [why, people] = [explanations(page, "subscription"), h("div.stack")];
+  const summary = live(page, api`/queues/${topic}/${name}`, (queue) => {
+    why.of(queue.lag ? [`${topic}/${name}`] : []);
+    patch(people, workers(queue));
+    return figures(["Workers", number(queue.consumers)], ["Unsettled", number(queue.lag)], ["In work", number(queue.held)],
+      ["Waiting for a retry", number(queue.delayed)], ["Parked", number(queue.parked), queue.parked ? "warn" : ""]);
+  }, 1000);
+  const tab = page.query.get("tab");
+  return [
+    heading(name, { under: [link("/ui/queues", "Queues"), " / ", topicLink(topic)] }),
+    summary,
+    why,
+    tabs(page, [["dead", "Dead letters"], ["waiting", "Waiting messages"], ["workers", "Workers and settings"]]),
+    tab === "workers" ? people : tab === "waiting" ? waitingMessages(page, topic) : deadLetters(page, topic, name),
+  ];
+}

@@ -1,0 +1,115 @@
+// One topic: its messages, the newest of each key, its partitions and its settings.
+
+import { api, withQuery } from "../lib/api.js";
+import { health } from "../lib/cluster.js";
+import { fill, h } from "../lib/dom.js";
+import { explanations } from "../lib/explanation.js";
+import { count, number, rate, size } from "../lib/format.js";
+import { icon } from "../lib/icons.js";
+import { messageTable } from "../lib/messages.js";
+import { badge, button, card, empty, facts, field, figures, heading, link, live, table, tabs, to } from "../lib/parts.js";
+import { plots } from "../lib/plot.js";
+import { conditionsForm, conditionsOf, results } from "../lib/search.js";
+import { send } from "../lib/send.js";
+import { tail } from "../lib/tail.js";
+import { explainLink } from "./explain.js";
+import { groupLink } from "./groups.js";
+import { message } from "./message.js";
+import { queryAddress } from "./sql.js";
+
+const KEYS_MAX = 500;
+const AMOUNTS = ["newest 50", "newest 500", "oldest 50", "oldest 500"];
+
+function messages(page, { name, mayWrite }) {
+  const conditions = conditionsOf(page);
+  const isAll = !Object.keys(conditions).length;
+  const amount = AMOUNTS.find((each) => each === page.query.get("show")) ?? AMOUNTS[0];
+  const [end, limit] = amount.split(" ");
+  const url = withQuery(api`/topics/${name}/search`, { ...conditions, limit, last: end === "newest" ? limit : null });
+  const more = field("Show", h("select", { name: "show" }, AMOUNTS.map((each) => h("option", { selected: each === amount }, each))));
+  return h("section.card", conditionsForm(page, "Search", { more }), results(page, url, {
+    topic: name,
+    mayWrite,
+    isReversed: end === "newest",
+    summary: ({ found }) => (found < limit ? `${count(found, "message")} found` : `The ${amount}${isAll ? " messages" : " that match"}; there may be more`),
+    none: isAll ? empty("No messages", "Nothing is stored in this topic.") : null,
+  }));
+}
+
+function arriving(page, { name, mayWrite }) {
+  const url = withQuery(api`/topics/${name}/tail`, conditionsOf(page));
+  return h("section.card",
+    conditionsForm(page, "Filter", { without: ["from", "until"] }),
+    tail(page, url, "message", (opened) => messageTable([], mayWrite, opened)));
+}
+
+function keys(page, { name, mayWrite }) {
+  const url = withQuery(api`/topics/${name}/keys`, { ...conditionsOf(page), limit: KEYS_MAX });
+  return h("section.card", conditionsForm(page, "Search"), results(page, url, {
+    topic: name,
+    mayWrite,
+    summary: (end) => count(end.keys, "key") + (end.found < end.keys ? `, of which the newest ${number(end.found)} are shown` : ""),
+    none: empty("No keys", "No stored message has a key and meets the conditions."),
+  }));
+}
+
+function partitions(page, { name }) {
+  const replica = (row) => (node) => [row.in_sync.includes(node) ? h("span.tag", node) : badge(`${node} out of sync`, "warn"), " "];
+  const isWell = (row) => row.leader && row.in_sync.length >= row.replicas.length;
+  const draw = (topic) => [
+    card("Partitions", table("Partitions", [
+      ["Partition", (row) => link(to`/topics/${name}/${row.partition}`, row.partition)],
+      ["Leader", (row) => row.leader ?? badge("None", "bad")],
+      ["Replicas", (row) => [row.replicas.map(replica(row)), !isWell(row) && explainLink("partition", `${name}/${row.partition}`)]],
+      ["First offset", (row) => number(row.start), "number.wide"],
+      ["Next offset", (row) => number(row.end), "number"],
+      ["Size", (row) => size(row.bytes), "number.wide"],
+    ], topic.partition_list)),
+    card("Groups", topic.groups.length
+      ? table("Groups", [["Group", (row) => groupLink(row.name)], ["Lag", (row) => number(row.lag), "number"]], topic.groups)
+      : empty("No groups", "No group has committed an offset in this topic.")),
+  ];
+  return [plots(page, { topic: name }), live(page, api`/topics/${name}`, draw, 1000)];
+}
+
+function settings(page, { topic }) {
+  return card("Settings", topic.settings ? facts(topic.settings) : empty("Hidden", "You lack the right to describe this topic's settings."));
+}
+
+const TABS = [
+  ["messages", "Messages", messages],
+  ["tail", "Live tail", arriving],
+  ["keys", "Newest by key", keys],
+  ["partitions", "Partitions and rates", partitions],
+  ["settings", "Settings", settings],
+];
+
+export function topic(page, name) {
+  const [actions, content, trouble] = [h("div.actions"), h("div.stack"), explanations(page, "topic")];
+  const tab = (TABS.find(([value]) => value === page.query.get("tab")) ?? TABS[0])[2];
+
+  function begin(topic) {
+    const mayWrite = topic.may.write && !topic.holds_events;
+    fill(actions,
+      topic.holds_events && h("a.button", { href: to`/streams/${name}` }, icon("streams"), "Streams"),
+      page.me.sql && h("a.button", { href: queryAddress(name) }, icon("sql"), "Query"),
+      mayWrite && button([icon("send"), "Publish"], () => send(name)));
+    fill(content, tabs(page, TABS), tab(page, { name, topic, mayWrite }));
+  }
+
+  const summary = live(page, api`/topics/${name}`, (topic) => {
+    if (!content.firstChild) begin(topic);
+    trouble.of(topic.leaderless || topic.under_replicated ? [name] : []);
+    return figures(["Messages", number(topic.messages)], ["Rate", rate(topic.rate)], ["Size", size(topic.bytes)],
+      ["Partitions × replicas", `${number(topic.partitions)} × ${number(topic.replicas)}`], ["State", badge(...health(topic))]);
+  }, 1000);
+  return [heading(name, { under: link("/ui/topics", "Topics"), actions }), summary, trouble, content];
+}
+
+/** /topics/orders/2 has the messages of a partition, and with ?offset=4711 one of them. */
+export function partition(page, name, index) {
+  if (page.query.has("offset")) return message(page, name, index, page.query.get("offset"));
+  page.query.set("partition", index);
+  history.replaceState(null, "", `${to`/topics/${name}`}?${page.query}`);
+  return topic(page, name);
+}

@@ -1,0 +1,36 @@
+// The list of topics.
+
+import { api } from "../lib/api.js";
+import { health } from "../lib/cluster.js";
+import { h } from "../lib/dom.js";
+import { number, rate, size } from "../lib/format.js";
+import { badge, command, empty, heading, listing, topicLink } from "../lib/parts.js";
+
+const SORTS = [["name", "By name"], ["rate", "By rate"], ["messages", "By messages"], ["bytes", "By size"]];
+
+function tags(topic) {
+  const all = [topic.holds_events && "events", topic.kind === "cdc" && "feed", topic.compacted && "compacted"];
+  return all.filter(Boolean).map((tag) => [" ", h("span.tag", tag)]);
+}
+
+export const TOPIC_FIGURES = [
+  ["State", (topic) => badge(...health(topic))],
+  ["Partitions", (topic) => number(topic.partitions), "number.wide"],
+  ["Replicas", (topic) => number(topic.replicas), "number.wide"],
+  ["Rate", (topic) => rate(topic.rate), "number.wide"],
+  ["Messages", (topic) => number(topic.messages), "number"],
+  ["Size", (topic) => size(topic.bytes), "number.wide"],
+];
+
+export function topics(page) {
+  return [
+    heading("Topics"),
+    listing(page, {
+      source: api`/topics`,
+      noun: "topics",
+      sorts: SORTS,
+      columns: [["Topic", (topic) => [topicLink(topic.name), tags(topic)]], ...TOPIC_FIGURES],
+      none: () => empty("No topics yet", "Create one with ", command("aegis topic create orders"), "."),
+    }),
+  ];
+}
