@@ -24,7 +24,7 @@ from aegis_cluster.bench.scenarios import GROWTH
 from aegis_cluster.cli.bench import run_until_sigterm
 from aegis_cluster.cli.connection import cluster_status
 from aegis_cluster.errors import AegisError
-from peers import kafka, nats, ours, page, windows
+from peers import kafka, later, nats, ours, page, windows
 from peers.compare import NATS, OURS, side_by_side
 from peers.jobs import turns
 from peers.rows import p50_side_by_side, warm_up, write_for
@@ -48,7 +48,7 @@ BESIDE_PEERS: Final = {
     PLAIN_JOBS: ("empty jobs, plain handler in threads ÷ Celery on Redis, jobs/s", 5.0),
 }
 """The title and the goal of each row."""
-NAMES: Final = (*(scenario.name for scenario in GROWTH), *BESIDE_PEERS)
+NAMES: Final = (*(scenario.name for scenario in GROWTH), later.NAME, *BESIDE_PEERS)
 
 
 class Ratio(NamedTuple):
@@ -129,6 +129,10 @@ async def measured(names: Collection[str], how: Run) -> AsyncGenerator[Ratio, No
         for figure in report.figures:
             title, is_cost = f"{figure.title}, {figure.unit}", less_is_better(figure.unit)
             yield Ratio(name, title, figure.median, figure.must, is_cost, figure.extra)
+    if later.NAME in names:
+        with how.new_directory() as directory:
+            for row in await later.figures(Path(directory), how.rounds, how.tell):
+                yield Ratio(later.NAME, *row)
     if ONE_WRITE in names:
         pair = {OURS: ours, NATS: nats}
         p50_ms = await side_by_side(pair, how.directory, FSYNC, how.seconds * how.rounds)
@@ -202,6 +206,7 @@ def main(
             (ONE_WRITE, nats),
             (WINDOWS, windows),
             (JOBS, turns),
+            (PLAIN_JOBS, turns),
         ):
             if name in names:
                 tell(module.prepare())

@@ -1,0 +1,104 @@
+"""A million messages that wait, against 100,000: the nodes' memory, and the speed of others.
+
+Two clusters run at once, and take turns. Every message of a turn goes to the topic for which the
+others wait, and the clock runs until a reader has them all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import statistics
+import time
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from aegis_cluster.bench.figures import FSYNC, WrongCount
+from aegis_cluster.bench.stage import family, running_stage
+from aegis_cluster.cli.connection import cluster_status
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from aegis_cluster.bench.stage import Stage
+
+NAME: Final = "later"
+TOPIC: Final = "reminders"
+FEW, MANY = 100_000, 1_000_000
+ORDINARY, DUE = 500_000, 20_000
+"""The messages of a turn: without a delay, and with one that ends at once."""
+VALUE: Final = bytes(100)
+DAY_S: Final = 86_400
+LIMIT_S: Final = 600.0
+
+
+class Figure(NamedTuple):
+    """The fields of a `Ratio` after its name."""
+
+    title: str
+    value: float
+    goal: float
+    less_is_better: bool
+    parts: dict[str, float]
+
+
+async def figures(
+    directory: Path, rounds: int, tell: Callable[[str], None], scale: float = 1.0
+) -> list[Figure]:
+    """scale: of all numbers of messages. Raises `WrongCount`."""
+    few, many, ordinary, due = (round(count * scale) for count in (FEW, MANY, ORDINARY, DUE))
+    async with AsyncExitStack() as stack, asyncio.timeout(LIMIT_S * (1 + rounds)):
+        stages = {}
+        for count in (few, many):
+            (place := directory / str(count)).mkdir()
+            running = running_stage(place, FSYNC, 3, probe=cluster_status)
+            stage = stages[count] = await stack.enter_async_context(running)
+            await stage.make_topic(TOPIC)
+            await _send(stage, count, lambda number: DAY_S + number * 7_919 % DAY_S)
+            tell(f"{count:,} messages wait, and the nodes have {_memory_mb(stage):.0f} MB")
+        of_ordinary, of_due = [], []
+        for _ in range(rounds):
+            of_ordinary.append([await _rate(stage, ordinary) for stage in stages.values()])
+            of_due.append([await _rate(stage, due, is_later=True) for stage in stages.values()])
+        memory = [[_memory_mb(stage) for stage in stages.values()]]
+        for count, stage in stages.items():
+            if (left := sum(row.messages for row in await stage.engine.count_waiting())) != count:
+                raise WrongCount(f"{count} messages should wait, and {left} do.")
+
+    def figure(what: str, turns: list[list[float]], goal: float) -> Figure:
+        with_few, with_many = map(statistics.median, zip(*turns, strict=True))
+        title = f"{many:,} waiting messages ÷ {few:,}, {what}"
+        parts = {"many": with_many, "few": with_few}
+        return Figure(title, with_many / with_few, goal, goal > 1, parts)
+
+    return [
+        figure("memory of all nodes", memory, 1.1),
+        figure("ordinary messages/s", of_ordinary, 0.9),
+        figure("messages/s that become due", of_due, 0.9),
+    ]
+
+
+async def _send(stage: Stage, count: int, delay_of: Callable[[int], float]) -> None:
+    async with stage.engine.producer() as producer:
+        for number in range(count):
+            await producer.send(TOPIC, VALUE, delay=delay_of(number), timeout=LIMIT_S)
+        await producer.flush(timeout=LIMIT_S)
+
+
+async def _rate(stage: Stage, count: int, *, is_later: bool = False) -> float:
+    async with stage.engine.subscribe(TOPIC, start="latest") as reader:
+        begun, got = time.perf_counter(), 0
+        if is_later:
+            await _send(stage, count, lambda _: 0.001)
+        else:
+            await stage.engine.publish_many(TOPIC, [VALUE] * count, timeout=LIMIT_S)
+        while got < count:
+            got += len(await reader.poll_batch(timeout=1) or ())
+        if got != count:
+            raise WrongCount(f"{count} messages were sent, and {got} came.")
+        return count / (time.perf_counter() - begun)
+
+
+def _memory_mb(stage: Stage) -> float:
+    processes = (process for node in stage.nodes for process in family(node))
+    return float(sum(process.memory_info().rss for process in processes) / 1e6)
