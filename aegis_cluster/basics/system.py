@@ -419,6 +419,13 @@ def signal_group(group: int, name: str) -> None:
     _of_nodes(os, "killpg")(group, _of_nodes(signal, name))
 
 
+def kill_rest_of_group(group: int) -> None:
+    """Kill the processes that a group still has; nothing on a system without groups."""
+    if hasattr(os, "killpg"):
+        with suppress(ProcessLookupError, PermissionError):
+            signal_group(group, "SIGKILL")
+
+
 def start_ticks(pid: int) -> int | None:
     """Clock ticks from the boot to the start of a process; None if they are not known."""
     fields = _text_of(f"/proc/{pid}/stat").rpartition(")")[2].split()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import subprocess
 import sys
 from contextlib import contextmanager, suppress
@@ -38,7 +36,7 @@ class Program:
 
 @contextmanager
 def program(directory, *module, **variables):
-    """Run `python -m` in a process group of its own, which is killed at the end."""
+    """Run `python -m` in a process group of its own, and kill what is left at the end."""
     output = directory / f"output-{len(list(directory.glob('output-*')))}"
     with (
         output.open("wb") as file,
@@ -55,5 +53,8 @@ def program(directory, *module, **variables):
         try:
             yield Program(process, output)
         finally:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+            if process.poll() is None:
+                parent = psutil.Process(process.pid)
+                for started in (parent, *parent.children(recursive=True)):
+                    with suppress(psutil.NoSuchProcess):
+                        started.kill()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
+import signal
 import sys
 from contextlib import suppress
 from functools import partial
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster import sync
-from aegis_cluster.basics import process_end
+from aegis_cluster.basics import process_end, system
 from aegis_cluster.basics.orphans import die_with_parent
 from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.cli.app import FAILED
@@ -42,6 +43,8 @@ def run_child(
     target: str, parent: int, bootstrap: str | None, timeout: float, *, is_probed: bool
 ) -> None:
     die_with_parent(parent)
+    for number in system.signals("SIGINT", "SIGHUP"):
+        signal.signal(number, lambda *_: None)  # programs of handlers would inherit `SIG_IGN`
     child = _Child(target, Reports(), is_probed=is_probed)
     if bootstrap is None:
         with suppress(ConfigError):  # so that `connect()` in the module finds the same cluster

@@ -2,6 +2,9 @@
 
 The rule it protects: a program that cannot start fails the command, once and with its own sentence.
 So the first child starts alone. After it was ready, every child that ends is replaced.
+
+Each child leads a process group. So Ctrl-C does not reach the programs that its handlers start, and
+these end with the child, before their job is tried again.
 """
 
 from __future__ import annotations
@@ -38,10 +41,13 @@ class Child:
         self.failures = failures
         self.ready_at: float | None = None
         self.is_leaving = False
+        self._code: int | None = None
         self._trouble, self._heard_at = "It is starting.", time.monotonic()
         ours, theirs = os.pipe()
         try:
-            self.process = subprocess.Popen(command, stdin=theirs, env=variables)
+            self.process = subprocess.Popen(
+                command, stdin=theirs, env=variables, start_new_session=True
+            )
         finally:
             os.close(theirs)
         self._listener = threading.Thread(target=self._listen, args=(ours,), daemon=True)
@@ -59,10 +65,11 @@ class Child:
 
     def exit_code(self) -> int | None:
         """None while it runs. Otherwise all its reports have been read."""
-        code = self.process.poll()
-        if code is not None:
+        if self._code is None and self.process.poll() is not None:
+            self._code = self.process.returncode
+            system.kill_rest_of_group(self.process.pid)
             self._listener.join(_POLL_S * 10)  # a process that it has forked may keep the pipe open
-        return code
+        return self._code
 
     @property
     def trouble(self) -> str:
@@ -134,7 +141,7 @@ class Parent:
             time.sleep(_POLL_S)
 
     def _replace(self, now: float) -> None:
-        self._leaving = [child for child in self._leaving if child.process.poll() is None]
+        self._leaving = [child for child in self._leaving if child.exit_code() is None]
         for child in list(self._children):
             code = child.exit_code()
             if code is None and not child.is_leaving:
@@ -152,13 +159,13 @@ class Parent:
             self._children.append(Child(self._command, self._variables, start[1]))
 
     def _stop(self) -> None:
-        processes = [child.process for child in (*self._children, *self._leaving)]
-        for process in processes:
-            process.terminate()
-        while processes := [process for process in processes if process.poll() is None]:
+        children = [*self._children, *self._leaving]
+        for child in children:
+            child.process.terminate()
+        while children := [child for child in children if child.exit_code() is None]:
             if self._signals > 1:
-                for process in processes:
-                    process.kill()
+                for child in children:
+                    child.process.kill()
             time.sleep(_POLL_S)
 
 

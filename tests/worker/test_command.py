@@ -1,0 +1,215 @@
+"""`aegis worker` with real processes and signals."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import socket
+from contextlib import contextmanager
+
+import psutil
+import pytest
+
+from aegis_cluster.node.free_ports import free_base_port
+from aegis_cluster.node.node_files import bootstrap_of
+from aegis_cluster.sync import StreamingEngine
+from tests.cli.test_real_cluster import runs
+from tests.cluster_directory import Directory
+from tests.examples.test_recipes import answers, ask
+from tests.waiting import wait_until
+from tests.worker.processes import WORKER, program
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
+
+APP = """
+import multiprocessing, os, signal, subprocess
+from aegis_cluster import Worker
+
+def say(*words):
+    os.write(1, (" ".join(map(str, words)) + "\\n").encode())
+
+def work(job):
+    say("began", job.payload, "try", job.delivery_count)
+    if job.payload == "exit":
+        os._exit(3)
+    if job.payload == "hang":
+        with subprocess.Popen(["sleep", "1000"]) as other:
+            say("waits for", other.pid)
+    if job.payload == "gate":
+        with subprocess.Popen(["sh", "-c", "until [ -e open ]; do sleep 0.05; done"]) as other:
+            say("waits for", other.pid)
+        assert other.returncode == 0
+    if job.payload == "programs":
+        for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
+            with subprocess.Popen(["sleep", "1000"]) as other:
+                other.send_signal(number)
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            pool.map(abs, [1])
+    say("done", job.payload)
+
+async def blocking(job):
+    work(job)
+
+TOPIC = os.environ["TOPIC"]
+rules = {"max_deliveries": 2, "dead_letter": f"{TOPIC}.dead", "retry_delay": 0}
+jobs = Worker(TOPIC, "workers", work, **rules)
+hasty = Worker(TOPIC, "workers", work, time_limit="1s", **rules)
+hasty_loop = Worker(TOPIC, "workers", blocking, time_limit="1s", ack_timeout="8s", **rules)
+nowhere = Worker("missing", "workers", work)
+number = 7
+
+def of_blocking_engine(engine):
+    with engine.persistent_subscription(TOPIC, "workers") as queue:
+        queue.run(work)
+
+async def fails(engine):
+    raise KeyError("no such setting")
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(module_path):
+    directory = Directory(module_path, free_base_port())
+    directory.run("cluster", "up", "--nodes", "1", "--base-port", str(directory.base_port))
+    yield directory
+    directory.run("cluster", "down")
+
+
+class Shop:
+    """A topic of its own for one test, and a directory with the program."""
+
+    def __init__(self, engine, bootstrap, directory):
+        self.engine, self.directory, self.topic = engine, directory, directory.name
+        self._variables = {"AEGIS_BOOTSTRAP": bootstrap, "TOPIC": self.topic}
+        engine.create_topic(self.topic)
+        self.queue = engine.persistent_subscription(self.topic, "workers")
+        (directory / "app.py").write_text(APP, encoding="utf-8")
+
+    @contextmanager
+    def worker(self, *arguments, jobs=()):
+        self.engine.publish_many(self.topic, jobs)
+        with program(self.directory, *WORKER, *arguments, **self._variables) as running:
+            yield running
+
+    def lag(self):
+        return sum(self.queue.lag().values())
+
+    def letter(self):
+        wait_until(lambda: bool(self.queue.dead_letters()), "for a dead letter")
+        (letter,) = self.queue.dead_letters()
+        return letter
+
+
+@pytest.fixture
+def shop(cluster, tmp_path):
+    bootstrap = bootstrap_of(cluster.nodes())
+    with StreamingEngine.connect(bootstrap) as engine:
+        yield Shop(engine, bootstrap, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("target", "kill", "number"),
+    [
+        ("jobs", os.kill, signal.SIGTERM),
+        ("of_blocking_engine", os.kill, signal.SIGTERM),
+        ("jobs", os.killpg, signal.SIGINT),  # as a terminal does
+        ("jobs", os.killpg, signal.SIGHUP),
+    ],
+)
+def test_a_signal_finishes_what_has_begun_and_begins_nothing(shop, target, kill, number):
+    with shop.worker(f"app:{target}", jobs=["gate", "other"]) as worker:
+        worker.until_it_says("waits for")
+        (child,) = worker.children()
+        kill(worker.process.pid, number)
+        worker.until_it_says("finishes the jobs that have begun")
+        wait_until(lambda: not runs(child) or shop.queue.describe().held == 1, "for the release")
+        (shop.directory / "open").touch()
+        assert worker.code() == 0
+    assert "done gate" in worker.said
+    assert "other" not in worker.said
+    assert "Traceback" not in worker.said
+    assert shop.lag() == 1
+
+
+def test_processes_share_the_jobs_and_a_second_signal_ends_them(shop):
+    with shop.worker("app:jobs", "--processes=2", jobs=["gate", "gate"]) as worker:
+        worker.until_it_says("began gate try 1", times=2)
+        children = worker.children()
+        worker.process.terminate()
+        worker.until_it_says("a second signal ends them")
+        worker.process.terminate()
+        worker.code()
+        assert (len(children), any(map(runs, children))) == (2, False)
+    assert shop.lag() == 2
+
+
+def test_no_process_outlives_the_command(shop):
+    with shop.worker("app:jobs", jobs=["gate"]) as worker:
+        worker.until_it_says("began gate")
+        (child,) = worker.children()
+        worker.process.kill()
+        (shop.directory / "open").touch()
+        wait_until(lambda: not runs(child), "for the child's end")
+
+
+def test_a_job_that_ends_its_process_becomes_a_dead_letter_alone(shop):
+    with shop.worker("app:jobs", jobs=["exit", "programs"]) as worker:
+        worker.until_it_says("done programs")
+        letter = shop.letter()
+        worker.until_it_says("ended with code 3; another one starts", times=2)
+    assert (letter.message.payload, letter.delivery_count) == ("exit", 2)
+    assert letter.error
+
+
+@pytest.mark.parametrize("target", ["hasty", "hasty_loop"])
+def test_a_handler_that_cannot_be_interrupted_costs_its_process(shop, target):
+    with shop.worker(f"app:{target}", jobs=["hang"]) as worker:
+        worker.until_it_says("waits for")
+        first = psutil.Process(int(re.search(r"waits for (\d+)", worker.said)[1]))
+        worker.until_it_says("began hang try 2")
+        wait_until(lambda: not runs(first), "for the end of the handler's program")
+    assert "time_limit" in worker.said
+
+
+@pytest.mark.parametrize(
+    ("target", "code", "says"),
+    [
+        ("app", 2, 'is not like "app:jobs"'),
+        ("shop:jobs", 2, "there is no module shop"),
+        ("app:mails", 2, "app has no mails"),
+        ("app:number", 2, "gives 7, not a Worker"),
+        ("app:fails", 1, "KeyError: 'no such setting'"),
+        ("app:nowhere", 1, "missing"),
+    ],
+)
+def test_a_program_that_cannot_start_fails_the_command_once(shop, target, code, says):
+    with shop.worker(target, "--processes=3") as worker:
+        assert worker.code() == code
+    assert " ".join(worker.said.split()).count(says) == 1
+    assert "Traceback" not in worker.said
+
+
+def test_the_probe_has_the_reason_and_the_worker_outlasts_an_outage(shop, cluster):
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+
+    def probe():
+        with ask(port, "GET", "/") as answer:
+            return answer.status, " ".join(json.load(answer)["reasons"])
+
+    with shop.worker("app:jobs", f"--health={port}") as worker:
+        wait_until(lambda: answers(port) and probe() == (200, ""), "for health")
+        with shop.worker("app:jobs", f"--health={port}") as second:
+            assert (second.code(), f"127.0.0.1:{port}" in second.said) == (1, True)
+        (child,) = worker.children()
+        cluster.run("cluster", "down")
+        wait_until(lambda: probe()[0] == 503, "for the outage")
+        assert f"Process {child.pid}: " in probe()[1]
+        cluster.run("cluster", "up")
+        wait_until(lambda: probe() == (200, ""), "for health")
+        shop.engine.publish(shop.topic, "after")
+        worker.until_it_says("done after")
+        assert worker.children() == [child]
