@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from aegis_cluster.broker.index_file import IndexDamaged, IndexUnavailable
 from aegis_cluster.errors import AegisError, Corruption, NotReady
+from aegis_cluster.ids import LogIndex
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.later.timetable import Timetable
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.ids import LogIndex
 
 T = TypeVar("T")
 
@@ -44,6 +44,8 @@ class Follower:
         self._next_ms = 0
 
     def tick(self) -> None:
+        if self._is_intact:  # otherwise messages that wait would push those out that are read now
+            self.partition.log.uncache(LogIndex(self.reached))
         is_due = not self._jobs and self._env.now_ms >= self._next_ms
         if is_due and self.reached < self.partition.applied and self._is_intact:
             self._next_ms = self._env.now_ms + EVERY_MS

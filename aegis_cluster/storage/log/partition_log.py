@@ -388,6 +388,10 @@ class PartitionLog:
             raise self.out_of_range(first, last)
         return self._tail.read(first, last, bytes_max)
 
+    def uncache(self, upto: LogIndex) -> None:
+        """Free the memory of frames that are in their segments and will hardly be read again."""
+        self._cache.drop_upto(self._tail, upto)
+
     def plan_read(self, first: LogIndex, last: LogIndex, bytes_max: int) -> ReadTicket:
         """Prepare a read of frames in a segment. Its `read` may run in any thread."""
         if first < self.first_index or last > self._on_file or first > last:
