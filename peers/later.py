@@ -48,22 +48,22 @@ async def figures(
     """scale: of all numbers of messages. Raises `WrongCount`."""
     few, many, ordinary, due = (round(count * scale) for count in (FEW, MANY, ORDINARY, DUE))
     async with AsyncExitStack() as stack, asyncio.timeout(LIMIT_S * (1 + rounds)):
-        stages = {}
+        stages, memory = {}, []
         for count in (few, many):
             (place := directory / str(count)).mkdir()
             running = running_stage(place, FSYNC, 3, probe=cluster_status)
             stage = stages[count] = await stack.enter_async_context(running)
             await stage.make_topic(TOPIC)
             await _send(stage, count, lambda number: DAY_S + number * 7_919 % DAY_S)
-            tell(f"{count:,} messages wait, and the nodes have {_memory_mb(stage):.0f} MB")
+            await _check_waiting(stage, count)
+            memory.append(_memory_mb(stage))
+            tell(f"{count:,} messages wait, and the nodes have {memory[-1]:.0f} MB")
         of_ordinary, of_due = [], []
         for _ in range(rounds):
             of_ordinary.append([await _rate(stage, ordinary) for stage in stages.values()])
             of_due.append([await _rate(stage, due, is_later=True) for stage in stages.values()])
-        memory = [[_memory_mb(stage) for stage in stages.values()]]
         for count, stage in stages.items():
-            if (left := sum(row.messages for row in await stage.engine.count_waiting())) != count:
-                raise WrongCount(f"{count} messages should wait, and {left} do.")
+            await _check_waiting(stage, count)
 
     def figure(what: str, turns: list[list[float]], goal: float) -> Figure:
         with_few, with_many = map(statistics.median, zip(*turns, strict=True))
@@ -72,7 +72,7 @@ async def figures(
         return Figure(title, with_many / with_few, goal, goal > 1, parts)
 
     return [
-        figure("memory of all nodes", memory, 1.1),
+        figure("memory of all nodes", [memory], 1.1),
         figure("ordinary messages/s", of_ordinary, 0.9),
         figure("messages/s that become due", of_due, 0.9),
     ]
@@ -83,6 +83,12 @@ async def _send(stage: Stage, count: int, delay_of: Callable[[int], float]) -> N
         for number in range(count):
             await producer.send(TOPIC, VALUE, delay=delay_of(number), timeout=LIMIT_S)
         await producer.flush(timeout=LIMIT_S)
+
+
+async def _check_waiting(stage: Stage, count: int) -> None:
+    waiting = sum(row.messages for row in await stage.engine.count_waiting(timeout=LIMIT_S))
+    if waiting != count:
+        raise WrongCount(f"{count} messages should wait, and {waiting} do.")
 
 
 async def _rate(stage: Stage, count: int, *, is_later: bool = False) -> float:
