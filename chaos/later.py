@@ -25,7 +25,7 @@ from aegis_cluster.testing.simulation import Report, Simulation, Verdict
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterable
 
     from aegis_cluster import Receipt, StreamingEngine
     from aegis_cluster.testing.plan import Plan
@@ -131,14 +131,14 @@ class Later(Workload):
             self.broken(f"messages {sorted(missing)} never came")
         if unwanted := self._forbidden & self._arrived.keys():
             self.broken(f"messages {sorted(unwanted)} came, though cancelled, aborted or refused")
-        waiting = await _patiently(partial(engine.list_waiting, TOPIC))
+        waiting = await patiently(partial(engine.list_waiting, TOPIC))
         if [message.id for message in waiting] != [self._distant.id]:
             self.broken(f"one message should wait for next year, but these never came: {waiting}")
         self.counts["later"] = len(self._arrived)
 
     async def _is_drained(self, engine: StreamingEngine) -> bool:
-        counts = await _patiently(engine.count_waiting)
-        ends = (await _patiently(partial(engine.offsets, TOPIC))).values()
+        counts = await patiently(engine.count_waiting)
+        ends = (await patiently(partial(engine.offsets, TOPIC))).values()
         is_read = len(self._arrived) == sum(offsets.high_watermark for offsets in ends)
         is_all = is_read and self._promised <= self._arrived.keys()
         return is_all and sum(count.messages for count in counts) <= 1
@@ -198,13 +198,13 @@ class Retries(Workload):
         until_us, lag = self.now_us + LATE_US, 1
         while lag and self.now_us < until_us:
             await asyncio.sleep(1)
-            lag = sum((await _patiently(self._queue(engine).lag)).values())
+            lag = sum((await patiently(self._queue(engine).lag)).values())
         if lag or len(self._handled) < self.JOBS:
             self.broken(f"{self.JOBS - len(self._handled)} jobs never came; the lag is {lag}")
         self.counts["retries"] = self._nacks.total()
 
 
-async def _patiently(call: Callable[[], Awaitable[Any]]) -> Any:
+async def patiently(call: Callable[[], Awaitable[Any]]) -> Any:
     while True:
         with contextlib.suppress(AegisError):
             return await call()
@@ -235,16 +235,16 @@ def run_seed(seed: int, workload: str = "later", plan: Plan | None = None) -> Re
     return LaterSimulation(seed, plan or plan_for(seed, workload)).run()
 
 
-def main(seeds: range) -> int:
+def main(seeds: range, run: Callable[[int, str], Report], workloads: Iterable[str]) -> int:
     """Return the worst verdict."""
     worst = Verdict.OK
     for seed in seeds:
-        for workload in LaterSimulation.workload_kinds:
-            report = run_seed(seed, workload)
+        for workload in workloads:
+            report = run(seed, workload)
             print(f"seed {seed}, {workload}: {report.verdict.name}", *report.problems, sep="\n  ")
             worst = max(worst, report.verdict)
     return worst
 
 
 if __name__ == "__main__":
-    sys.exit(main(range(*map(int, sys.argv[1:]))))
+    sys.exit(main(range(*map(int, sys.argv[1:])), run_seed, KINDS))
