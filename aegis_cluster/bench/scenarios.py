@@ -9,6 +9,7 @@ from aegis_cluster.bench import (
     capture_cost,
     clients,
     compaction,
+    dashboards,
     data_path,
     events,
     groups,
@@ -26,12 +27,14 @@ from aegis_cluster.bench.figures import (
     ELECTIONS,
     FAILED_TOPICS,
     FSYNC,
+    HEALTH_MS,
     IDLE_CPU,
     MB_S,
     MEMORY,
     OF_ALONE,
     P50_MS,
     P99_MS,
+    PAGE_S,
     PAUSE_S,
     READY_S,
     RECORDS_S,
@@ -67,6 +70,11 @@ GROWTH: Final = (
     Scenario("rules", "a record under 10,000 rules", rules.many_rules, {
         FSYNC: (Goal(rules.SINGLE, None, 1.05), Goal(rules.BATCHES, None, 1.05)),
     }, apart=True, secure=True),
+    Scenario("dashboards", "5 open dashboards and 5 slow readers", dashboards.dashboards, {
+        FSYNC: (
+            Goal(dashboards.KEPT, None, 95.0), Goal(HEALTH_MS, None), Goal(PAGE_S, None, 1.0),
+        ),
+    }, apart=True),
 )
 """They show that work follows what has changed, and not all that there is."""
 
