@@ -1,0 +1,204 @@
+"""The dashboard in real Chromium. All tests share one cluster, so they are in one module."""
+
+from __future__ import annotations
+
+import csv
+import json
+import re
+import threading
+import time
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from aegis_cluster.sync import StreamingEngine
+from tests.browser.samples import BIG, HOSTILE, MARKUP, VIEWS
+from tests.needs import AXE, needs_browser
+
+pytestmark = needs_browser
+
+VIOLATIONS = """async () => (await axe.run({resultTypes: ["violations"]})).violations
+    .filter(({impact}) => ["serious", "critical"].includes(impact))
+    .map(({id, nodes}) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`)"""
+
+
+@pytest.fixture
+def engine(cluster):
+    with StreamingEngine.connect(cluster.bootstrap, request_timeout=60) as connected:
+        yield connected
+
+
+def see(page, text, where="main"):
+    page.locator(where).get_by_text(text).locator("visible=true").first.wait_for()
+
+
+def press(page, name):
+    page.get_by_role("button", name=name, exact=True).last.click()
+
+
+def downloaded(page, button):
+    with page.expect_download() as download:
+        press(page, button)
+    return download.value.path().read_text()
+
+
+def faults_of(page):
+    """What is wrong with the page as it is: in the light on a desk, and in the dark on a phone."""
+    faults = []
+    for scheme, width in (("light", 1280), ("dark", 360)):
+        page.emulate_media(color_scheme=scheme)
+        page.set_viewport_size({"width": width, "height": 800})
+        faults += page.evaluate(VIOLATIONS)
+        if page.evaluate("document.documentElement.scrollWidth") > width:
+            faults.append(f"scrolls sideways at {width}")
+    page.set_viewport_size({"width": 1280, "height": 800})
+    if page.locator("img[src=x]").count() or re.search("[\x1b\u202e]", page.inner_text("html")):
+        faults.append("hostile text is not shown as text")
+    return faults
+
+
+def test_every_view_is_accessible_fits_a_phone_and_keeps_text_as_text(page):
+    page.add_init_script(path=AXE)
+    faults = {}
+    for address, text in VIEWS.items():
+        page.goto(address or "./")
+        see(page, text)
+        if page.locator(".toggle").count():
+            page.locator(".toggle").last.click()
+        faults[address] = faults_of(page)
+    page.goto("topics/orders/0/0")
+    see(page, str(BIG))
+    press(page, "Edit and send again")
+    faults["the form"] = faults_of(page)
+    assert {address: found for address, found in faults.items() if found} == {}
+
+
+def test_a_dead_letter_is_found_changed_and_sent_again(page, engine):
+    page.goto("queues/mails/mailers")
+    see(page, "2 letters")
+    page.get_by_role("searchbox").fill("no address in ann")
+    see(page, "1 letter")
+    press(page, "Details")
+    see(page, "in fail")  # the traceback
+    press(page, "Edit and send again")
+    payload = page.get_by_role("textbox", name="Payload")
+    mended = payload.input_value().replace("ann.example", "ann@example")
+    payload.fill(mended + ",")
+    press(page, "Send")
+    page.locator("dialog").get_by_role("alert").wait_for()
+    payload.fill(mended)
+    press(page, "Send")
+    see(page, "mails 0/2", ".toasts")
+    mail = engine.history("mails", 1)[0]
+    assert (mail.key, mail.payload) == ("ann", {"to": "ann@example.org", "id": BIG})
+    assert not mail.headers
+
+
+def test_the_keyboard_finds_a_message_and_the_export_has_it_whole(page):
+    page.goto("./")
+    see(page, "Nodes up")
+    page.keyboard.press("Control+k")
+    page.keyboard.type("orders\n")
+    see(page, "3 messages found")
+    page.keyboard.type("/onerror\n")
+    see(page, "2 messages found")
+    page.reload()
+    see(page, "2 messages found")
+    text = downloaded(page, "Export")
+    assert not re.search("[\x1b\u202e]", text)
+    first = json.loads(text.splitlines()[0])
+    assert (first["key"], first["payload"]) == (HOSTILE, {"note": HOSTILE, "id": BIG})
+
+
+def test_sql_shows_errors_and_exact_rows_and_exports_no_formula(page):
+    page.add_init_script(path=AXE)
+    page.goto("sql")
+    page.get_by_label("Query").fill(f'SELECT "{MARKUP}" FROM orders')
+    page.keyboard.press("Control+Enter")
+    see(page, MARKUP, "[role=alert]")
+    page.get_by_label("Query").fill("SELECT note, id FROM orders WHERE id > 7")
+    page.keyboard.press("Control+Enter")
+    see(page, str(BIG))
+    assert faults_of(page) == []
+    rows = list(csv.reader(downloaded(page, "CSV").splitlines()))
+    assert rows[1][0].startswith(f"'={MARKUP}")
+    assert rows[1][1] == str(BIG)
+
+
+def test_a_page_of_another_origin_can_neither_read_nor_change(page, cluster, engine, tmp_path):
+    attempt = """async (door) => {
+        const body = '{"payload": 1}', tried = (work) => work.then(() => "read", () => "refused");
+        const events = new EventSource(`${door}/topics/orders/messages?from=earliest`);
+        const heard = new Promise((yes, no) => [events.onmessage, events.onerror] = [yes, no]);
+        const reads = [tried(heard), tried(fetch(`${door}/ui/api/topics`))];
+        for (const route of ["/ui/api/topics/orders/messages", "/topics/orders/messages"])
+            await tried(fetch(door + route, {method: "POST", mode: "no-cors", body}));
+        return Promise.all(reads);
+    }"""
+    door = f"http://{cluster.addresses[0]}"
+    handler = partial(SimpleHTTPRequestHandler, directory=tmp_path)
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as other:
+        threading.Thread(target=other.serve_forever).start()
+        try:
+            page.goto(f"http://127.0.0.1:{other.server_port}/")
+            assert page.evaluate(attempt, door) == ["refused", "refused"]
+        finally:
+            other.shutdown()
+    assert len(engine.history("orders", 10)) == 3
+
+
+def test_aegis_ui_needs_its_link_and_the_page_tells_when_it_has_ended(page, cluster):
+    arguments = ("--no-browser", "--port", "0", "--bootstrap", cluster.bootstrap)
+    with cluster.start("ui", *arguments) as server:
+        try:
+            link = server.stdout.readline().decode().strip()
+            page.goto(link.partition("#")[0])
+            see(page, "You are not logged in", ".banner")
+            page.goto(link)
+            see(page, "3 of 3")
+            assert "secret" not in page.url
+        finally:
+            server.terminate()
+    see(page, "The connection to the server is lost", ".banner")
+
+
+def test_a_kill_and_the_recovery_appear_and_followers_miss_nothing(page, cluster, engine):
+    def publish(start):
+        engine.publish_many("ticks", list(range(start, start + 50)))
+
+    def seconds_until(text):
+        begun = time.monotonic()
+        page.get_by_text(text).wait_for()
+        return time.monotonic() - begun
+
+    engine.create_topic("ticks", partitions=3)
+    # These read from the node that is killed, so they lose their connection and their leaders.
+    reader = page.context.new_page()
+    reader.goto(f"http://{cluster.addresses[2]}/ui/topics/ticks?tab=tail")
+    see(reader, "Live", ".badge")
+    reader.evaluate("""() => new Promise((opened) => {
+        const events = new EventSource("/topics/ticks/messages?from=earliest");
+        window.ticks = [];
+        events.onmessage = ({data}) => ticks.push(JSON.parse(data).payload);
+        events.onopen = opened;
+    })""")
+    page.goto("./")
+    see(page, "3 of 3")
+    publish(0)
+    see(reader, "50 messages")
+
+    for process in cluster.processes("node-3"):
+        process.kill()
+    kill_s = seconds_until("1 node down")
+    publish(50)
+    cluster.up()
+    recovery_s = seconds_until("3 of 3")
+    publish(100)
+    print(f"Shown: the kill after {kill_s:.2f} s, the recovery after {recovery_s:.2f} s")  # noqa: T201
+
+    see(reader, "150 messages")
+    all_ticks = """() => new Promise(function look(done) {
+        ticks.length < 150 ? setTimeout(look, 20, done) : done(ticks);
+    })"""
+    assert sorted(reader.evaluate(all_ticks)) == list(range(150))
