@@ -121,6 +121,22 @@ class KafkaHeaders(Mapping[str, Any]):
         return len(self._last)
 
 
+class StoredHeaders(dict[str, str | bytes]):
+    """Headers in which a Kafka client has repeated a name, or left out a value. As a dict it has
+    the last value of each name. Published again, an unchanged name has all its `pairs`."""
+
+    def __init__(self, shown: Mapping[str, Any], pairs: Iterable[tuple[str, bytes | None]]) -> None:
+        super().__init__(shown)
+        self.pairs = [pair for pair in pairs if pair[0] not in RESERVED_HEADERS]
+
+    def restored(self, rows: list[tuple[str, bytes | None]]) -> list[tuple[str, bytes | None]]:
+        """rows: the encoded items of the dict."""
+        last = {name: content or b"" for name, content in self.pairs}
+        same = {name for name, content in rows if last.get(name) == content}
+        kept = [pair for pair in self.pairs if pair[0] in same]
+        return kept + [row for row in rows if row[0] not in same]
+
+
 @_warns_without_payload
 @dataclass(frozen=True, slots=True)
 class Message:
@@ -445,7 +461,7 @@ def _headers(headers: Mapping[str, str | bytes]) -> list[tuple[str, bytes | None
             raise Misuse(
                 f"Header {name!r} is {content!r:.60}; use bytes, or str without surrogates."
             )
-    return rows
+    return headers.restored(rows) if isinstance(headers, StoredHeaders) else rows
 
 
 def from_record(
@@ -462,6 +478,10 @@ def from_record(
     if headers:
         payload = decode(value, headers)
         shown = {n: header_from(c) for n, c in headers if n not in RESERVED_HEADERS} or NO_HEADERS
+        if shown is not NO_HEADERS:
+            last = dict(headers)
+            if len(last) < len(headers) or None in last.values():
+                shown = StoredHeaders(shown, headers)
     name = None if key is None else decode_key(key, headers)
     return ReceivedMessage(name, payload, shown, None, topic, partition, offset, source, time_ms)
 

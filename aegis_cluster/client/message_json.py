@@ -1,7 +1,7 @@
 """A message as a JSON object, and back: the form in which commands and HTTP show it.
 
 The rule it protects: what was written reads back equal. Bytes become {"base64": …}; a payload that
-is such an object itself is marked by `payload_as`.
+is such an object itself is marked by `payload_as`. `all_headers` has what an object cannot hold.
 """
 
 from __future__ import annotations
@@ -9,14 +9,25 @@ from __future__ import annotations
 import base64
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.client.message import Message, ReceivedMessage, to_row
+from aegis_cluster.basics.arguments import is_unicode
+from aegis_cluster.client.message import (
+    Message,
+    ReceivedMessage,
+    StoredHeaders,
+    header_from,
+    to_row,
+)
 from aegis_cluster.client.read.search import FoundMessage
 from aegis_cluster.errors import AegisError
 
-_FIELDS: Final = frozenset({"key", "payload", "payload_as", "headers", "timestamp"})
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+_FIELDS: Final = frozenset({"key", "payload", "payload_as", "headers", "all_headers", "timestamp"})
 _PASSED_OVER: Final = frozenset({"topic", "partition", "offset", "decoded", "decoded_key"})
+_NO_PAIRS: Final = "has all_headers that are not pairs of a name and a text, bytes or null"
 
 
 def readable(value: Any) -> Any:
@@ -33,7 +44,7 @@ def jsonable(value: Any) -> Any:
     return value
 
 
-def _is_wrapped(value: Any) -> bool:
+def is_wrapped(value: Any) -> bool:
     return isinstance(value, dict) and len(value) == 1 and isinstance(value.get("base64"), str)
 
 
@@ -55,8 +66,13 @@ def message_to_json(message: ReceivedMessage, *, is_exact: bool = True) -> dict[
         "headers": {name: jsonable(content) for name, content in message.headers.items()},
         "timestamp": time.replace("+00:00", "Z"),
     }
-    if _is_wrapped(payload):
+    if is_wrapped(payload):
         fields["payload_as"] = "json"
+    if isinstance(stored.headers, StoredHeaders):
+        fields["all_headers"] = [
+            [name, None if content is None else jsonable(header_from(content))]
+            for name, content in stored.headers.pairs
+        ]
     if message.key is not stored.key:
         fields["decoded_key"] = message.key
     if message.payload is not stored.payload:
@@ -82,10 +98,14 @@ def message_from_json(fields: Any) -> Message:
         raise ValueError('has a payload_as other than "json"')
     if not isinstance(headers, dict):
         raise ValueError("has headers that are not an object")  # noqa: TRY004
+    try:
+        pairs = [(name, unwrapped(content)) for name, content in fields.get("all_headers") or ()]
+    except (TypeError, ValueError):
+        raise ValueError(_NO_PAIRS) from None
     message = Message(
-        key=_unwrapped(fields.get("key")),
-        payload=payload if fields.get("payload_as") else _unwrapped(payload),
-        headers={name: _unwrapped(content) for name, content in headers.items()},
+        key=unwrapped(fields.get("key")),
+        payload=payload if fields.get("payload_as") else unwrapped(payload),
+        headers=with_all({name: unwrapped(content) for name, content in headers.items()}, pairs),
         timestamp=_time(fields.get("timestamp")),
     )
     try:
@@ -95,9 +115,19 @@ def message_from_json(fields: Any) -> Message:
     return message
 
 
-def _unwrapped(value: Any) -> Any:
+def with_all(headers: dict[str, Any], pairs: list[tuple[Any, Any]]) -> Mapping[str, Any]:
+    """The headers, with the repeats of `all_headers`. Raises `ValueError`."""
+    for name, content in pairs:
+        is_text = isinstance(content, str) and is_unicode(content)
+        if not (isinstance(name, str) and (is_text or isinstance(content, bytes | None))):
+            raise ValueError(_NO_PAIRS)
+    encoded = [(name, c.encode() if isinstance(c, str) else c) for name, c in pairs]
+    return StoredHeaders(headers, encoded) if pairs else headers
+
+
+def unwrapped(value: Any) -> Any:
     try:
-        return base64.b64decode(value["base64"], validate=True) if _is_wrapped(value) else value
+        return base64.b64decode(value["base64"], validate=True) if is_wrapped(value) else value
     except ValueError:
         raise ValueError('has a {"base64": …} that is not base64') from None
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from base64 import b64encode
 from contextlib import suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -12,6 +11,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from aegis_cluster.client.message_json import jsonable
 from aegis_cluster.http.schemas.payloads import names_a_schema
 from aegis_cluster.query.shapes import WHOLE, Misfit, arrow_type, fitted, is_name, widened
 
@@ -157,4 +157,4 @@ class Fields:
         try:
             return data.decode()
         except UnicodeDecodeError:
-            return json.dumps({"base64": b64encode(data).decode()})
+            return json.dumps(jsonable(data))

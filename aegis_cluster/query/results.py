@@ -11,12 +11,12 @@ import io
 import json
 import math
 import re
-from base64 import b64encode
 from datetime import date, time, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from aegis_cluster.basics.printable import visible
+from aegis_cluster.client.message_json import jsonable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -52,7 +52,7 @@ def _plain(value: Any) -> Any:
         case date() | time():
             return value.isoformat().replace("+00:00", "Z")
         case bytes():
-            return {"base64": b64encode(value).decode()}
+            return jsonable(value)
         case dict():
             return {str(name): _plain(item) for name, item in value.items()}
         case list():

@@ -298,7 +298,7 @@ class Searcher:
                 for batch in batches:
                     for record in batch.records():
                         if record.offset in offsets and self._is_in_time(record):
-                            stored = _message(search.topic, partition, record)
+                            stored = message_of(search.topic, partition, record)
                             shown = await self._decoder.decoded(stored)
                             if search.conditions.matches(shown):
                                 yield FoundMessage(stored, shown)
@@ -312,7 +312,8 @@ class Searcher:
         return (first is None or time_ms >= first) and (until is None or time_ms < until)
 
 
-def _message(topic: str, partition: int, record: Record) -> ReceivedMessage:
+def message_of(topic: str, partition: int, record: Record) -> ReceivedMessage:
+    """If its headers are wrong about it, its bytes are all that is known."""
     try:
         return from_record(topic, partition, record)
     except CorruptRecord:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from base64 import b64decode
 from collections import defaultdict
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.client.message import now_ms, to_row
+from aegis_cluster.client.message_json import unwrapped, with_all
 from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.errors import AegisError, Misuse, ProducerFenced
 from aegis_cluster.http.access import visit_of
@@ -163,12 +163,13 @@ def _row(info: TopicInfo, message: NewMessage, time_ms: int) -> Row:
     payload = message.payload
     if looks_binary(payload) and not message.payload_as:
         try:
-            payload = b64decode(payload["base64"], validate=True)
+            payload = unwrapped(payload)
         except ValueError:
             raise Misuse('A payload is {"base64": …}, but that is not base64.') from None
     key = None if message.key is None else from_shape(message.key)
     headers = {name: from_shape(content) for name, content in message.headers.items()}
-    row = to_row(payload, time_ms, key, headers, message.timestamp)
+    pairs = [(name, None if c is None else from_shape(c)) for name, c in message.all_headers]
+    row = to_row(payload, time_ms, key, with_all(headers, pairs), message.timestamp)
     check_message(info, row_bytes(row), has_key=key is not None)
     return row
 

@@ -6,6 +6,8 @@ from uuid import UUID
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from aegis_cluster.client.message_json import is_wrapped
+
 ITEMS_MAX: Final = 1_000
 """The messages or events in one request or page."""
 
@@ -27,6 +29,7 @@ class NewMessage(Struct, forbid_unknown_fields=True):
     headers: dict[str, str | Binary] = {}
     timestamp: Annotated[datetime, Meta(tz=True)] | None = None
     partition: _Number | None = None
+    all_headers: list[tuple[str, str | Binary | None]] = []
 
 
 class StoredMessage(Struct):
@@ -40,6 +43,7 @@ class StoredMessage(Struct):
     headers: dict[str, str | Binary]
     payload: Any
     payload_as: Literal["json"] | UnsetType = UNSET
+    all_headers: list[tuple[str, str | Binary | None]] | UnsetType = UNSET
 
 
 class Receipt(Struct):
@@ -158,8 +162,7 @@ NewMessages = NewMessage | Annotated[list[NewMessage], Meta(min_length=1, max_le
 NewEvents = NewEvent | Annotated[list[NewEvent], Meta(min_length=1, max_length=ITEMS_MAX)]
 
 
-def looks_binary(value: Any) -> bool:
-    return isinstance(value, dict) and len(value) == 1 and isinstance(value.get("base64"), str)
+looks_binary = is_wrapped
 
 
 def to_shape(value: str | bytes) -> str | Binary:

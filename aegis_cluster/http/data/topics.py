@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from msgspec import UNSET
-
-from aegis_cluster.client.message import from_ms, header_from
+from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
-from aegis_cluster.errors import CorruptRecord, Misuse
+from aegis_cluster.client.read.search import message_of
+from aegis_cluster.errors import Misuse
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.data import following
 from aegis_cluster.http.data.calls import answer, whole
-from aegis_cluster.http.data.shapes import Partition, StoredMessage, Topic, looks_binary, to_shape
+from aegis_cluster.http.data.shapes import Partition, StoredMessage, Topic
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.rights.model import Kind, Operation
-from aegis_cluster.wire.payload import RESERVED_HEADERS, decode_key, decode_payload
 
 if TYPE_CHECKING:
     from starlette.responses import Response
@@ -95,21 +93,6 @@ async def _messages(
 
 
 def _stored(topic: str, partition: int, record: Record, *, as_text: bool) -> StoredMessage:
-    offset, time_ms, raw_key, value, headers = record
-    try:
-        key, payload = decode_key(raw_key, headers), decode_payload(value, headers)
-    except CorruptRecord:  # its headers are wrong about it, and its bytes are all that is known
-        key, payload = raw_key, value
-    shown = {name: to_shape(header_from(c)) for name, c in headers if name not in RESERVED_HEADERS}
-    if as_text and isinstance(payload, bytes):
-        payload = header_from(payload)
-    return StoredMessage(
-        topic,
-        partition,
-        offset,
-        from_ms(time_ms),
-        None if key is None else to_shape(key),
-        shown,
-        to_shape(payload) if isinstance(payload, bytes) else payload,
-        "json" if looks_binary(payload) else UNSET,
-    )
+    message = message_of(topic, partition, record)
+    fields = message_to_json(message, is_exact=not as_text)
+    return StoredMessage(**fields | {"timestamp": message.timestamp})

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from aegis_cluster.client.message import ReceivedMessage
-from aegis_cluster.errors import TopicNotFound, Unauthorized
+from aegis_cluster.errors import Forbidden, TopicNotFound, Unauthorized
+from aegis_cluster.http.schemas.avro_limits import Walk, is_limited_by_size
 from aegis_cluster.http.schemas.jobs import source_of
 from aegis_cluster.http.schemas.model import AVRO, JSON, PROTOBUF
 from aegis_cluster.http.schemas.registry import Registry
@@ -126,7 +127,7 @@ class Payloads(Decoder):
             self._registry = await self._store.current(self._deadline())
         except TopicNotFound:
             return
-        except Unauthorized as error:
+        except (Forbidden, Unauthorized) as error:
             self._warn(0, f"Messages with a schema stay bytes. {error}")
 
     def source_of(self, schema_id: int) -> Source | None:
@@ -156,8 +157,11 @@ def _avro(source: Source) -> Read:
     schema = avro.parse_schema(json.loads(source.text), named)
     if schema == "bytes":  # serializers write these without their length
         return msgspec.to_builtins
+    is_limited = is_limited_by_size(schema)
 
     def read(data: bytes) -> Any:
+        if not is_limited:
+            Walk(data, named).over(schema)
         stream = io.BytesIO(data)
         value = avro.schemaless_reader(stream, schema, None)
         if stream.read(1):
