@@ -24,7 +24,7 @@ from aegis_cluster.bench.scenarios import GROWTH
 from aegis_cluster.cli.bench import run_until_sigterm
 from aegis_cluster.cli.connection import cluster_status
 from aegis_cluster.errors import AegisError
-from peers import kafka, later, nats, ours, page, windows
+from peers import asking, kafka, later, nats, ours, page, windows
 from peers.compare import NATS, OURS, side_by_side
 from peers.jobs import turns
 from peers.rows import p50_side_by_side, warm_up, write_for
@@ -39,6 +39,7 @@ LOADED_S: Final = 150.0
 """Kafka then has had as many batches of small records, and single writes, as in the comparison."""
 ONE_WRITE, BATCHES, WINDOWS, KEYS = "one_write", "batches", "windows", "keys"
 JOBS, PLAIN_JOBS = "jobs", "plain_jobs"
+SQL, SQL_MEMORY = "sql", "sql_memory"
 BESIDE_PEERS: Final = {
     BATCHES: ("batches ÷ Apache Kafka, records/s", 3.0),
     KEYS: ("batches with keys ÷ Apache Kafka with TLS, records/s", 2.5),
@@ -46,6 +47,8 @@ BESIDE_PEERS: Final = {
     WINDOWS: ("windowed count, exactly once ÷ Quix Streams on Apache Kafka, records/s", 3.0),
     JOBS: ("empty jobs, async handler ÷ Celery on Redis, jobs/s", 5.0),
     PLAIN_JOBS: ("empty jobs, plain handler in threads ÷ Celery on Redis, jobs/s", 5.0),
+    SQL: ("SQL over the flights ÷ a loop over `subscribe`, records/s", 5.0),
+    SQL_MEMORY: ("an aggregate over ten times the flights ÷ over once, memory of the client", 1.1),
 }
 """The title and the goal of each row."""
 NAMES: Final = (*(scenario.name for scenario in GROWTH), later.NAME, *BESIDE_PEERS)
@@ -77,7 +80,9 @@ class Run(NamedTuple):
 
 def beside_peer(name: str, own: float, peer: float) -> Ratio:
     title, goal = BESIDE_PEERS[name]
-    return Ratio(name, title, own / peer, goal, name == ONE_WRITE, {"ours": own, "peer": peer})
+    return Ratio(
+        name, title, own / peer, goal, name in (ONE_WRITE, SQL_MEMORY), {"ours": own, "peer": peer}
+    )
 
 
 async def batches_in_turns(systems: dict[System, float], how: Run) -> list[float]:
@@ -120,6 +125,22 @@ async def _beside_kafka(
                 yield beside_peer(WINDOWS, rate, await windows.quix(peer, Path(theirs, "quix")))
 
 
+async def _of_sql(names: Collection[str], how: Run) -> list[Ratio]:
+    found = []
+    with how.new_directory() as directory:
+        async with ours.running(Path(directory), synced=True) as cluster:
+            await cluster.stage.make_topic(asking.TOPIC, 3)
+            flights = asking.Flights(cluster.stage.engine)
+            await flights.grow_to(1)
+            if SQL in names:
+                found.append(beside_peer(SQL, *await flights.rates(how.rounds)))
+            if SQL_MEMORY in names:
+                once = await flights.peak_mb()
+                await flights.grow_to(10)
+                found.append(beside_peer(SQL_MEMORY, await flights.peak_mb(), once))
+    return found
+
+
 async def measured(names: Collection[str], how: Run) -> AsyncGenerator[Ratio, None]:
     """Yield the figures of these rows, each as soon as it is known."""
     for name in (scenario.name for scenario in GROWTH if scenario.name in names):
@@ -143,6 +164,9 @@ async def measured(names: Collection[str], how: Run) -> AsyncGenerator[Ratio, No
         celery = max(rates[pool] for pool in turns.POOLS)
         for name, handler in zip((JOBS, PLAIN_JOBS), turns.HANDLERS, strict=True):
             yield beside_peer(name, rates[handler], celery)
+    if SQL in names or SQL_MEMORY in names:
+        for ratio in await _of_sql(names, how):
+            yield ratio
     for encrypted, rows in ((False, (BATCHES, WINDOWS)), (True, (KEYS,))):
         if any(row in names for row in rows):
             async with aclosing(_beside_kafka(names, how, encrypted=encrypted)) as ratios:

@@ -6,8 +6,11 @@ these fields are decoded, and only these offsets fetched.
 
 from __future__ import annotations
 
-from contextlib import closing, nullcontext, suppress
-from tempfile import TemporaryDirectory
+import atexit
+import shutil
+from contextlib import closing, suppress
+from functools import cache
+from tempfile import mkdtemp
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -91,28 +94,37 @@ def run_query(
     confined_to: it has only the topics, and so many bytes of memory.
     Raises `Misuse`, `TopicNotFound`, `QueryFailed`, and the errors of reading.
     """
-    with nullcontext("") if confined_to else TemporaryDirectory(prefix="aegis-sql-") as spill:
-        settings: Any = _SETTINGS | {"temp_directory": spill}
-        with closing(duckdb.connect(config=settings)) as connection:
-            source.interrupt = lambda: _interrupt(connection)
-            try:
-                connection.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
-                if confined_to:
-                    connection.execute(f"SET memory_limit = '{confined_to} bytes'; {_CONFINING}")
-                statement = parsed(connection, text)
-                if confined_to and (others := sorted(statement.functions - _PURE_FUNCTIONS)):
-                    raise Misuse(f"A query through HTTP reads only topics, and has no {others[0]}.")
-                tables = _tables(source, statement)
-                return _result(connection, statement, tables, parameters, take)
-            except (duckdb.Error, OSError, pa.ArrowException) as error:
-                raise QueryFailed(f"The query has failed. {_sentence(error)}") from error
+    with closing(_database(confined_to).cursor()) as connection:
+        source.interrupt = lambda: _interrupt(connection)
+        try:
+            if not confined_to:
+                connection.execute("SET enable_progress_bar = false")
+            statement = parsed(connection, text)
+            if confined_to and (others := sorted(statement.functions - _PURE_FUNCTIONS)):
+                raise Misuse(f"A query through HTTP reads only topics, and has no {others[0]}.")
+            return _result(connection, statement, _tables(source, statement), parameters, take)
+        except (duckdb.Error, OSError, pa.ArrowException) as error:
+            raise QueryFailed(f"The query has failed. {_sentence(error)}") from error
+
+
+@cache
+def _database(confined_to: int | None) -> Any:
+    """Opening one takes as long as a short query. Each query has its own connection and tables."""
+    spill = "" if confined_to else mkdtemp(prefix="aegis-sql-")
+    if spill:
+        atexit.register(shutil.rmtree, spill, ignore_errors=True)
+    settings: Any = _SETTINGS | {"temp_directory": spill}
+    database = duckdb.connect(config=settings)
+    database.execute("SET GLOBAL TimeZone = 'UTC'")
+    if confined_to:
+        database.execute(f"SET memory_limit = '{confined_to} bytes'; {_CONFINING}")
+    return database
 
 
 def type_names(schema: Any) -> list[str]:
     """DuckDB's names for the types of these columns."""
     empty = pa.Table.from_batches([], pa.schema((str(n), t) for n, t in enumerate(schema.types)))
-    with closing(duckdb.connect(config=dict(_SETTINGS))) as connection:
-        return list(map(str, connection.from_arrow(empty).types))
+    return list(map(str, duckdb.from_arrow(empty).types))
 
 
 def _interrupt(connection: Any) -> None:

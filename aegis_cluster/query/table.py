@@ -21,7 +21,7 @@ from aegis_cluster.query.rows import Rows, rows_of
 from aegis_cluster.query.shapes import Misfit, arrow_type
 from aegis_cluster.wire.batch import decode_columns
 from aegis_cluster.wire.descriptions import FEED_KIND
-from aegis_cluster.wire.layout import batch_header
+from aegis_cluster.wire.layout import APPEND_TIME_BIT, batch_header
 from aegis_cluster.wire.payload import RESERVED_HEADERS
 
 if TYPE_CHECKING:
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.fetcher import Stored
     from aegis_cluster.client.read.scan import Ranges
     from aegis_cluster.query.source import Topics
+    from aegis_cluster.wire.layout import BatchHeader
 
 T = TypeVar("T")
 
@@ -159,7 +160,8 @@ class Table:
     ) -> Iterator[_Part]:
         settings = self._info.settings
         pieces = self._source.pieces(self._info, ranges, is_counted=is_counted)
-        for partition, offsets, batches in pieces:
+        for partition, offsets, fetched in pieces:
+            batches = [each for each in fetched if _may_have(batch_header(each.batch), bounds)]
             taken: Iterator[tuple[Rows, list[Any]]]
             if with_more or settings.holds_events:
                 taken = map(self._with_more, batches)
@@ -175,7 +177,9 @@ class Table:
                     kept &= rows.values.sizes >= 0
                 if more:
                     kept &= np.array([each is not None for each in more])
-                if kept.any():
+                if kept.all():
+                    yield _Part(partition, rows, more)
+                elif kept.any():
                     yield _Part(partition, rows.only(kept), list(compress(more, kept)))
 
     def _with_more(self, stored: Stored) -> tuple[Rows, list[dict[str, Any] | None]]:
@@ -189,6 +193,17 @@ class Table:
             if each is not None:
                 each["headers"] = {n: value for n, value in headers if n not in RESERVED_HEADERS}
         return Rows.of(batch), more
+
+
+def _may_have(header: BatchHeader, bounds: Bounds) -> bool:
+    """Whether a batch may have a record within the times. It tells its latest one, and the earliest
+    only if all have the time of their append."""
+    if bounds.first_ms is not None and header.max_timestamp < bounds.first_ms:
+        return False
+    has_one_time = header.count == 1 or header.attributes & APPEND_TIME_BIT
+    return not (
+        has_one_time and bounds.end_ms is not None and header.max_timestamp >= bounds.end_ms
+    )
 
 
 def until_it_fits(tables: Collection[Table], read: Callable[[], T]) -> T:
