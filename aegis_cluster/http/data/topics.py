@@ -95,4 +95,5 @@ async def _messages(
 def _stored(topic: str, partition: int, record: Record, *, as_text: bool) -> StoredMessage:
     message = message_of(topic, partition, record)
     fields = message_to_json(message, is_exact=not as_text)
-    return StoredMessage(**fields | {"timestamp": message.timestamp})
+    fields["timestamp"] = message.timestamp
+    return StoredMessage(**fields)
