@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
 
 PREFIX: Final = "aegis.backup/"
-ASK_S: Final = 5.0
+LEASE_WAIT_S: Final = 5.0
 
 
 def noticed(cluster: ClusterClient) -> AbstractAsyncContextManager[Any]:
@@ -32,7 +32,9 @@ def noticed(cluster: ClusterClient) -> AbstractAsyncContextManager[Any]:
 async def _hold(cluster: ClusterClient) -> None:
     name, leases = f"{PREFIX}{uuid.uuid4().hex[:8]}", Leases(cluster)
     with suppress(AegisError):
-        async with await leases.acquire(name, holder=socket.gethostname(), timeout=ASK_S) as lease:
+        async with await leases.acquire(
+            name, holder=socket.gethostname(), timeout=LEASE_WAIT_S
+        ) as lease:
             await lease.lost()
 
 

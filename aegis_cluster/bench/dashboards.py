@@ -93,6 +93,6 @@ async def _get(port: int, path: str, pause_s: float = 0.0) -> float:
         writer.write(f"GET {path} HTTP/1.0\r\nhost: 127.0.0.1\r\n\r\n".encode())
         if b" 200 " not in (line := await reader.readline()):
             raise WrongCount(f"GET {path} was answered with {line!r}.")
-        while await reader.read(4_096):
+        while await reader.read(4_096):  # noqa: ASYNC110 - it reads slowly on purpose
             await asyncio.sleep(pause_s)
     return time.perf_counter() - began

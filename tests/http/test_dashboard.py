@@ -260,7 +260,7 @@ def test_dead_letters_and_parked_messages_are_listed_mended_and_replayed():
         async with site.engine.persistent_subscription("jobs", "q", FAILING) as queue:
             await site.engine.publish("jobs", 0, headers={"h": "v"})
             await site.engine.publish("jobs", 1)
-            await (await anext(queue)).nack(error=ValueError("no such user"))
+            await (await anext(queue)).nack(reason="no such user")
             await (await anext(queue)).park("odd")
             path = "/queues/jobs/q"
             listed = await until(admin, f"{path}/dead", lambda it: len(it["letters"]) == 2)
@@ -303,7 +303,7 @@ def test_moves_and_backups_are_shown_while_they_run():
         async with noticed(site.cluster):
             await until(admin, "/work", lambda it: len(it["backups"]) == 1)
         await until(admin, "/work", lambda it: not it["backups"])
-        await moves.ask(site.cluster, ChangeNode(3, "drain", rate=100_000), site.deadline)
+        await moves.ask(site.cluster, ChangeNode(3, "node-3", "drain", rate=100_000), site.deadline)
         work = await until(admin, "/work", lambda it: it["moves"])
         assert (work["moves"][0]["topic"], work["moves"][0]["from"]) == ("t", ["node-3"])
 

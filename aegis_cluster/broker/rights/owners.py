@@ -20,7 +20,7 @@ from aegis_cluster.wire.protocol import Reply
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
 
-    Question = tuple[str, int]
+    Query = tuple[str, int]
     """A user, and the producer that it has named."""
 
 ASK_MS: Final = 1_000
@@ -34,36 +34,36 @@ class Owners:
         self._env = env
         self._leaders = Leaders(env)
         self._names: dict[int, str] = {}
-        self._asking: set[tuple[Question, LogId]] = set()
-        self._unknown_in: dict[Question, set[LogId]] = {}
-        """By user, because one that names a producer before it exists must not bar its owner."""
+        self._asking: set[tuple[Query, LogId]] = set()
+        self._unknown_in: dict[Query, set[LogId]] = {}
+        """By user, because a user that names a producer before it exists must not bar its owner."""
 
     def of(self, user: str, producer: int) -> str:
         """Return a producer's transactional id. Raises `ProducerFenced` if it has none, and
         `NotReady` while the coordinators are asked."""
         if producer in self._names:
             return self._names[producer]
-        question, topic = (user, producer), self._env.table.topics.get(TRANSACTIONS_TOPIC)
+        query, topic = (user, producer), self._env.table.topics.get(TRANSACTIONS_TOPIC)
         if topic is None:
             raise NotReady("This node does not know of any transactions yet.")
-        unknown_in = self._unknown_in.get(question, ())
-        left = [one for one in topic.partitions if one.log_id not in unknown_in]
+        unknown_in = self._unknown_in.get(query, ())
+        left = [info for info in topic.partitions if info.log_id not in unknown_in]
         if not left:
-            del self._unknown_in[question]
+            del self._unknown_in[query]
             raise ProducerFenced(f"No transactional id has the producer {producer} now.")
         for partition in left:
-            self._ask(question, partition.log_id, partition.partition)
+            self._ask(query, partition.log_id, partition.partition)
         raise NotReady("This node is looking up the producer's transactional id; ask again.")
 
-    def _ask(self, question: Question, log: LogId, number: int) -> None:
+    def _ask(self, query: Query, log: LogId, number: int) -> None:
         key = self._leaders.of(log)
-        if key is not None and (question, log) not in self._asking:
-            self._asking.add((question, log))
-            done = partial(self._answered, question, log)
-            self._env.call(key, AskOwner(number, question[1]), done, wait_ms=ASK_MS)
+        if key is not None and (query, log) not in self._asking:
+            self._asking.add((query, log))
+            done = partial(self._answered, query, log)
+            self._env.call(key, AskOwner(number, query[1]), done, wait_ms=ASK_MS)
 
-    def _answered(self, question: Question, log: LogId, reply: Reply | AegisError) -> None:
-        self._asking.discard((question, log))
+    def _answered(self, query: Query, log: LogId, reply: Reply | AegisError) -> None:
+        self._asking.discard((query, log))
         if not isinstance(reply, Reply):
             self._leaders.failed(log, reply)
             return
@@ -72,7 +72,7 @@ class Owners:
                 kept.clear()
         with suppress(AegisError):  # it is asked again
             if name := read(Owner, reply.fields).transactional_id:
-                self._names[question[1]] = name
-                self._unknown_in.pop(question, None)
-            elif question[1] not in self._names:
-                self._unknown_in.setdefault(question, set()).add(log)
+                self._names[query[1]] = name
+                self._unknown_in.pop(query, None)
+            elif query[1] not in self._names:
+                self._unknown_in.setdefault(query, set()).add(log)

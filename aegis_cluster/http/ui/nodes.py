@@ -143,5 +143,5 @@ async def _backups(watch: Watch) -> list[shapes.Backup]:
                 )
                 view = (await client.ask(endpoint, AskView(), deadline)).view
                 if view.get("state") == "up":
-                    return [shapes.Backup(*backup) for backup in backups_in(view["leases"])]
+                    return [shapes.Backup(*backup) for backup in backups_in(view.get("leases", ()))]
     return []
