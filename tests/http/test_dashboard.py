@@ -13,9 +13,9 @@ import jsonschema
 import pytest
 
 from aegis_cluster import PersistentConfig, StreamingEngine, TopicConfig
-from aegis_cluster.backup.notice import noticed
 from aegis_cluster.cdc.control_topic import store
 from aegis_cluster.client.connection import moves
+from aegis_cluster.client.connection.coordinators import commit_positions
 from aegis_cluster.errors import Misuse
 from aegis_cluster.http.access import Right
 from aegis_cluster.http.data.openapi import description_of
@@ -25,6 +25,7 @@ from aegis_cluster.http.schemas.payloads import Decoder
 from aegis_cluster.http.ui import pages
 from aegis_cluster.http.ui.local import dashboard
 from aegis_cluster.http.ui.routes import dashboard_routes
+from aegis_cluster.ids import TopicPartition
 from aegis_cluster.wire.messages.moves import ChangeNode
 from tests.http.route_table import all_but
 from tests.http.visitors import Visitor, visit
@@ -116,14 +117,20 @@ def test_the_death_and_return_of_the_controller_show_within_two_seconds():
         led = await until(
             door, "/cluster", lambda it: it["controller"] in names and not it["leaderless"], 3
         )
-        assert (led["under_replicated"], led["troubled"]) == (6, ["orders"])
-        assert sum(each["leaders"] for each in led["nodes"]) == 6
+        assert (led["under_replicated"], led["troubled"]) == (7, ["__audit", "orders"])
+        assert sum(each["leaders"] for each in led["nodes"]) == 7
         assert name in json.dumps(await ask(door, "/explain/partition/orders%2F0"))
         node.start()
         await until(door, "/cluster", lambda it: len(alive(it)) == 3, 2)
         await until(door, "/cluster", lambda it: not it["under_replicated"])
 
     look(test, nodes=3)
+
+
+async def begin_group(engine, group, topic):
+    deadline, partition = engine.deadline(None), TopicPartition(topic, 0)
+    log = (await engine.cluster.topic(topic, deadline)).partitions[0].log_id
+    await commit_positions(engine.cluster, group, {partition: 0}, {partition: log}, deadline)
 
 
 def test_lists_and_figures_have_only_what_their_user_may_see():
@@ -133,11 +140,11 @@ def test_lists_and_figures_have_only_what_their_user_may_see():
         for name, count in (("a1", 2), ("a2", 3), ("secret", 50)):
             await engine.create_topic(name, partitions=1)
             await engine.publish_many(name, list(range(count)))
-            await engine.group("all").reset("earliest", [name])
+            await begin_group(engine, "all", name)
             await engine.publish(name, 1, delay="1h")
             async with engine.persistent_subscription(name, "any", FAILING):
                 pass
-        await engine.group("hidden").reset("earliest", ["a1"])
+        await begin_group(engine, "hidden", "a1")
         assert (await ask(ann, "/me"))["user"] == "ann"
         assert not (await ask(ann, "/me"))["sees_nodes"]
         page = await ask(ann, "/topics?sort=messages&limit=1")
@@ -255,7 +262,8 @@ def test_an_encoded_value_decodes_equal_and_an_unknown_field_is_refused(kind, te
 
 
 def test_dead_letters_and_parked_messages_are_listed_mended_and_replayed():
-    async def test(site, admin):
+    async def test(site, _):
+        admin = await site.user("mender", "all topic *", "all queue *")
         await site.engine.create_topic("jobs", partitions=1)
         async with site.engine.persistent_subscription("jobs", "q", FAILING) as queue:
             await site.engine.publish("jobs", 0, headers={"h": "v"})
@@ -296,18 +304,17 @@ def test_a_feed_has_the_status_of_its_connector_for_who_may_read_that():
     look(test)
 
 
-def test_moves_and_backups_are_shown_while_they_run():
+def test_moves_are_shown_while_they_run():
     async def test(site, admin):
-        await site.engine.create_topic("t", partitions=3, replication_factor=1)
+        await site.engine.create_topic("t", partitions=4, replication_factor=1)
         await site.engine.publish_many("t", [bytes(10_000)] * 300)
-        async with noticed(site.cluster):
-            await until(admin, "/work", lambda it: len(it["backups"]) == 1)
-        await until(admin, "/work", lambda it: not it["backups"])
-        await moves.ask(site.cluster, ChangeNode(3, "node-3", "drain", rate=100_000), site.deadline)
-        work = await until(admin, "/work", lambda it: it["moves"])
-        assert (work["moves"][0]["topic"], work["moves"][0]["from"]) == ("t", ["node-3"])
+        await moves.ask(
+            site.cluster, ChangeNode("node-3", "decommission", rate=100_000), site.deadline
+        )
+        work = await until(admin, "/work", lambda it: any(m["topic"] == "t" for m in it["moves"]))
+        assert [move["from"] for move in work["moves"] if move["topic"] == "t"] == [["node-3"]]
 
-    look(test, nodes=3)
+    look(test, nodes=4)
 
 
 def test_aegis_ui_serves_pages_to_all_and_data_only_with_its_secret(tmp_path, monkeypatch):

@@ -65,8 +65,8 @@ class Queries:
     @asynccontextmanager
     async def _turn_of(self, user: str) -> AsyncIterator[None]:
         """Raises `Throttled`."""
-        one, running = Counter([user]), self._running
-        self._waiting += one
+        this_query, running = Counter([user]), self._running
+        self._waiting += this_query
         try:
             async with asyncio.timeout(WAIT_S * (self._waiting[user] <= WAITING_OF_A_USER_MAX)):
                 while running.total() >= QUERIES_MAX or running[user] >= QUERIES_OF_A_USER_MAX:
@@ -78,10 +78,10 @@ class Queries:
                 " user; try again, or at another node."
             ) from None
         finally:
-            self._waiting -= one
-        running += one
+            self._waiting -= this_query
+        running += this_query
         try:
             yield
         finally:
-            running -= one
+            running -= this_query
             self._ended.set()

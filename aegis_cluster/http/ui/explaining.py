@@ -28,18 +28,18 @@ async def explain(watch: Watch, call: Call) -> dict[str, Any]:
     engine, look = call.engine, partial(_status, call.engine.cluster)
     match kind:
         case "topic":
-            found = await gather.topic(engine, look, name)
+            explanation = await gather.topic(engine, look, name)
         case "partition":
-            found = await gather.partition(look, name)
+            explanation = await gather.partition(look, name)
         case "group":
-            found = await gather.group(engine, look, name, WATCH_S)
+            explanation = await gather.group(engine, look, name, WATCH_S)
         case "subscription":
-            found = await gather.subscription(engine, look, name, WATCH_S)
+            explanation = await gather.subscription(engine, look, name, WATCH_S)
         case "txn":
-            found = await gather.transaction(engine, look, name)
+            explanation = await gather.transaction(engine, look, name)
         case _:
             raise Misuse(f"{kind[:40]!r} cannot be explained; allowed: {', '.join(KINDS)}.")
-    return found.as_json()
+    return explanation.as_json()
 
 
 async def _status(cluster: ClusterClient) -> dict[str, Any]:

@@ -104,18 +104,20 @@ async def rates(watch: Watch, call: Call) -> shapes.Rates:
 
 
 async def work(watch: Watch, call: Call) -> shapes.Work:
-    found, sees = await watch.shared(_work), sight(call)
-    shown = [move for move in found.moves if sees(move.topic)]
-    return shapes.Work(shown, found.waiting, found.bytes_left, found.rebalancing, found.backups)
+    all_work, sees = await watch.shared(_work), sight(call)
+    shown = [move for move in all_work.moves if sees(move.topic)]
+    return shapes.Work(
+        shown, all_work.waiting, all_work.bytes_left, all_work.rebalancing, all_work.backups
+    )
 
 
 async def _work(watch: Watch) -> shapes.Work:
     client, backups = watch.engine.cluster, await _backups(watch)
     try:
-        found = await moves.ask(client, AskMoves(), client.deadline_in(SURVEY_S))
+        plan = await moves.ask(client, AskMoves(), client.deadline_in(SURVEY_S))
     except UnsupportedVersion:  # nothing can move before the cluster is finalized
         return shapes.Work([], 0, 0, rebalancing=False, backups=backups)
-    names = {row.node: row.name for row in found.nodes}
+    names = {row.node: row.name for row in plan.nodes}
     rows = [
         shapes.Move(
             row.topic,
@@ -126,10 +128,10 @@ async def _work(watch: Watch) -> shapes.Work:
             row.left,
             row.stuck or None,
         )
-        for row in found.moves
+        for row in plan.moves
     ]
-    left = found.waiting_bytes + sum(row.left for row in found.moves)
-    return shapes.Work(rows, found.waiting, left, found.is_rebalancing, backups)
+    left = plan.waiting_bytes + sum(row.left for row in plan.moves)
+    return shapes.Work(rows, plan.waiting, left, plan.is_rebalancing, backups)
 
 
 async def _backups(watch: Watch) -> list[shapes.Backup]:

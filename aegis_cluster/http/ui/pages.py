@@ -45,8 +45,8 @@ def page_routes(needs: Open) -> list[Declared]:
 @cache
 def _files() -> dict[str, Path]:
     """A request only chooses among these, so no path of it reaches the file system."""
-    found = (path for path in STATIC.rglob("*") if path.suffix in TYPES)
-    return {path.relative_to(STATIC).as_posix(): path for path in found}
+    paths = (path for path in STATIC.rglob("*") if path.suffix in TYPES)
+    return {path.relative_to(STATIC).as_posix(): path for path in paths}
 
 
 async def _to_dashboard(_: Request) -> Response:

@@ -163,22 +163,26 @@ async def replay(watch: Watch, call: Call) -> shapes.Replayed | Response:
         raise Misuse(
             'Give either `messages`, each with `partition` and `offset`, or `"all": true`.'
         )
-    places = {(place.partition, place.offset) for place in asked.messages}
-    found = [await handle._parked_at(*at, call.engine.deadline(None)) for at in sorted(places)]
+    positions = {(position.partition, position.offset) for position in asked.messages}
+    parked_messages = [
+        await handle._parked_at(*at, call.engine.deadline(None)) for at in sorted(positions)
+    ]
     reads_letters = await _reads_letters(call, handle)
     try:
-        total = await handle.replay_parked(None if asked.all else list(filter(None, found)))
+        total = await handle.replay_parked(
+            None if asked.all else list(filter(None, parked_messages))
+        )
         remarks = []
-        if reads_letters and (asked.all or total < len(places)):
+        if reads_letters and (asked.all or total < len(positions)):
             letters = await _letters(call, handle).replay(
-                lambda letter: asked.all or (letter.partition, letter.offset) in places
+                lambda letter: asked.all or (letter.partition, letter.offset) in positions
             )
             total, remarks = total + letters.count, letters.remarks(handle.topic)
     except AegisError as error:
         problem = problem_of(error, is_write=True)
         return answer(problem, problem.error_code)
-    if total < len(places):
-        remarks.append(f"{len(places) - total:,} of these messages had nothing to replay.")
+    if total < len(positions):
+        remarks.append(f"{len(positions) - total:,} of these messages had nothing to replay.")
     return shapes.Replayed(total, remarks)
 
 

@@ -129,7 +129,8 @@ def dashboard_routes(watch: Watch) -> list[Described]:
             (*_CONDITIONS, "Last-Event-ID", "last_event_id"), is_followed=True,
         ),
         row(
-            "message", "GET /topics/{topic}/messages/{partition}/{offset}", _READ, searching.one,
+            "message", "GET /topics/{topic}/messages/{partition}/{offset}", _READ,
+            searching.at_offset,
             "One message.", shapes.Shown,
         ),
         row(

@@ -90,25 +90,25 @@ class _Reader(Searcher):
 
     async def with_pauses(self) -> AsyncGenerator[FoundMessage | None]:
         """The matches, and None whenever it is time to tell the progress."""
-        found: asyncio.Queue[FoundMessage] = asyncio.Queue(FOUND)
+        hits: asyncio.Queue[FoundMessage] = asyncio.Queue(FOUND)
 
         async def search() -> None:
             async with aclosing(self.run()) as matches:
                 async for message in matches:
-                    await found.put(message)
+                    await hits.put(message)
 
         now = asyncio.get_running_loop().time
         tell_at = now() + TELL_S
         async with meanwhile(search()) as (searching,):
-            while not (searching.done() and found.empty()):
-                if found.empty():
-                    async with meanwhile(found.get()) as (getting,):
+            while not (searching.done() and hits.empty()):
+                if hits.empty():
+                    async with meanwhile(hits.get()) as (getting,):
                         both = searching, getting
                         await asyncio.wait(both, timeout=TELL_S, return_when="FIRST_COMPLETED")
                     if not getting.cancelled():
                         yield getting.result()
                 else:
-                    yield found.get_nowait()
+                    yield hits.get_nowait()
                 if now() >= tell_at:
                     tell_at = now() + TELL_S
                     yield None
@@ -167,23 +167,23 @@ def _time(text: str, what: str) -> datetime:
 # ---- the routes
 
 
-async def at(call: Call, codec: Codec, info: TopicInfo, place: shapes.Place) -> FoundMessage:
+async def at(call: Call, codec: Codec, info: TopicInfo, where: shapes.Coordinates) -> FoundMessage:
     """The message at a place. Raises `Refusal`."""
-    if place.partition < len(info.partitions):
-        search = Search(info.name, partition=place.partition, offset=place.offset)
+    if where.partition < len(info.partitions):
+        search = Search(info.name, partition=where.partition, offset=where.offset)
         async with aclosing(_Reader(call, codec, search).run()) as matches:
             async for message in matches:
                 return message
     raise Refusal(
         404,
-        f"{info.name} has no message at {place.partition}/{place.offset}. Retention, compaction and"
+        f"{info.name} has no message at {where.partition}/{where.offset}. Retention, compaction and"
         " transactions leave offsets without one.",
     )
 
 
-async def one(watch: Watch, call: Call) -> shapes.Shown:
+async def at_offset(watch: Watch, call: Call) -> shapes.Shown:
     numbers = (whole(in_path(call.request, name), name) for name in ("partition", "offset"))
-    message = await at(call, Codec(watch, call), await call.topic(), shapes.Place(*numbers))
+    message = await at(call, Codec(watch, call), await call.topic(), shapes.Coordinates(*numbers))
     return shown(message.stored, message)
 
 
@@ -195,18 +195,18 @@ async def search(watch: Watch, call: Call) -> following.Items:
     )
 
     async def lines() -> following.Items:
-        found, is_complete = 0, True
+        hits, is_complete = 0, True
         async with aclosing(reader.with_pauses()) as matches:
             async for message in matches:
                 if message is None:
                     yield "", reader.progress
                     continue
                 yield "", shapes.Line(message=shown(message.stored, message))
-                if (found := found + 1) == limit and not asked.last:
+                if (hits := hits + 1) == limit and not asked.last:
                     is_complete = False
                     yield "", reader.progress
                     break
-        yield "", shapes.Line(end=shapes.End(found, is_complete))
+        yield "", shapes.Line(end=shapes.End(hits, is_complete))
 
     return lines()
 
@@ -235,14 +235,14 @@ async def keys(watch: Watch, call: Call) -> following.Items:
                             f"{info.name} has more than {KEYS_MAX:,} keys. Name a key or a"
                             " partition, begin at a later time, or ask in SQL."
                         )
-        places = [place for place in newest.values() if place[-1]]
-        found = 0
-        for _, partition, offset, _ in heapq.nlargest(limit, places):
+        positions = [where for where in newest.values() if where[-1]]
+        hits = 0
+        for _, partition, offset, _ in heapq.nlargest(limit, positions):
             again = _Reader(call, codec, Search(info.name), {partition: range(offset, offset + 1)})
             for message in [message async for message in again.run()]:
-                found += 1
+                hits += 1
                 yield "", shapes.Line(message=shown(message.stored, message))
-        yield "", shapes.Line(end=shapes.End(found, found == len(places), len(places)))
+        yield "", shapes.Line(end=shapes.End(hits, hits == len(positions), len(positions)))
 
     return lines()
 

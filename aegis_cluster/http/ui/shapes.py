@@ -192,7 +192,7 @@ class Progress(Struct):
 class End(Struct):
     """`complete`: false if the limit has ended the search. `keys`: how many there are."""
 
-    found: int
+    matches: int
     complete: bool
     keys: int | UnsetType = UNSET
 
@@ -206,14 +206,14 @@ class Line(Struct):
     problem: Problem | UnsetType = UNSET
 
 
-class Place(Struct, forbid_unknown_fields=True, frozen=True):
+class Coordinates(Struct, forbid_unknown_fields=True, frozen=True):
     """Where a message is in its topic."""
 
     partition: _Number
     offset: _Number
 
 
-class Original(Place, frozen=True):
+class Original(Coordinates, frozen=True):
     """A stored message."""
 
     topic: str
@@ -347,7 +347,7 @@ class Letters(Struct):
 class Replay(Struct, forbid_unknown_fields=True):
     """Either `messages` or `all`."""
 
-    messages: Annotated[list[Place], Meta(max_length=ITEMS_MAX)] = []
+    messages: Annotated[list[Coordinates], Meta(max_length=ITEMS_MAX)] = []
     all: bool = False
 
 

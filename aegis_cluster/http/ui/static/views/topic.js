@@ -31,7 +31,7 @@ function messages(page, { name, mayWrite }) {
     topic: name,
     mayWrite,
     isReversed: end === "newest",
-    summary: ({ found }) => (found < limit ? `${count(found, "message")} found` : `The ${amount}${isAll ? " messages" : " that match"}; there may be more`),
+    summary: ({ matches }) => (matches < limit ? `${count(matches, "message")} found` : `The ${amount}${isAll ? " messages" : " that match"}; there may be more`),
     none: isAll ? empty("No messages", "Nothing is stored in this topic.") : null,
   }));
 }
@@ -48,7 +48,7 @@ function keys(page, { name, mayWrite }) {
   return h("section.card", conditionsForm(page, "Search"), results(page, url, {
     topic: name,
     mayWrite,
-    summary: (end) => count(end.keys, "key") + (end.found < end.keys ? `, of which the newest ${number(end.found)} are shown` : ""),
+    summary: (end) => count(end.keys, "key") + (end.matches < end.keys ? `, of which the newest ${number(end.matches)} are shown` : ""),
     none: empty("No keys", "No stored message has a key and meets the conditions."),
   }));
 }
