@@ -195,6 +195,20 @@ def test_many_aborted_ranges_are_returned_in_parts() -> None:
     assert len(found) == 2 * ABORTED_PER_FETCH_MAX + 10
 
 
+def test_a_fetch_names_all_aborted_transactions_that_include_its_offset() -> None:
+    """Batches that are appended together can open more transactions than the limit allows."""
+    log, producers = Log(), range(ABORTED_PER_FETCH_MAX + 2)
+    for producer in producers:
+        assert log.write(batch(producer=producer)) is None
+    for producer in producers:
+        log.mark(producer=producer, committed=False)
+    log.commit()
+    for offset in producers[-3:]:
+        ranges, known_to = log.table.aborted_from(RecordOffset(offset), RecordOffset(log.end))
+        assert known_to > offset
+        assert {one.producer for one in ranges} >= set(producers[:known_to])
+
+
 def test_any_history_agrees_with_a_slow_model_also_after_a_snapshot() -> None:
     for seed in range(30):
         rng = random.Random(seed)

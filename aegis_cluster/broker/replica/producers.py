@@ -309,10 +309,12 @@ class ProducerTable:
             return [], end
         start = bisect_left(self._aborted, offset, key=_LAST)
         ranges = [aborted for aborted in self._aborted[start:] if aborted.first < end]
-        if len(ranges) <= ABORTED_PER_FETCH_MAX:
+        # A reader that lacked one of those around its offset would take it for committed.
+        count = max(ABORTED_PER_FETCH_MAX, sum(aborted.first <= offset for aborted in ranges))
+        if len(ranges) <= count:
             return ranges, end
-        nearest = heapq.nsmallest(ABORTED_PER_FETCH_MAX + 1, ranges, key=_FIRST)
-        return nearest[:-1], max(nearest[-1].first, RecordOffset(offset + 1))
+        nearest = heapq.nsmallest(count + 1, ranges, key=_FIRST)
+        return nearest[:-1], nearest[-1].first
 
     @property
     def aborted(self) -> tuple[Aborted, ...]:
