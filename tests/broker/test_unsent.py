@@ -40,6 +40,13 @@ def test_bytes_count_until_a_later_mark_is_released() -> None:
     assert unsent.total == 0
 
 
+def test_a_buffer_that_its_receiver_keeps_does_not_hold_up_later_marks() -> None:
+    unsent, marks = Unsent(), [Flag(), Flag(done=True), Flag()]
+    for size, mark in zip((1, 10, 100), marks, strict=True):
+        unsent.sent("a", size, mark)
+    assert (unsent.of("a"), unsent.total) == (100, 100)
+
+
 def test_a_mark_is_due_after_enough_unmarked_bytes() -> None:
     unsent = Unsent()
     assert not unsent.wants_mark("a", 100)

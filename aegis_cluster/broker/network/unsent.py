@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final, Protocol
 
 from aegis_cluster.limits import CONNECTIONS_MAX, UNMARKED_BYTES_MAX
@@ -90,7 +91,9 @@ class Unsent:
 
     def _settle(self, connection: _Connection) -> int:
         marked = connection.marked
-        while marked and marked[0][1].done:
+        # Within one process the receiver gets the buffer itself, and may keep an earlier one.
+        waiting = sum(1 for _ in takewhile(lambda entry: not entry[1].done, reversed(marked)))
+        while len(marked) > waiting:
             size, _ = marked.popleft()
             connection.marked_bytes -= size
             self.total -= size

@@ -267,6 +267,7 @@ class Fetcher:
         self._closed = True
         self._news.set()
         await self._tasks.close()
+        self._chunks.clear()  # an embedded node counts these buffers as unsent while they exist
 
     def wake(self) -> None:
         """Have a waiting call of `next_batches` return."""
