@@ -207,7 +207,7 @@ class EventStore(EventLog):
         self, parts: Mapping[int, Part], deadline: float, outbox: Outbox | None = None
     ) -> Mapping[int, Written]:
         if len(parts) > 1 or outbox:
-            return await self._transactions.append(parts, outbox, deadline)
+            return await self._transactions.append(parts, deadline, outbox)
         ((partition, part),) = parts.items()
         written = await self._events.append(partition, part.rows, part.records, part.size, deadline)
         return {partition: written}

@@ -16,7 +16,6 @@ import os
 import socket
 import uuid
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.tasks import Tasks
@@ -97,7 +96,7 @@ class EventTransactions:
         self._sticky: dict[str, int] = {}
 
     async def append(
-        self, parts: Mapping[int, Part], outbox: Outbox | None, deadline: float
+        self, parts: Mapping[int, Part], deadline: float, outbox: Outbox | None = None
     ) -> dict[int, Written]:
         """Store all parts and messages, or none. Returns versions and offsets by partition.
 
@@ -131,9 +130,10 @@ class EventTransactions:
     ) -> dict[int, Written]:
         identity = await self._identity_of(writer, deadline)
         partitions = [TopicPartition(self._topic, partition) for partition in sorted(parts)]
-        join = partial(
-            transaction_calls.join, self._cluster, writer.name, identity, deadline=deadline
-        )
+
+        async def join(added: Sequence[TopicPartition]) -> None:
+            await transaction_calls.join(self._cluster, writer.name, identity, added, deadline)
+
         try:
             await join(partitions)
             written = await self._prepare_all(writer.name, identity, parts, deadline)
