@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.connection import on_cluster, until_stopped
-from aegis_cluster.cli.terminal import note, write
+from aegis_cluster.cli.connection import json_option, on_cluster, until_stopped
+from aegis_cluster.cli.terminal import note, write, write_json
 from aegis_cluster.network.gateway_arguments import require_http_libraries
 
 if TYPE_CHECKING:
@@ -33,8 +33,9 @@ PORT: Final = 8080
     help=f"The port at {HOST}; 0: any free one.  [default: {PORT}, or any if that is taken]",
 )
 @click.option("--no-browser", is_flag=True, help="Only print the link.")
+@json_option
 @on_cluster(with_json=False)
-async def ui(engine: StreamingEngine, port: int | None, no_browser: bool) -> None:
+async def ui(engine: StreamingEngine, port: int | None, no_browser: bool, as_json: bool) -> None:
     """Open the dashboard in a browser.
 
     It is served until Ctrl-C. Whoever on this machine has the printed link acts with the command's
@@ -51,7 +52,10 @@ async def ui(engine: StreamingEngine, port: int | None, no_browser: bool) -> Non
 
     with _listener(port) as listener, tempfile.TemporaryDirectory(prefix="aegis-ui-") as folder:
         async with dashboard(engine, listener) as link:
-            write(link)
+            if as_json:
+                write_json({"link": link})
+            else:
+                write(link)
             sys.stdout.flush()
             note("The dashboard is served until Ctrl-C.")
             if not no_browser:
