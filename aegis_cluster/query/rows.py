@@ -8,6 +8,7 @@ The rule it protects: whatever is unusual is left to the codec that all readers 
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
@@ -23,14 +24,19 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.layout import BatchHeader, Bytes
     from aegis_cluster.wire.records import RecordColumns
 
-TOGETHER_BYTES: Final = 1 << 20
-"""The size of the records of one `Rows`, roughly."""
+TOGETHER_BYTES: Final = 1 << 19
+"""Smaller batches are joined, up to this size, so that each call of NumPy has enough to do."""
 _HEADERS_MAX: Final = 64
+_RECORD_BYTES: Final = [
+    *([1 + (low >> 1)] * 0x100 for low in range(0x80)),
+    *([2 + (low >> 1) + (high << 6) for high in range(0x80)] for low in range(0x80)),
+]
+"""The size of a record by its first two bytes, if they hold all of its length."""
 
 
 class Slices(NamedTuple):
-    """Keys or values within a buffer, by NumPy's arrays. A size of -1 is null. The byte after each
-    value is a line end."""
+    """Keys or values within a buffer, by NumPy's arrays. A size of -1 is null. They are in
+    order, with at least one byte after each."""
 
     data: Any
     starts: Any
@@ -46,10 +52,10 @@ class Slices(NamedTuple):
     def only(self, kept: Any) -> Slices:
         return Slices(self.data, self.starts[kept], self.sizes[kept])
 
-    def array(self, more: int = 0) -> Any:
-        """Arrow's array of them. more: with so many bytes after each."""
+    def array(self) -> Any:
+        """Arrow's array of them."""
         edges = np.zeros(2 * len(self.starts) + 1, np.int32)
-        edges[1::2], edges[2::2] = self.starts, self.starts + np.maximum(self.sizes, 0) + more
+        edges[1::2], edges[2::2] = self.starts, self.starts + np.maximum(self.sizes, 0)
         buffers = [None, pa.py_buffer(edges), pa.py_buffer(self.data)]
         with_gaps = pa.Array.from_buffers(pa.binary(), len(edges) - 1, buffers)
         return with_gaps.take(pa.array(np.arange(1, len(edges), 2), mask=self.sizes < 0))
@@ -60,7 +66,23 @@ class Slices(NamedTuple):
         firsts, lasts = self.data[self.starts], self.data[self.starts + self.sizes - 1]
         if not ((firsts == ord("{")) & (lasts == ord("}")) & (self.sizes > 1)).all():
             raise ValueError("a value is no object")
-        return memoryview(self.array(1).buffers()[2])[: (self.sizes + 1).sum()]
+        starts = self.starts - self.starts[0]
+        ends = starts + self.sizes
+        lines = self.data[self.starts[0] :][: ends[-1]].copy()
+        if len(starts) > 1:
+            _blank(lines, ends[:-1], starts[1:])
+        return lines
+
+
+def _blank(data: Any, starts: Any, ends: Any) -> None:
+    """Fill these gaps with line ends, in strokes that are as wide as the narrowest gap."""
+    while len(starts):
+        sizes = ends - starts
+        width = int(sizes.min())
+        strokes: Any = np.ndarray(len(data) - width + 1, f"V{width}", data, strides=1)
+        strokes[starts] = strokes[ends - width] = np.void(b"\n" * width)
+        wider = sizes > 2 * width
+        starts, ends = starts[wider], ends[wider]
 
 
 class Rows(NamedTuple):
@@ -107,28 +129,30 @@ def _grouped(batches: Iterable[Bytes]) -> Iterator[list[_Batch]]:
         plain = (
             memoryview(uncompressed(header, stored))[:-PADDING_BYTES] if header.codec else stored
         )
-        together.append(_Batch(header, stored, plain))
-        size += len(plain)
-        if size >= TOGETHER_BYTES:
+        if together and size + len(plain) > TOGETHER_BYTES:
             yield together
             together, size = [], 0
+        together.append(_Batch(header, stored, plain))
+        size += len(plain)
     if together:
         yield together
 
 
 def _taken_apart(batches: Sequence[_Batch]) -> Rows:
     """Raises `IndexError` or `ValueError` for anything unusual."""
-    joined = bytearray().join([batch.plain for batch in batches])
+    joined = b"".join([batch.plain for batch in batches]) if batches[1:] else batches[0].plain
     starts: list[int] = []
     end = 0
     for header, _, plain in batches:
         first, end = end + BATCH_HEADER_BYTES, end + len(plain)
         if header.attributes & APPEND_TIME_BIT or header.count != header.last_offset_delta + 1:
             raise ValueError("its records do not say their times, or have gaps")
-        if _follow(joined, first, header.count, starts) != end:
+        starts.append(first)
+        starts += _ends(joined, first, header.count)
+        if starts.pop() != end:
             raise ValueError("its records do not fill it")
     data = np.frombuffer(joined, np.uint8)
-    sizes, at = _numbers(data, np.array(starts, np.int64))
+    sizes, at = _numbers(data, np.fromiter(starts, np.int64, len(starts)))
     ends = at + sizes
     times, at = _numbers(data, at + 1)  # after one byte of attributes
     _, at = _numbers(data, at)
@@ -138,7 +162,6 @@ def _taken_apart(batches: Sequence[_Batch]) -> Rows:
     if min(key_sizes.min(), value_sizes.min()) < -1:
         raise ValueError("a key or a value has an impossible size")
     _check_headers(data, value_ends, ends)
-    data[value_ends] = ord("\n")  # in place of the number of headers
     counts = np.array([batch.header.count for batch in batches])
     bases = np.array([batch.header.base_offset for batch in batches]) - (counts.cumsum() - counts)
     return Rows(
@@ -149,29 +172,32 @@ def _taken_apart(batches: Sequence[_Batch]) -> Rows:
     )
 
 
-def _follow(data: bytearray, at: int, count: int, starts: list[int]) -> int:
-    """Add the starts of so many records, and return the end of the last one."""
-    add = starts.append
-    for _ in range(count):
-        add(at)
-        low = data[at]
-        if low < 0x80:
-            at += 1 + (low >> 1)
-        elif (high := data[at + 1]) < 0x80:
-            at += (low >> 1) + (high << 6) - 62  # 2 bytes, less the 64 of the first one's top bit
-        else:
-            (size,), (first,) = _numbers(np.frombuffer(data, np.uint8), np.array([at]))
-            at = int(first + max(size, 0))
-    return at
+def _ends(data: Bytes, first: int, count: int) -> list[int]:
+    """Where so many records end, of which each follows the last."""
+    at, seconds = first, memoryview(data)[1:]
+    with suppress(IndexError):  # one is large
+        return [at := at + _RECORD_BYTES[data[at]][seconds[at]] for _ in range(count)]
+    at = first
+    return [at := _end(data, at) for _ in range(count)]
+
+
+def _end(data: Bytes, at: int) -> int:
+    number = 0
+    for place, byte in enumerate(data[at : at + 5]):
+        number |= (byte & 0x7F) << 7 * place
+        if byte < 0x80:
+            return at + place + 1 + (number >> 1)
+    raise ValueError("a record has no length")
 
 
 def _check_headers(data: Any, at: Any, ends: Any) -> None:
     """Raise `ValueError` unless the headers at these positions fill the rest of their records."""
     counts, at = _numbers(data, at)
-    if not 0 <= counts.min() <= counts.max() <= _HEADERS_MAX:
+    least, most = counts.min(), counts.max()
+    if not 0 <= least <= most <= _HEADERS_MAX:
         raise ValueError("a record has very many headers")
-    for part in range(2 * counts.max()):  # names and values
-        having = np.flatnonzero(counts > part // 2)
+    for part in range(2 * most):  # names and values
+        having = slice(None) if part < 2 * least else np.flatnonzero(counts > part // 2)
         sizes, starts = _numbers(data, at[having])
         at[having] = starts + np.maximum(sizes, 0)
     if (at != ends).any():
@@ -180,12 +206,13 @@ def _check_headers(data: Any, at: Any, ends: Any) -> None:
 
 def _numbers(data: Any, at: Any) -> tuple[Any, Any]:
     """Read a zigzag varint at each of these positions. Returns them, and the positions after."""
-    byte = data[at]
-    numbers, more, at = (byte & 0x7F).astype(np.int64), byte >= 0x80, at + 1
-    for shift in range(7, 63, 7):
-        if not more.any():
-            return (numbers >> 1) ^ -(numbers & 1), at
-        byte = data[at] * more
-        numbers |= (byte & 0x7F).astype(np.int64) << shift
-        at, more = at + more, byte >= 0x80
-    raise ValueError("a number is very long")
+    numbers, at = data.take(at), at + 1
+    more, shift = numbers >= 0x80, 7
+    numbers = (numbers & 0x7F).astype(np.int16)  # most are small, and narrow arrays are quick
+    while np.count_nonzero(more):
+        if shift > 49:
+            raise ValueError("a number is very long")
+        byte = data.take(at, mode="clip") * more
+        numbers = numbers | (byte & 0x7F).astype(np.int16 if shift == 7 else np.int64) << shift
+        at, more, shift = at + more, byte >= 0x80, shift + 7
+    return ((numbers >> 1) ^ -(numbers & 1)).astype(np.int64), at

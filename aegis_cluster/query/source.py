@@ -4,28 +4,40 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from concurrent.futures import CancelledError
+from concurrent.futures import CancelledError, Future
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
-from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.read.scan import scan
 from aegis_cluster.errors import Misuse
 from aegis_cluster.http.schemas.payloads import Payloads
+from aegis_cluster.limits import MIB
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 
     from aegis_cluster.basics.quantities import Timeout
-    from aegis_cluster.client.read.fetcher import Stored
+    from aegis_cluster.client.read.fetcher import Fetcher, Stored
     from aegis_cluster.client.read.scan import OnProgress, Piece, Ranges
     from aegis_cluster.client.session import Session
     from aegis_cluster.http.schemas.payloads import Decoder
+    from aegis_cluster.ids import TopicPartition
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.records import FoundOffsets
 
 T = TypeVar("T")
+
+_READ_AHEAD_BYTES: Final = 4 * MIB
+"""A small buffer is used again and again; the pages of a large one have to be mapped each time."""
+
+
+async def next_stored(
+    fetcher: Fetcher, deadline: float
+) -> tuple[TopicPartition, list[Stored]] | None:
+    """How the `scan` of a table takes its batches."""
+    fetcher.buffer_bytes_max = _READ_AHEAD_BYTES
+    return await fetcher.next_stored(deadline)
 
 
 class Topics(Protocol):
@@ -78,6 +90,9 @@ class Source:
                 await pieces.aclose()
 
     def _call(self, call: Callable[[], Awaitable[T]]) -> T:
+        return self._begin(call).result()
+
+    def _begin(self, call: Callable[[], Awaitable[T]]) -> Future[T]:
         async def unless_closed() -> T:
             task = asyncio.current_task()
             assert task is not None
@@ -93,7 +108,7 @@ class Source:
             raise CancelledError
         if threading.get_ident() == self._loops_thread:
             raise Misuse("Tables and SQL need a thread, which a simulation does not have.")
-        return asyncio.run_coroutine_threadsafe(unless_closed(), self._loop).result()
+        return asyncio.run_coroutine_threadsafe(unless_closed(), self._loop)
 
     # ---- for the thread
 
@@ -114,7 +129,7 @@ class Source:
     def pieces(
         self, info: TopicInfo, ranges: Ranges, *, is_counted: bool = True
     ) -> Iterator[Piece[Stored]]:
-        pieces = scan(self._cluster, info, ranges, self._deadline, Fetcher.next_stored)
+        pieces = scan(self._cluster, info, ranges, self._deadline, next_stored)
         self._scans.append(pieces)
         self._total += is_counted * sum(map(len, ranges.values()))
 
@@ -125,5 +140,7 @@ class Source:
                 self._on_progress(self._read, self._total)
             return piece
 
-        while (piece := self._call(following)) is not None:
+        ahead = self._begin(following)
+        while (piece := ahead.result()) is not None:
+            ahead = self._begin(following)  # so the loop receives while this thread decodes
             yield piece

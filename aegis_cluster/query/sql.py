@@ -68,10 +68,10 @@ class _DataSet(ds.Dataset):  # type: ignore[misc]  # pyarrow has no types
 
         def batches() -> Iterator[Any]:
             for batch in self._table.batches(needed, bounds):
-                whole = pa.Table.from_batches([batch])
-                yield from (
-                    (whole if filter is None else whole.filter(filter)).select(wanted).to_batches()
-                )
+                if filter is None:
+                    yield batch.select(wanted)
+                else:
+                    yield from pa.table(batch).filter(filter).select(wanted).to_batches()
 
         schema = pa.schema([self._schema.field(name) for name in wanted])
         # Arrow's own scanner reads ahead without a limit.

@@ -42,7 +42,8 @@ OF_RECORDS: Final = {
 }
 ON_REQUEST: Final = {"headers": pa.map_(pa.string(), pa.string()), "payload": pa.string()}
 _OF_EVENTS: Final = dict.fromkeys(events.COLUMNS, pa.string()) | {"version": pa.int64()}
-_SAMPLED_PARTITIONS: Final = 4
+_SAMPLED_PARTITIONS: Final = (1, 3)
+"""So many at first, and then more. Each costs a whole batch, which may have a megabyte."""
 _SAMPLED_OFFSETS: Final = 32
 
 
@@ -76,9 +77,18 @@ class Table:
         self.failure: BaseException | None = None
         """Any other reason why one has failed. DuckDB would pass on only its text."""
         filled = ((n, offsets[-_SAMPLED_OFFSETS:]) for n, offsets in self.ranges.items() if offsets)
-        sampled = dict(islice(filled, _SAMPLED_PARTITIONS))
-        for part in self._parts(sampled, Bounds(), with_more=False, is_counted=False):
-            self._fields.learn(part.rows.values)
+        for count in _SAMPLED_PARTITIONS:
+            sampled = dict(islice(filled, count))
+            for part in self._parts(sampled, Bounds(), with_more=False, is_counted=False):
+                self._fields.learn(part.rows.values)
+            if self._knows_enough():
+                break
+
+    def _knows_enough(self) -> bool:
+        """Whether each column that the reader takes has a type."""
+        shapes = self._fields.shapes
+        typed = (c.lower() for c, name in self._field_names().items() if shapes[name] is not None)
+        return not self._wants_all and {*self._own, *ON_REQUEST, *typed} >= set(self._named)
 
     def survey(self, bounds: Bounds) -> None:
         """Learn the columns from all records within these bounds."""

@@ -52,6 +52,16 @@ def test_both_find_the_same_records(seed, monkeypatch):
     assert taken(batches) == decoded(batches) != expected
 
 
+@pytest.mark.parametrize("count", [1, 2, 200])
+def test_lines_have_the_values_and_nothing_between_them(count):
+    chance = random.Random(count)
+    values = [b'{"n":%d}' % n for n in range(count)]
+    records = [(0, b"k" * chance.choice([0, 1, 7, 8, 30, 999]), value, []) for value in values]
+    (part,) = rows.rows_of([bytes(encode_batch(records))] * 2)
+    assert bytes(part.values.object_lines()).split() == values * 2
+    assert bytes(part.values.only(slice(1, None, 3)).object_lines()).split() == (values * 2)[1::3]
+
+
 def test_a_wrong_checksum_is_an_error():
     batch = bytearray(encode_batch([(1, b"k", b"value", [])]))
     batch[-3] ^= 1

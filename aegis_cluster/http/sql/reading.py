@@ -8,7 +8,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.read.scan import scan
 from aegis_cluster.errors import InvalidTopic, TopicNotFound
@@ -16,6 +15,7 @@ from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.schemas.model import InvalidSchema
 from aegis_cluster.http.schemas.payloads import Payloads
 from aegis_cluster.http.sql import talk
+from aegis_cluster.query.source import next_stored
 from aegis_cluster.rights.model import Kind, Need, Operation
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class Reading:
                 await self._scans.pop(next(iter(self._scans))).aclose()
             ranges = {number: range(*ends) for number, ends in asked.left.items()}
             info = self._topics[asked.topic]
-            pieces = scan(self._cluster, info, ranges, self._deadline, Fetcher.next_stored)
+            pieces = scan(self._cluster, info, ranges, self._deadline, next_stored)
         self._scans[asked.scan] = pieces
         partition, offsets, batches = await anext(pieces)
         stored = [(memoryview(batch), annotation) for batch, annotation in batches]
