@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 
 from aegis_cluster.client.message_json import jsonable
 from aegis_cluster.http.schemas.payloads import names_a_schema
-from aegis_cluster.query.shapes import WHOLE, Misfit, arrow_type, fitted, is_name, widened
+from aegis_cluster.query.shapes import EXACT, WHOLE, Misfit, arrow_type, fitted, is_name, widened
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -26,11 +26,12 @@ COLUMNS_MAX: Final = 1_000
 """Further fields are only in the column `payload`."""
 
 _WHOLE: Any = Annotated[int, msgspec.Meta(ge=WHOLE[0], le=WHOLE[-1])]
+_EXACT: Any = Annotated[float, msgspec.Meta(ge=EXACT[0], le=EXACT[-1])]
 _CHECKED: Final[dict[Any, Any]] = {
     None: None,
     bool: bool | None,
     int: _WHOLE | None,
-    float: float | None,
+    float: _EXACT | None,
     str: str | None,
 }
 """The shapes that msgspec checks while it decodes."""

@@ -28,8 +28,32 @@ _NUMBER: Final = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?"
 def rows_of(result: Any) -> Iterator[tuple[Any, ...]]:
     """The rows of a `RecordBatchReader`, with values that JSON has."""
     for batch in result:
-        columns = (column.to_pylist(maps_as_pydicts="lossy") for column in batch.columns)
-        yield from zip(*(map(_plain, column) for column in columns), strict=True)
+        yield from zip(*map(_values, batch.columns), strict=True)
+
+
+def _values(column: Any) -> list[Any]:
+    try:
+        return list(map(_plain, column.to_pylist(maps_as_pydicts="lossy")))
+    except (OverflowError, TypeError, ValueError):  # such as the date 'infinity'
+        return list(map(_value, column, _texts(column).to_pylist()))
+
+
+def _value(scalar: Any, text: str) -> Any:
+    try:
+        return _plain(scalar.as_py(maps_as_pydicts="lossy"))
+    except (OverflowError, TypeError, ValueError):
+        return text
+
+
+def _texts(column: Any) -> Any:
+    """DuckDB's text for values that Python or Parquet does not have."""
+    import duckdb
+    import pyarrow as pa
+
+    with duckdb.cursor() as connection:
+        connection.execute("SET TimeZone = 'UTC'")
+        table = connection.from_arrow(pa.table({"item": column})).project("item::VARCHAR")
+        return table.to_arrow_table()[0].combine_chunks()
 
 
 def names_of(result: Any) -> list[str]:
@@ -48,7 +72,7 @@ def _plain(value: Any) -> Any:
         case float():
             return value if math.isfinite(value) else str(value)
         case Decimal():  # a sum of whole numbers is one
-            return int(value) if value.as_tuple().exponent == 0 else str(value)
+            return int(value) if value.as_tuple().exponent == 0 else f"{value:f}"
         case date() | time():
             return value.isoformat().replace("+00:00", "Z")
         case bytes():
@@ -101,12 +125,23 @@ def write_parquet(result: Any, file: BinaryIO) -> int:
     from pyarrow import parquet
 
     names, count = names_of(result), 0
-    schema = pa.schema(zip(names, result.schema.types, strict=True))
+    types = [kind if _is_in_parquet(kind) else pa.string() for kind in result.schema.types]
+    schema = pa.schema(zip(names, types, strict=True))
     with parquet.ParquetWriter(file, schema) as writer:
         for batch in result:
-            writer.write_batch(pa.RecordBatch.from_arrays(batch.columns, schema=schema))
+            columns = [
+                each if _is_in_parquet(each.type) else _texts(each) for each in batch.columns
+            ]
+            writer.write_batch(pa.RecordBatch.from_arrays(columns, schema=schema))
             count += len(batch)
     return count
+
+
+def _is_in_parquet(kind: Any) -> bool:
+    from pyarrow import types
+
+    parts = (kind.field(number).type for number in range(kind.num_fields))
+    return not (types.is_interval(kind) or types.is_union(kind)) and all(map(_is_in_parquet, parts))
 
 
 WRITERS: Final = {"csv": write_csv, "json": write_json_lines, "parquet": write_parquet}

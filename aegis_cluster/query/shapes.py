@@ -21,6 +21,8 @@ DEPTH_MAX: Final = 8
 FIELDS_MAX: Final = 200
 """An object within a payload that has more names is a map by ids or the like, and becomes text."""
 WHOLE: Final = range(-(2**63), 2**63)
+EXACT: Final = range(1 - 2**53, 2**53)
+"""The whole numbers that keep their digits in a column of floats."""
 
 _TYPES: Final = {bool: pa.bool_(), int: pa.int64(), float: pa.float64()}
 
@@ -34,7 +36,7 @@ def widened(shape: Shape, value: Any, depth: int = 0) -> Shape:
     kind = type(value)
     if value is None or shape is MIXED:
         return shape
-    if depth >= DEPTH_MAX or (kind is int and value not in WHOLE):
+    if depth >= DEPTH_MAX or (kind is int and value not in _whole_numbers(shape)):
         return MIXED
     if kind is list and (shape is None or type(shape) is list):
         inner = None if shape is None else shape[0]
@@ -50,6 +52,10 @@ def widened(shape: Shape, value: Any, depth: int = 0) -> Shape:
     if shape is None or shape is kind:
         return kind
     return float if shape in (int, float) and kind in (int, float) else MIXED
+
+
+def _whole_numbers(shape: Shape) -> range:
+    return EXACT if shape is float else WHOLE
 
 
 def is_name(name: str) -> bool:
@@ -77,7 +83,7 @@ def fitted(value: Any, shape: Shape) -> Any:
         )
         return text if text.isascii() else text.encode(errors="backslashreplace").decode()
     if kind is int:
-        if shape in (int, float) and value in WHOLE:
+        if shape in (int, float) and value in _whole_numbers(shape):
             return shape(value)
     elif kind is shape:
         return value

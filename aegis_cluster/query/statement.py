@@ -38,6 +38,8 @@ def parsed(connection: Any, text: str) -> Statement:
         tree = _tree(connection, text)
     if tree["error"] and tree["error_type"] == "parser":
         raise Misuse(f"The query is not valid SQL: {tree['error_message']}.{_hint(text)}")
+    if tree["error"] and re.search(r"\bpivot\b", text, re.IGNORECASE):
+        raise Misuse("PIVOT needs the values for its columns, as in ON city IN ('Oslo', 'Rome').")
     if tree["error"] or len(tree["statements"]) != 1:
         raise Misuse("Give one query, such as SELECT or DESCRIBE. SQL cannot change topics.")
     nodes = list(_nodes(tree))
@@ -49,17 +51,27 @@ def parsed(connection: Any, text: str) -> Statement:
         ".".join(filter(None, (t["catalog_name"], t["schema_name"], t["table_name"])))
         for t in tables
     ]
+    rows = {name.lower() for table in tables for name in (table["table_name"], table["alias"])}
     return Statement(
         text,
         list(dict.fromkeys(names)),
         frozenset(name.lower() for node in nodes for name in node.get("column_names", ())),
-        has_star=any(node.get("class") == "STAR" for node in nodes),
+        has_star=any(_takes_all(node, rows) for node in nodes),
         describes=bool(shown),
         functions=frozenset(
             str(node["function"].get("function_name")).lower()
             for node in nodes
             if node.get("type") == "TABLE_FUNCTION"
         ),
+    )
+
+
+def _takes_all(node: dict[str, Any], tables: set[str]) -> bool:
+    """Whether this is a star, a natural join, or the name of a table for its whole row."""
+    return (
+        node.get("class") == "STAR"
+        or node.get("ref_type") == "NATURAL"
+        or ".".join(node.get("column_names", "?")).lower() in tables
     )
 
 

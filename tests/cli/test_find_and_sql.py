@@ -107,6 +107,18 @@ def test_all_types_of_results_are_written(aegis):
     }  # fmt: skip
 
 
+def test_values_that_python_or_parquet_lacks_are_text(aegis, tmp_path):
+    query = """SELECT unnest(['infinity', '2026-01-31'])::TIMESTAMPTZ AS a, MAP {[1]: 2} AS b,
+        0.0000000001 AS c"""
+    assert list(map(json.loads, aegis("sql", query, "--json").out.splitlines())) == [
+        {"a": a, "b": "{[1]=2}", "c": "0.0000000001"} for a in ("infinity", "2026-01-31T00:00:00Z")
+    ]
+    aegis("sql", "SELECT INTERVAL 90 MINUTE AS a, [a] AS b, MAP {1: 2} AS c", "-o", "out.parquet")
+    assert parquet.read_table(tmp_path / "out.parquet").to_pylist() == [
+        {"a": "01:30:00", "b": "['01:30:00']", "c": [(1, 2)]}
+    ]
+
+
 def test_without_the_extra_it_says_what_to_install(aegis, monkeypatch):
     monkeypatch.setitem(sys.modules, "duckdb", None)
     assert "pip install 'aegis-cluster[sql]'" in aegis("sql", "FROM t", code=2).err

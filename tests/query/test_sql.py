@@ -117,6 +117,21 @@ def test_old_records_with_other_fields_and_types_lose_nothing(engine, topic):
     assert "gone" in engine.sql(f"DESCRIBE {topic}")["column_name"].to_pylist()
 
 
+@pytest.mark.parametrize("values", [(2**53 + 1, 0.5), (0.5, 2**53 + 1)])
+def test_a_long_id_beside_fractions_keeps_its_digits(engine, topic, values):
+    old, new = ({"id": value, "ids": [value]} for value in values)
+    filled(engine, topic, [old, *[new] * 40])
+    for column in ("id", "ids[1]"):
+        assert set(rows(engine, f"SELECT {column} FROM {topic}")) == {(str(v),) for v in values}
+
+
+def test_columns_that_a_query_takes_without_naming_them(engine, topic):
+    filled(engine, topic, [{"n": 1, "gone": 2}, *[{"n": 1}] * 40])
+    others = "(SELECT 1 AS n, 2 AS gone)"
+    assert rows(engine, f"SELECT count(*) FROM {topic} NATURAL JOIN {others}") == [(1,)]
+    assert rows(engine, f"SELECT t FROM {topic} t ORDER BY offset")[0][0]["gone"] == 2
+
+
 def test_payloads_that_only_look_like_objects_do_not_shift_others(engine, topic):
     odd = [b'{"n":1}\n{"n":2}', b'{"n":[{}', b"{}]}", b'{"n":"}', b'{"}', b'{"n":NaN}']
     filled(engine, topic, [*odd, b' {"n": 7} '])
@@ -203,6 +218,7 @@ def test_an_empty_topic_and_joins(engine, timed):
         ("DROP TABLE timed", Misuse, "cannot change topics"),
         ("SELECT 1; SELECT 2", Misuse, "one query"),
         ("", Misuse, "one query"),
+        ("PIVOT timed ON n", Misuse, "PIVOT needs the values"),
         ("SHOW TABLES", Misuse, "aegis topic list"),
         ("FROM tables", TopicNotFound, "no topic"),  # a variable of ours
     ],
