@@ -56,7 +56,7 @@ TOPIC = os.environ["TOPIC"]
 rules = {"max_deliveries": 2, "dead_letter": f"{TOPIC}.dead", "retry_delay": 0}
 jobs = Worker(TOPIC, "workers", work, **rules)
 hasty = Worker(TOPIC, "workers", work, time_limit="1s", **rules)
-hasty_loop = Worker(TOPIC, "workers", blocking, time_limit="1s", ack_timeout="8s", **rules)
+hasty_loop = Worker(TOPIC, "workers", blocking, time_limit="1s", ack_timeout="1h", **rules)
 nowhere = Worker("missing", "workers", work)
 number = 7
 

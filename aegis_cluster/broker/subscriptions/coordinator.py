@@ -62,6 +62,7 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_PARKED_MAX,
     SUBSCRIPTION_READY_MAX,
 )
+from aegis_cluster.wire.protocol import NUMBER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -115,6 +116,14 @@ class Consumer:
     gone_ms: int | None = None
     may_live: bool = False
     """Whether the process may be alive, because the network seems to have closed its connection."""
+    keeper: object = None
+    """The connection of a worker's thread that extends locks. It goes on while a handler blocks the
+    event loop, so its end tells a dead process from a failed network."""
+    kept_ms: int = -SILENCE_MS
+    """When that thread was last heard."""
+    is_keeper_dead: bool = False
+    is_blocked: bool = False
+    """Whether only that thread is heard."""
     exchange: Exchange | None = None
     wait_ms: int = 0
     last: list[Any] | None = None
@@ -422,7 +431,10 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
         live = self._known(key, request.token)
         session, number = request.consumer, request.number
         known = live.consumers.get(session)
-        if known is not None:
+        if known is not None and number == NUMBER_MAX and exchange.client.key != known.origin:
+            known.keeper, known.kept_ms = exchange.client.key, self._now_ms
+            known.is_keeper_dead = False
+        elif known is not None:
             known.heard_ms = self._now_ms
         before = live.state.settled.get(session)
         if before is not None and before.number >= number:
@@ -650,6 +662,8 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
                 if consumer.origin == origin and consumer.gone_ms is None:
                     consumer.gone_ms, consumer.may_live = self._now_ms, was_silent
                     consumer.refuse_poll(NotReady("The connection has closed."))
+                elif consumer.keeper == origin:
+                    consumer.is_keeper_dead = not was_silent
 
     def tick(self, now_ms: int) -> None:
         """Handle expired locks, delays and polls."""
@@ -718,9 +732,15 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
                 self._now_ms - consumer.gone_ms >= GONE_GRACE_MS
             )
             is_silent = consumer.exchange is None and self._now_ms - consumer.heard_ms >= SILENCE_MS
-            if is_gone or is_silent:
-                may_live = consumer.may_live or not is_gone
+            if is_gone:
+                may_live = consumer.may_live and not consumer.is_keeper_dead
                 self._forget(live, consumer.name, may_live=may_live)
+            elif is_silent and self._now_ms - consumer.kept_ms >= SILENCE_MS:
+                self._forget(live, consumer.name, may_live=True)
+            elif is_silent and not consumer.is_blocked:
+                self._joined += 1
+                consumer.is_blocked, consumer.joined, consumer.last = True, self._joined, None
+                self._release_held(live, consumer.name, may_live=True)
         self._consumers_changed(live)
         self._serve(live)
         for consumer in live.consumers.values():
@@ -732,6 +752,9 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
     def _forget(self, live: Live, name: str, *, may_live: bool = False) -> None:
         if consumer := live.consumers.pop(name, None):
             consumer.refuse_poll(NotReady("The consumer has left."))
+        self._release_held(live, name, may_live=may_live)
+
+    def _release_held(self, live: Live, name: str, *, may_live: bool) -> None:
         self._consumers_changed(live)
         log_ms = self.partition.time.now()
         self._note(live, live.dispatcher.gone(name, self._now_ms, log_ms, may_live=may_live))
@@ -847,6 +870,7 @@ class SubscriptionCoordinator(Coordinator[SubscriptionFold]):
             live.consumers[poll.consumer] = consumer
             self._consumers_changed(live)
         consumer.heard_ms, consumer.origin, consumer.gone_ms = self._now_ms, origin, None
+        consumer.is_blocked = consumer.is_keeper_dead = False
         return consumer
 
     # ---- answering polls

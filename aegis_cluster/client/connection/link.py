@@ -64,7 +64,7 @@ BROKEN_S: Final = 0.02
 """The shortest time to wait for a connection that has broken."""
 HEARTBEAT_BYTES_PER_S: Final = 512
 """The most bytes of pings and pongs, which are not part of a reply."""
-OF_MEMBERS: Final = (Api.GROUP_BEAT, Api.SUBSCRIPTION_POLL)
+OF_MEMBERS: Final = (Api.GROUP_BEAT, Api.SUBSCRIPTION_POLL, Api.SUBSCRIPTION_SETTLE)
 """A link with these requests never rests: after silence, its end would be taken for a failure of
 the network, and the member's work would wait for its timeout."""
 _HELLO: Final = 0

@@ -2,6 +2,9 @@
 
 The rule it protects: a job stays locked until it is settled, also while a handler blocks the event
 loop, but not for ever: such a job is given up after its time limit.
+
+A blocked event loop is as silent as a failed network. So each coordinator soon gets a request over
+this thread's connection, by whose end it knows that the process has died.
 """
 
 from __future__ import annotations
@@ -27,7 +30,8 @@ if TYPE_CHECKING:
 TIMES_IN_A_LOCK: Final = 4
 LOOK_S: Final = 1.0
 """The longest time until a change of `ack_timeout` is noticed."""
-REPLY_S_MAX: Final = 10.0
+EVERY_S_MAX: Final = 7.5
+"""A coordinator forgets a consumer after ten seconds of silence."""
 
 
 async def keep_locks(
@@ -37,13 +41,13 @@ async def keep_locks(
 ) -> None:
     """Extend locks until cancelled. locks_at: gets the time, and is called in this thread."""
     loop = asyncio.get_running_loop()
-    extended_at = loop.time()
+    extended_at, known_in = loop.time(), ""
     while True:
-        every_s = consumer.opened.rules.ack_timeout_ms / 1000 / TIMES_IN_A_LOCK
+        every_s = min(consumer.opened.rules.ack_timeout_ms / 1000 / TIMES_IN_A_LOCK, EVERY_S_MAX)
         await asyncio.sleep(min(LOOK_S, extended_at + every_s - loop.time()))
-        now = loop.time()
+        now, era = loop.time(), consumer.era
         locks = sorted(locks_at(now))[:SUBSCRIPTION_IN_FLIGHT_MAX]
-        if now < extended_at + every_s - 0.001:
+        if now < extended_at + every_s - 0.001 and era == known_in:
             continue
         extended_at = now
         if locks:
@@ -51,4 +55,5 @@ async def keep_locks(
             # It changes no stored state, so its number does not matter.
             request = SettleMessages(*consumer.key, NUMBER_MAX, marks([(EXTEND, locks)]))
             with suppress(AegisError):  # the consumer tells the program of outages
-                await calls.ask(request, now + min(every_s, REPLY_S_MAX))
+                await calls.ask(request, now + every_s)
+                known_in = era

@@ -223,6 +223,10 @@ class SubscriptionSession:
         return self._closed
 
     @property
+    def era(self) -> str:
+        return self._era
+
+    @property
     def moment_s(self) -> float:
         return self._held.moment_s
 

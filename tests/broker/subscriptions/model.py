@@ -260,8 +260,11 @@ class Model:
         mark = messages.Mark(kind, LOG, offset, offset + 1, count, delay_ms, "reason")
         return self.settle_all(consumer, number, mark)
 
-    def settle_all(self, consumer: str, number: int, *marks: messages.Mark) -> Exchange:
-        exchange = Exchange()
+    def settle_all(
+        self, consumer: str, number: int, *marks: messages.Mark, over: str = ""
+    ) -> Exchange:
+        """over: another connection than that of the consumer's polls."""
+        exchange = Exchange(SimpleNamespace(key=over or consumer))
         request = messages.SettleMessages(*KEY, TOKEN, consumer, number, marks)
         self.coordinator.settle(exchange, request)
         return exchange

@@ -10,6 +10,7 @@ from aegis_cluster.broker import command_log
 from aegis_cluster.broker.subscriptions import coordinator, settling
 from aegis_cluster.errors import MessageTooLarge
 from aegis_cluster.wire.messages.subscriptions import Mark, ReplayParked
+from aegis_cluster.wire.protocol import NUMBER_MAX
 from tests.broker.subscriptions.model import KEY, LOG, Exchange, Model, deliveries_in
 from tests.broker.subscriptions.test_coordinator import (
     ORDERED,
@@ -91,6 +92,31 @@ def test_a_new_coordinator_learns_the_holder_when_a_lock_is_extended() -> None:
     assert taken(model, "b") == {0: 2}
     model.pass_time(TIMEOUT_MS - 300)
     assert taken(model, "c") == {1: 2}, "its lock has expired"
+
+
+@pytest.mark.parametrize(
+    ("silent_ends", "released"),
+    [
+        ({"a": True, "keeper": False}, {0: 2}),
+        ({"keeper": False, "a": True}, {0: 2}),
+        ({"a": True, "keeper": True}, {}),
+        ({"a": True}, {}),
+        ({"keeper": False}, {}),
+    ],
+)
+def test_a_blocked_worker_keeps_only_its_job_and_only_until_it_dies(
+    silent_ends: dict[str, bool], released: dict[int, int]
+) -> None:
+    model = filled(PLAIN._replace(ack_timeout_ms=3_600_000), count=2)
+    handed(model, "a", asked=1)
+    for _ in range(3):
+        model.settle_all("a", NUMBER_MAX, Mark("extend", LOG, 0, 1, 1, 0, ""), over="keeper")
+        model.pass_time(7_500)
+    assert handed(model, "b") == {1: (1, False)}
+    for connection, was_silent in silent_ends.items():
+        model.coordinator.client_gone(connection, was_silent=was_silent)
+    model.pass_time(400)
+    assert taken(model, "b") == released
 
 
 def test_no_message_stays_locked_when_all_consumers_died_with_the_coordinator() -> None:
