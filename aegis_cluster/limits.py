@@ -131,6 +131,8 @@ SUBSCRIPTION_REPORT_OFFSETS_MAX: Final = 4_096
 SUBSCRIPTION_CONSUMERS_MAX: Final = 1_000
 SUBSCRIPTION_SESSIONS_KEPT: Final = 1_000
 """Consumers whose last settling request is remembered, so that a retry is recognised."""
+DEAD_LETTER_ID_NAME_CHARS: Final = 100
+"""So much of the names of a topic and a queue is in the transactional id of their dead letters."""
 SUBSCRIPTION_DEAD_LETTERS_MAX: Final = 500
 """Dead letters that are written in one transaction."""
 SUBSCRIPTION_REASON_CHARS_MAX: Final = 500

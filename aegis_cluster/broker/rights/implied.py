@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.limits import DEAD_LETTER_ID_NAME_CHARS
 from aegis_cluster.rights.model import Kind, Need, Operation
 from aegis_cluster.rights.rules import decide, decide_for_any
 
@@ -12,7 +13,7 @@ if TYPE_CHECKING:
     from aegis_cluster.rights.model import Caller
     from aegis_cluster.rights.rules import RuleSet
 
-_DEAD_LETTERS: Final = re.compile(r"dead-letters/([^/]+)/(.+)/[0-9a-f]{32}", re.DOTALL)
+_DEAD_LETTERS: Final = re.compile(r"dead-letters/([^/]+)/(.+)/(?:[0-9a-f]{32}|replay)", re.DOTALL)
 _EVENTS: Final = re.compile(r"events-[0-9a-f]{32}")
 """Nobody can guess that of another writer, and it is listed only for those with a rule for it."""
 
@@ -27,6 +28,14 @@ def is_implied(rules: RuleSet, caller: Caller, need: Need) -> bool:
         return decide_for_any(rules, caller, Operation.WRITE, Kind.TOPIC).is_allowed
     match = _DEAD_LETTERS.fullmatch(need.name)
     return match is not None and all(
-        decide(rules, caller, Need(Operation.READ, kind, name)).is_allowed
+        _may_read(rules, caller, kind, name)
         for kind, name in ((Kind.TOPIC, match[1]), (Kind.QUEUE, match[2]))
     )
+
+
+def _may_read(rules: RuleSet, caller: Caller, kind: Kind, start: str) -> bool:
+    """start: a name, or the beginning of a long one."""
+    names = [start]
+    if len(start) == DEAD_LETTER_ID_NAME_CHARS:
+        names += [r.name for r in rules.about(caller, kind, None) if r.name.startswith(start)]
+    return any(decide(rules, caller, Need(Operation.READ, kind, name)).is_allowed for name in names)

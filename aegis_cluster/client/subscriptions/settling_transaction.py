@@ -11,6 +11,7 @@ from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.publish.batches import InTransaction, ProducerOptions
 from aegis_cluster.errors import AegisError, TransactionAborted
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.limits import DEAD_LETTER_ID_NAME_CHARS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -22,12 +23,12 @@ if TYPE_CHECKING:
 
 WRITE_S: Final = 20.0
 ABORT_S: Final = 5.0
-NAME_CHARS: Final = 100
 
 
 def transactional_id(calls: SubscriptionCalls, token: str) -> str:
     """The transactional id for the dead letters of a subscription."""
-    return f"dead-letters/{calls.topic[:NAME_CHARS]}/{calls.name[:NAME_CHARS]}/{token}"
+    topic, queue = (name[:DEAD_LETTER_ID_NAME_CHARS] for name in (calls.topic, calls.name))
+    return f"dead-letters/{topic}/{queue}/{token}"
 
 
 async def transact(
