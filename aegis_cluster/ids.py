@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple, NewType
 
+from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
+
 NodeId = NewType("NodeId", int)
 """A member of the cluster, 1-based."""
 
@@ -58,6 +60,8 @@ INTERNAL_TOPICS: Final = (GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC, TRANSACTIONS_TOPIC,
 
 CDC_TOPIC: Final = "aegis.cdc"
 """The statuses of connectors, their commands, and records of the changes that they have skipped."""
+CDC_TOPIC_PREFIX: Final = "aegis.cdc-control."
+"""Begins the name of a topic that has the same for one feed; see `cdc.control_topic`."""
 AUDIT_TOPIC: Final = "__audit"
 """Refusals and administrative acts. Clients may read it as any topic, and only shards write."""
 SCHEMAS_TOPIC: Final = "_schemas"
@@ -80,6 +84,21 @@ def is_leap(earlier: int, later: int) -> bool:
 def is_internal_topic(name: str) -> bool:
     """Whether this is one of the cluster's own topics."""
     return name == METADATA_TOPIC or name in INTERNAL_TOPICS
+
+
+def control_topic_of(feed: str) -> str:
+    """The name of a feed's own control topic. One that would be too long ends in a digest."""
+    name = CDC_TOPIC_PREFIX + feed
+    if len(name) < TOPIC_NAME_CHARS_MAX:
+        return name
+    from hashlib import sha256
+
+    return name[: TOPIC_NAME_CHARS_MAX - 64] + sha256(feed.encode()).hexdigest()
+
+
+def is_control_topic(name: str) -> bool:
+    """Whether connectors keep their statuses and commands in this topic."""
+    return name == CDC_TOPIC or name.startswith(CDC_TOPIC_PREFIX)
 
 
 def is_table_topic(name: str) -> bool:

@@ -2,7 +2,7 @@
 
 A bad change has an id, which the error names. The id of a row depends on its table and its key, not
 on its position, since a snapshot has other positions after each restart. A change is skipped only
-if `skip` has its id, and only once the topic `aegis.cdc` has a record of it.
+if `skip` has its id, and only once the feed's control topic has a record of it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.cdc.control_topic import newest, store
+from aegis_cluster.cdc.control_topic import feed_in, newest, newest_of_all, store
 from aegis_cluster.errors import SourceError
 
 if TYPE_CHECKING:
@@ -74,9 +74,9 @@ def skip_ids(skip: str | Sequence[str]) -> list[str]:
 async def skipped_changes(engine: StreamingEngine, feed: str = "") -> list[dict[str, Any]]:
     """Return the records of the changes that were skipped, the oldest first. A row that was skipped
     several times has its last record. feed: empty: all feeds."""
-    records = (message.payload for message in (await newest(engine, SKIPPED)).values())
-    mine = [record for record in records if feed in ("", record["feed"])]
-    return sorted(mine, key=lambda record: record["time_ms"])
+    messages = await (newest(engine, SKIPPED, feed) if feed else newest_of_all(engine, SKIPPED))
+    records = [{**message.payload, "feed": feed_in(name)} for name, message in messages.items()]
+    return sorted(records, key=lambda record: record["time_ms"])
 
 
 class Skips:

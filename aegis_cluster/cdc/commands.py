@@ -1,6 +1,6 @@
 """Publishes the status of connectors, and sends them commands, wherever they run.
 
-Both are messages of one small compacted topic, so any client of the cluster can read and write
+Both are messages of the feed's `control_topic`, so any client of the cluster can read and write
 them. The *status* and the *tables* of a feed have its name in their keys, so compaction keeps the
 newest ones. Each *command* has its own key. The command `snapshot` waits until a connector runs,
 which carries it out and deletes it. The command `stop` stops all connectors that are running or
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import socket
 import time
@@ -21,11 +22,20 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.tasks import meanwhile
-from aegis_cluster.cdc.control_topic import POLL_S, make_topic, newest
+from aegis_cluster.cdc.control_topic import (
+    COMMAND,
+    POLL_S,
+    STATUS,
+    make_topic,
+    newest,
+    newest_of_all,
+    sent_at,
+    topic_of,
+)
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
-from aegis_cluster.errors import AegisError, SourceError
+from aegis_cluster.errors import AegisError, Forbidden, SourceError
 from aegis_cluster.ids import CDC_TOPIC
 from aegis_cluster.limits import CONNECTOR_SILENT_S
 
@@ -50,7 +60,7 @@ async def statuses(engine: StreamingEngine) -> dict[str, dict[str, Any]]:
     """Return the newest status of every feed, by the feed's name. `silent_s` is its age in
     seconds."""
     by_feed: dict[str, dict[str, Any]] = {}
-    for feed, message in (await newest(engine, "status")).items():
+    for feed, message in (await newest_of_all(engine, STATUS)).items():
         sent = message.timestamp
         silent_s = 0.0 if sent is None else time.time() - sent.timestamp()
         by_feed[feed] = {**message.payload, "silent_s": round(max(0.0, silent_s), 1)}
@@ -60,20 +70,24 @@ async def statuses(engine: StreamingEngine) -> dict[str, dict[str, Any]]:
 async def tables_of(engine: StreamingEngine, feed: str) -> dict[ChangeSource, list[str]]:
     """Return the tables of a feed's database with their columns, as its connector last published
     them. The result is empty if no connector has published any."""
-    message = (await newest(engine, "tables")).get(feed)
+    message = (await newest(engine, "tables", feed)).get(feed)
     listed = [] if message is None else message.payload["tables"]
     return {ChangeSource(*source): columns for source, columns in listed}
 
 
 async def command(engine: StreamingEngine, feed: str, what: str, table: str = "") -> str:
     """Send a command to the connectors of a feed. Returns the command's id."""
-    await make_topic(engine)
+    topic = await make_topic(engine, feed)
     name = uuid.uuid4().hex[:12]
-    key = f"command/{feed}/{name}"
+    key = f"{COMMAND}/{feed}/{name}"
     messages = [Message(key=key, payload={"feed": feed, "command": what, "table": table})]
     if what == STOP:
         messages.append(Message(key=key, payload=None))
-    await engine.publish_many(TOPIC, messages)
+    await engine.publish_many(topic, messages)
+    has_both = topic != TOPIC and TOPIC in engine.cluster.metadata.topics
+    if has_both and not await newest(engine, STATUS, feed):  # its connector may be of release 0.2
+        with contextlib.suppress(Forbidden):
+            await engine.publish_many(TOPIC, messages)
     return name
 
 
@@ -91,8 +105,12 @@ class Control:
     """The results of the latest commands, by id."""
     _waiting: dict[str, str] = field(default_factory=dict)
     """The tables of requested snapshots, by the command's key."""
-    _begun: int | None = None
-    """The end of the topic when this connector started. It ignores older `stop`s."""
+    _topic: str = ""
+    _begun: int = 0
+    """The end of the topic when this connector came to it. It ignores older `stop`s."""
+    _looked_at: float = math.inf
+    _left_at: float = math.inf
+    """When it last found its previous topic in use. It obeys the `stop`s since then, too."""
 
     async def run(self) -> None:
         """Run until cancelled, and retry after failures."""
@@ -101,32 +119,51 @@ class Control:
             while True:
                 with contextlib.suppress(AegisError):
                     await self._run()
+                    continue
                 await pauses.wait()
 
     async def _run(self) -> None:
-        await make_topic(self._engine)
-        if self._begun is None:
-            self._begun = (await self._engine.offsets(TOPIC))[0].high_watermark
+        """Returns when the feed has another topic."""
+        try:
+            topic = await make_topic(self._engine, self._feed)
+        except Forbidden as error:
+            self._connector.warn(STATUS, f"It has no status and takes no commands. {error}")
+            raise
+        self._connector.warn(STATUS, None)
+        if topic != self._topic:
+            self._begun = (await self._engine.offsets(topic))[0].high_watermark
+            self._topic, self._left_at = topic, self._looked_at
         reading = SubscribeConfig(start=Offset.EARLIEST)
-        sent_at, sent_role = 0.0, ""
+        told_at, sent_role = 0.0, ""
         tables: Any = None
-        async with self._engine.subscribe(TOPIC, reading) as subscriber:
-            while True:
+        async with self._engine.subscribe(topic, reading) as subscriber:
+            while await self._is_in_use(topic):
                 for message in await subscriber.poll(timeout=POLL_S):
-                    self._handle(message, is_new=message.offset >= self._begun)
+                    self._handle(message, is_new=self._is_new(message))
                 role = self._connector.state.role
                 pause_s = STATUS_S if role == "running" else WAITING_S
-                if role != sent_role or time.monotonic() >= sent_at + pause_s:
+                if role != sent_role or time.monotonic() >= told_at + pause_s:
                     await self._publish_status()
-                    sent_at, sent_role = time.monotonic(), role
+                    told_at, sent_role = time.monotonic(), role
                 if role == "running" and self._connector.tables is not tables:
                     tables = self._connector.tables
                     await self._publish_tables(tables)
 
+    async def _is_in_use(self, topic: str) -> bool:
+        now = time.time()
+        if abs(now - self._looked_at) >= STATUS_S:
+            if await topic_of(self._engine, self._feed) != topic:
+                return False
+            self._looked_at = now
+        return True
+
+    def _is_new(self, message: ReceivedMessage) -> bool:
+        return message.offset >= self._begun or sent_at(message) >= self._left_at
+
     def _handle(self, message: ReceivedMessage, *, is_new: bool) -> None:
         kind, _, rest = str(message.key).partition("/")
         feed, _, _ = rest.rpartition("/")
-        if kind != "command" or feed != self._feed:
+        if kind != COMMAND or feed != self._feed:
             return
         if not isinstance(message.payload, dict):
             self._waiting.pop(str(message.key), None)  # another connector has carried it out
@@ -154,7 +191,7 @@ class Control:
                 self._done[name] = str(error)
             self._done = dict(list(self._done.items())[-10:])
             self._waiting.pop(key, None)
-            await self._engine.publish(TOPIC, Message(key=key, payload=None))
+            await self._engine.publish(self._topic, Message(key=key, payload=None))
 
     async def _publish_status(self) -> None:
         state = self._connector.state
@@ -176,13 +213,15 @@ class Control:
             "commands": self._done,
             **await self._lag(),
         }
-        await self._engine.publish(TOPIC, Message(key=f"status/{self._feed}", payload=status))
+        await self._engine.publish(
+            self._topic, Message(key=f"{STATUS}/{self._feed}", payload=status)
+        )
 
     async def _publish_tables(self, tables: Mapping[ChangeSource, Sequence[str]]) -> None:
         listed = [[[*source], [*columns]] for source, columns in tables.items()]
         with contextlib.suppress(AegisError):  # the list may be too large for one message
             await self._engine.publish(
-                TOPIC, Message(key=f"tables/{self._feed}", payload={"tables": listed})
+                self._topic, Message(key=f"tables/{self._feed}", payload={"tables": listed})
             )
 
     async def _lag(self) -> dict[str, float | None]:
@@ -197,4 +236,5 @@ class Control:
     async def end(self) -> None:
         """Publish that the connector has stopped."""
         with contextlib.suppress(AegisError):
+            self._topic = await make_topic(self._engine, self._feed)
             await self._publish_status()

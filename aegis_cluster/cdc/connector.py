@@ -67,7 +67,7 @@ LEASE_WAIT_S: Final = 3.0
 TEND_S: Final = 10.0
 """The interval between checks of the log that the database keeps for the connector."""
 COPIES: Final = "copies"
-"""The kind of the message in `aegis.cdc` that has `Copies.stored`."""
+"""The kind of the message in the control topic that has `Copies.stored`."""
 WARNINGS_SHOWN: Final = 10
 RESTARTS: Final = Backoff(0.2, 5.0)
 
@@ -251,7 +251,8 @@ class Connector:
 
     async def _load_copies(self) -> None:
         settings = self._tracker.settings
-        if settings.hides and (message := (await newest(self._engine, COPIES)).get(self._feed_key)):
+        stored = await newest(self._engine, COPIES, self._info.name) if settings.hides else {}
+        if message := stored.get(self._feed_key):
             settings.copies.restore(message.payload)
             self._stored_copies = message.payload
 

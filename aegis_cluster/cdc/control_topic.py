@@ -1,54 +1,148 @@
-"""Stores what connectors know about their feeds in one small compacted topic.
+"""Stores what connectors know about their feeds in small compacted topics.
+
+Feeds share the topic `aegis.cdc`, until `separate` gives one its own, so that rules can keep their
+users apart. Programs of release 0.2 know only the shared one.
 
 The key of a message is its kind, a slash, and a name that begins with the feed's. Readers pass over
-kinds that they do not know.
+kinds that they do not know, and over what a feed's own topic says about other feeds.
 """
 
 from __future__ import annotations
 
+import contextlib
+import shlex
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig
-from aegis_cluster.errors import TopicNotFound
-from aegis_cluster.ids import CDC_TOPIC
+from aegis_cluster.errors import Forbidden, TopicNotFound
+from aegis_cluster.ids import CDC_TOPIC, control_topic_of, is_control_topic
 
 if TYPE_CHECKING:
+    from aegis_cluster.client.message import ReceivedMessage
     from aegis_cluster.engine import StreamingEngine
 
 POLL_S: Final = 0.5
+STATUS: Final = "status"
+COMMAND: Final = "command"
+_CONFIG: Final = TopicConfig(partitions=1, retention=UNLIMITED, cleanup="compact")
 
 
-async def make_topic(engine: StreamingEngine) -> None:
-    """Create the topic if it does not exist."""
-    config = TopicConfig(partitions=1, retention=UNLIMITED, cleanup="compact")
-    await engine.create_topic(CDC_TOPIC, config, exist_ok=True)
+def feed_in(name: str) -> str:
+    """Return the feed with which the name of a message begins."""
+    return name.partition("/")[0]
+
+
+def sent_at(message: ReceivedMessage) -> float:
+    """Return the time of a message, as `time.time` counts."""
+    return 0.0 if message.timestamp is None else message.timestamp.timestamp()
+
+
+async def topic_of(engine: StreamingEngine, feed: str) -> str:
+    """Return the control topic that a feed has now. The shared one may not exist yet."""
+    await _visible(engine)
+    return known_topic_of(engine, feed)
+
+
+def known_topic_of(engine: StreamingEngine, feed: str) -> str:
+    """As `topic_of`, by what the engine has last heard."""
+    own = control_topic_of(feed)
+    return own if own in engine.cluster.metadata.topics else CDC_TOPIC
+
+
+async def make_topic(engine: StreamingEngine, feed: str) -> str:
+    """As `topic_of`, but create it if it does not exist. Raises `Forbidden`."""
+    visible = await _visible(engine)
+    if (own := control_topic_of(feed)) in visible:
+        return own
+    try:
+        if CDC_TOPIC not in visible:
+            await engine.create_topic(CDC_TOPIC, _CONFIG, exist_ok=True)
+    except Forbidden as error:  # its advice would open all feeds to this user
+        user = str(error.details.get("user"))
+        raise Forbidden(
+            f"User {user!r} has no control topic for the feed {feed!r}. An administrator gives it"
+            f" with `aegis acl add --user {shlex.quote(user)} --connector {feed}`.",
+            **error.details,
+        ) from None
+    return CDC_TOPIC
+
+
+async def separate(engine: StreamingEngine, feed: str) -> None:
+    """Give a feed its own topic, with what the shared one has about it. This takes an
+    administrator, and may be repeated.
+
+    The status stays behind, so that one in the new topic shows that a connector listens there.
+    """
+    own = control_topic_of(feed)
+    await engine.create_topic(own, _CONFIG, exist_ok=True)
+    shared, there = await _read(engine, CDC_TOPIC), await _read(engine, own)
+    for (kind, name), message in shared.items():
+        if feed_in(name) != feed or kind == STATUS:
+            continue
+        if (kind, name) not in there:
+            await engine.publish(own, Message(key=message.key, payload=message.payload))
+        if kind == COMMAND:  # or a repetition would bring it back after it is done
+            await engine.publish(CDC_TOPIC, Message(key=message.key, payload=None))
 
 
 async def store(engine: StreamingEngine, kind: str, name: str, payload: dict[str, Any]) -> None:
     """Store a message, which replaces the one of the same kind and name."""
-    await make_topic(engine)
-    await engine.publish(CDC_TOPIC, Message(key=f"{kind}/{name}", payload=payload))
+    topic = await make_topic(engine, feed_in(name))
+    await engine.publish(topic, Message(key=f"{kind}/{name}", payload=payload))
 
 
-async def newest(engine: StreamingEngine, kind: str) -> dict[str, Any]:
-    """Return the newest messages of a kind, by their names, which begin with the feed's."""
-    by_key: dict[str, Any] = {}
+async def newest(engine: StreamingEngine, kind: str, feed: str) -> dict[str, Any]:
+    """Return a feed's newest messages of a kind, by their names; none if its topic is hidden."""
+    topic = await topic_of(engine, feed)
+    messages = await _read(engine, topic) if topic in engine.cluster.metadata.topics else {}
+    return {
+        name: one for (of, name), one in messages.items() if (of, feed_in(name)) == (kind, feed)
+    }
+
+
+async def newest_of_all(engine: StreamingEngine, kind: str) -> dict[str, Any]:
+    """As `newest`, for all feeds, from all control topics that this user may read."""
+    by_name: dict[str, Any] = {}
+
+    async def add(topic: str) -> None:
+        with contextlib.suppress(Forbidden):
+            for (of, name), message in (await _read(engine, topic)).items():
+                if of == kind and sent_at(message) >= sent_at(by_name.get(name, message)):
+                    by_name[name] = message
+
+    await together(add, await _visible(engine))
+    return by_name
+
+
+async def _visible(engine: StreamingEngine) -> list[str]:
+    """Asks for the list, because a request for a name could be refused and audited."""
+    await engine.cluster.catch_up(None, engine.deadline(None))
+    return [*filter(is_control_topic, engine.cluster.metadata.topics)]
+
+
+async def _end_of(engine: StreamingEngine, topic: str) -> int:
+    return (await engine.offsets(topic))[0].last_stable_offset
+
+
+async def _read(engine: StreamingEngine, topic: str) -> dict[tuple[str, str], Any]:
+    """Return the newest messages of a topic, by kind and name."""
+    by_key: dict[tuple[str, str], Any] = {}
     try:
-        end = (await engine.offsets(CDC_TOPIC))[0].high_watermark
+        end = await _end_of(engine, topic)
     except TopicNotFound:
         return by_key
-    reading = SubscribeConfig(start=Offset.EARLIEST)
-    async with engine.subscribe(CDC_TOPIC, reading) as subscriber:
-        while end:
+    async with engine.subscribe(topic, SubscribeConfig(start=Offset.EARLIEST)) as subscriber:
+        while subscriber.position(0) < end:
             messages = await subscriber.poll(timeout=POLL_S)
             for message in messages:
-                of, _, name = str(message.key).partition("/")
-                if of == kind and isinstance(message.payload, dict):
-                    by_key[name] = message
-                elif of == kind:
-                    by_key.pop(name, None)
-            if not messages or messages[-1].offset >= end - 1:
-                break
+                kind, _, name = str(message.key).partition("/")
+                if not isinstance(message.payload, dict):
+                    by_key.pop((kind, name), None)
+                elif topic in (CDC_TOPIC, control_topic_of(feed_in(name))):
+                    by_key[kind, name] = message
+            if not messages:  # raises if the topic has no leader for long
+                end = min(end, await _end_of(engine, topic))
     return by_key

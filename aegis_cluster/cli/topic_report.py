@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from aegis_cluster.cli.tables import Red, amount, offsets, show, size
 from aegis_cluster.cli.terminal import note
 from aegis_cluster.client.connection.lagging import REASONS
 from aegis_cluster.explain.findings import counted, listed
-from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.ids import SCHEMAS_TOPIC, is_control_topic, is_internal_topic
 from aegis_cluster.wire.topic_rules import is_of_processor
 
 if TYPE_CHECKING:
@@ -17,16 +17,14 @@ if TYPE_CHECKING:
 Topic: TypeAlias = dict[str, Any]
 Partition: TypeAlias = dict[str, Any]
 
-_HELPERS: Final = ("aegis.cdc", "_schemas")
-"""The topics of the commands to connectors, and of the schema registry."""
-
 
 def is_internal(topic: Topic) -> bool:
     """Whether the cluster, a processor or a connector keeps this topic for itself."""
     name, settings = topic["name"], topic.get("settings", {})
     return (
         is_internal_topic(name)
-        or name in _HELPERS
+        or name == SCHEMAS_TOPIC
+        or is_control_topic(name)
         or is_of_processor(name, settings.get("max_message_bytes"), settings.get("retention_ms"))
     )
 

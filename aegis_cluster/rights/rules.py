@@ -9,7 +9,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.ids import AUDIT_TOPIC, CDC_TOPIC, INTERNAL_TOPICS, METADATA_TOPIC, SCHEMAS_TOPIC
+from aegis_cluster.ids import (
+    AUDIT_TOPIC,
+    INTERNAL_TOPICS,
+    METADATA_TOPIC,
+    SCHEMAS_TOPIC,
+    is_control_topic,
+)
 from aegis_cluster.rights.model import (
     ADMINISTER,
     ANY,
@@ -33,11 +39,9 @@ IMPLIED_BY: Final = {
     Operation.DESCRIBE_CONFIGS: (Operation.ALTER_CONFIGS,),
 }
 """A rule that allows one of these allows the key, too. Rules that deny imply nothing."""
-OWN_TOPICS: Final = frozenset(
-    {METADATA_TOPIC, *INTERNAL_TOPICS, SCHEMAS_TOPIC, CDC_TOPIC, AUDIT_TOPIC}
-)
+OWN_TOPICS: Final = frozenset({METADATA_TOPIC, *INTERNAL_TOPICS, SCHEMAS_TOPIC, AUDIT_TOPIC})
 """They tell of all users' things. So they are for administrators, and for users with a rule that
-names them exactly."""
+names them exactly, as the control topics of connectors are."""
 
 
 class Decision(NamedTuple):
@@ -155,7 +159,7 @@ def decide(rules: RuleSet, caller: Caller, need: Need) -> Decision:
             allowing.append(rule)
     if denying:
         return Decision(False, min(denying))
-    if need.kind is Kind.TOPIC and need.name in OWN_TOPICS:
+    if need.kind is Kind.TOPIC and (need.name in OWN_TOPICS or is_control_topic(need.name)):
         allowing = [r for r in allowing if r.pattern is Pattern.LITERAL and r.name == need.name]
         if not allowing:
             return decide(rules, caller, ADMINISTER)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.ids import CDC_TOPIC
+from aegis_cluster.ids import control_topic_of
 from aegis_cluster.rights.model import ANY, Kind, Need, Operation
 
 if TYPE_CHECKING:
@@ -75,7 +75,8 @@ def connector(
     """outputs: the topics of an outbox, or those in Debezium's format."""
     publishers = [f"cdc-{kind}/{feed}/{ANY}" for kind in ("outbox", "debezium") if outputs]
     return [
-        *_own_topics([feed, CDC_TOPIC, *dead_letters]),
+        *_own_topics([feed, *dead_letters]),
+        *_each([READ, WRITE], Kind.TOPIC, [control_topic_of(feed)]),
         *_each([READ], Kind.GROUP, [f"cdc/{feed}", *publishers]),  # the first is its lease
         *producer(outputs, publishers),
     ]

@@ -9,9 +9,9 @@ from aegis_cluster import versions
 from aegis_cluster.errors import InvalidTopic
 from aegis_cluster.ids import (
     AUDIT_TOPIC,
-    CDC_TOPIC,
     INTERNAL_TOPICS,
     SCHEMAS_TOPIC,
+    is_control_topic,
     is_internal_topic,
 )
 from aegis_cluster.limits import (
@@ -34,8 +34,7 @@ _KAFKAS: Final = (
     "__transaction_state",
 )
 """Tools take these for Kafka's own topics."""
-SHARED_TOPICS: Final = (*INTERNAL_TOPICS, SCHEMAS_TOPIC, CDC_TOPIC, AUDIT_TOPIC)
-"""The topics that serve all users."""
+_SERVING: Final = (*INTERNAL_TOPICS, SCHEMAS_TOPIC, AUDIT_TOPIC)
 PLAIN: Final = "topic"
 _KINDS: Final = (PLAIN, EVENT_STORE, "cdc")
 _CLEANUPS: Final = ("delete", "compact", "compact,delete")
@@ -133,9 +132,14 @@ def is_audit_topic(topic: TopicInfo) -> bool:
     return topic.name == AUDIT_TOPIC and not topic.token
 
 
+def is_serving(name: str) -> bool:
+    """Whether this topic serves all users, or the connectors."""
+    return name in _SERVING or is_control_topic(name)
+
+
 def is_own(topic: TopicInfo) -> bool:
     """Whether the cluster chooses this topic's number of replicas."""
     settings = topic.settings
-    return topic.name in SHARED_TOPICS or is_of_processor(
+    return is_serving(topic.name) or is_of_processor(
         topic.name, settings.max_message_bytes, settings.retention_ms
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from aegis_cluster import StreamingEngine, TopicConfig
-from aegis_cluster.cdc.control_topic import store
+from aegis_cluster.cdc.control_topic import separate, store
 from aegis_cluster.http.metrics import connectors
 from aegis_cluster.http.metrics.connectors import Connectors, Status, connector_metrics
 from aegis_cluster.http.metrics.text import render
@@ -42,5 +42,6 @@ def test_the_newest_status_of_each_feed_becomes_metrics(tmp_path, monkeypatch):
                     'aegis_cdc_skipped{feed="shop"} 1',
                     'aegis_cdc_connector_state{feed="idle",state="silent"} 1',
                 } <= {*render(await reader.metrics(engine.cluster)).splitlines()}
+                await separate(engine, "shop")
 
     asyncio.run(run())

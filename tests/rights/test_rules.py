@@ -95,7 +95,9 @@ def test_hosts_are_compared_in_any_spelling():
     assert not decide(rules, Caller("ann"), need("read", "topic", "t")).is_allowed
 
 
-@pytest.mark.parametrize("topic", ["__cluster", "__groups", "__audit", "_schemas", "aegis.cdc"])
+@pytest.mark.parametrize(
+    "topic", ["__cluster", "__groups", "__audit", "_schemas", "aegis.cdc", "aegis.cdc-control.shop"]
+)
 def test_the_clusters_own_topics_need_their_exact_name_or_an_administrator(topic):
     def may_read(rules):
         return decide(RuleSet(rules), ANN, need("read", "topic", topic)).is_allowed

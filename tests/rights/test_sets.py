@@ -10,6 +10,7 @@ from datetime import timedelta
 import pytest
 
 from aegis_cluster.cdc import CDCEngine, DebeziumConfig, OutboxConfig, SQLiteSource
+from aegis_cluster.cdc.control_topic import separate
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.rights import sets
 from aegis_cluster.rights.guard import Outcome
@@ -19,10 +20,12 @@ from tests.rights.world import allow, keyed
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 
 
-def run_with(needs, work, topics=(), check=None):
+def run_with(needs, work, topics=(), check=None, feed=None):
     with keyed() as cluster:
         cluster.topics(*topics, partitions=2)
         cluster.enforce([rule for need in needs for rule in allow("ann", *need)])
+        if feed is not None:
+            cluster.run("admin", lambda engine: separate(engine, feed))
         acts = []
         for shard in cluster.shards:
             shard.env.guard.listeners.append(acts.append)
@@ -66,6 +69,23 @@ def test_a_consumer_in_a_group_and_of_a_queue():
     run_with(needs, work, ["orders"], lambda engine: engine.publish("orders", "poison"))
 
 
+@pytest.mark.parametrize("name", ["jobs", "j" * 120], ids=["short", "long"])
+def test_a_replay_of_letters_whose_messages_are_gone(name):
+    async def work(engine):
+        await engine.create_topic(name, retention="5s")
+        await engine.publish(name, "poison")
+        rules = {"max_deliveries": 1, "dead_letter": "dead"}
+        async with engine.persistent_subscription(name, name, **rules) as jobs:
+            await (await anext(jobs)).nack()
+            await first_of(engine, "dead")
+            while not (await engine.offsets(name))[0].log_start:  # noqa: ASYNC110 - no event
+                await asyncio.sleep(1)
+            assert await jobs.replay_dead_letters() == 1
+            assert (await anext(jobs)).payload == "poison"
+
+    run_with([*sets.consumer([name], (), [name], ["dead"]), *sets.producer([name])], work)
+
+
 def test_a_processor_with_state_a_repartition_and_dead_letters(tmp_path):
     async def work(engine):
         processor = StreamProcessor(engine, "count", state_dir=tmp_path, on_error="dead_letter")
@@ -105,4 +125,4 @@ def test_a_connector_with_an_outbox_and_debeziums_format(tmp_path):
             await cdc.snapshot("outbox")
             assert cdc.state.role == "running"
 
-    run_with(sets.connector("shop", ["shop.*"]), work)
+    run_with(sets.connector("shop", ["shop.*"]), work, feed="shop")

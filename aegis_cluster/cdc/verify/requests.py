@@ -1,6 +1,6 @@
 """Asks a feed's connector for checkpoints and repairs, in this process or in another one.
 
-Requests and answers are messages of the topic `aegis.cdc`. Each is deleted at once, as a `stop` is,
+Requests and answers are messages of the control topic. Each is deleted at once, as a `stop` is,
 so only those who are listening read it. A request is repeated until it is answered: that finds a
 connector that has taken over, and the reply to a repeated request shows that it is still at work.
 """
@@ -19,8 +19,7 @@ import msgspec
 
 from aegis_cluster.basics.backoff import Backoff, Pauses
 from aegis_cluster.basics.tasks import Tasks
-from aegis_cluster.cdc.commands import TOPIC
-from aegis_cluster.cdc.control_topic import POLL_S, make_topic
+from aegis_cluster.cdc.control_topic import POLL_S, known_topic_of, make_topic
 from aegis_cluster.cdc.verify.checkpoints import Checkpoint
 from aegis_cluster.cdc.verify.resend import BEHIND, resend
 from aegis_cluster.client.message import Message, Offset
@@ -91,15 +90,14 @@ def digest_of(tables: Mapping[str, CDCConfig]) -> int:
     return zlib.crc32(repr(described).encode())
 
 
-async def _publish(engine: StreamingEngine, key: str, payload: Any) -> None:
+async def _publish(engine: StreamingEngine, topic: str, key: str, payload: Any) -> None:
     plain = msgspec.json.decode(msgspec.json.encode(payload))  # a payload has no tuples
     messages = [Message(key=key, payload=plain), Message(key=key, payload=None)]
-    await engine.publish_many(TOPIC, messages)
+    await engine.publish_many(topic, messages)
 
 
-async def _from_now(engine: StreamingEngine) -> SubscribeConfig:
-    await make_topic(engine)
-    return SubscribeConfig(start=Offset.at((await engine.offsets(TOPIC))[0].high_watermark))
+async def _from_now(engine: StreamingEngine, topic: str) -> SubscribeConfig:
+    return SubscribeConfig(start=Offset.at((await engine.offsets(topic))[0].high_watermark))
 
 
 @dataclass
@@ -149,11 +147,12 @@ class ConnectorLink:
     async def _ask_elsewhere(self, request: Request) -> Any:
         engine, name = self._engine, f"{self._source.name}/{uuid.uuid4().hex[:12]}"
         self._is_silent = True
-        async with engine.subscribe(TOPIC, await _from_now(engine)) as subscriber:
+        topic = await make_topic(engine, self._source.name)
+        async with engine.subscribe(topic, await _from_now(engine, topic)) as subscriber:
             heard_at, repeat_at = time.monotonic(), 0.0
             while time.monotonic() < heard_at + SILENT_S:
                 if time.monotonic() >= repeat_at:
-                    await _publish(engine, f"ask/{name}", request)
+                    await _publish(engine, topic, f"ask/{name}", request)
                     repeat_at = time.monotonic() + REPEAT_S
                 for message in await subscriber.poll(timeout=POLL_S):
                     answer = message.payload
@@ -180,6 +179,7 @@ class Responder:
     ) -> None:
         self._engine, self._source, self._connector = engine, source, connector
         self._digest = digest
+        self._topic = ""
         self._tasks = Tasks()
         self._working: dict[str, tuple[asyncio.Task[dict[str, Any]], float]] = {}
         """By a request's name, its task and the time when it was last repeated. A task stays after
@@ -198,11 +198,14 @@ class Responder:
             await self._tasks.close()
 
     async def _listen(self) -> None:
-        async with self._engine.subscribe(TOPIC, await _from_now(self._engine)) as subscriber:
-            while True:
+        """Returns when the feed has another topic."""
+        engine, feed = self._engine, self._source.name
+        topic = self._topic = await make_topic(engine, feed)
+        async with engine.subscribe(topic, await _from_now(engine, topic)) as subscriber:
+            while known_topic_of(engine, feed) == topic:  # `Control` keeps that up to date
                 for message in await subscriber.poll(timeout=REPEAT_S):
                     kind, _, name = str(message.key).partition("/")
-                    is_ours = (kind, name.rpartition("/")[0]) == ("ask", self._source.name)
+                    is_ours = (kind, name.rpartition("/")[0]) == ("ask", feed)
                     if is_ours and message.payload and self._connector.state.role == "running":
                         await self._take(name, message.payload)
                 for name, (task, asked_at) in list(self._working.items()):
@@ -230,4 +233,6 @@ class Responder:
         return answer
 
     async def _answer(self, name: str, content: dict[str, Any]) -> None:
-        await _publish(self._engine, f"answer/{name}", {"settings": self._digest, **content})
+        await _publish(
+            self._engine, self._topic, f"answer/{name}", {"settings": self._digest, **content}
+        )

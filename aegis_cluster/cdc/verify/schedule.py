@@ -1,6 +1,6 @@
 """Lets a connector verify its feed regularly, and shows the result in its state and warnings.
 
-The last result is a message of the topic `aegis.cdc`. So a connector that takes over knows it, and
+The last result is a message of the control topic. So a connector that takes over knows it, and
 keeps to the interval.
 """
 
@@ -45,7 +45,7 @@ async def verify_regularly(
             continue
         with contextlib.suppress(AegisError):  # the cluster is away; the next turn retries
             if not is_known and not engine.is_embedded:
-                message = (await newest(engine, KIND)).get(feed)
+                message = (await newest(engine, KIND, feed)).get(feed)
                 _show(connector, state.verified if message is None else message.payload)
             is_known = True
             if state.verified is None or _is_due(state.verified, every_s):

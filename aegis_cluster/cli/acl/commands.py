@@ -57,7 +57,7 @@ def acl() -> None:
 @acl.command()
 @options.rule_options
 @on_cluster()
-async def add(engine: StreamingEngine, user: str, rules: list[Rule]) -> Output:
+async def add(engine: StreamingEngine, user: str, rules: list[Rule], feed: str | None) -> Output:
     """Add rules, one by one or as a ready-made set.
 
     Options for resources may be repeated.
@@ -70,6 +70,10 @@ async def add(engine: StreamingEngine, user: str, rules: list[Rule]) -> Output:
       aegis acl add --user billing --consumer --topic orders --group billing
     """
     await change_rules(engine.cluster, rules, (), engine.deadline(None))
+    if feed is not None:
+        from aegis_cluster.cdc.control_topic import separate
+
+        await separate(engine, feed)
     rights = await read_rights(engine.cluster, engine.deadline(None))
 
     def show() -> None:
@@ -85,7 +89,9 @@ async def add(engine: StreamingEngine, user: str, rules: list[Rule]) -> Output:
 @options.rule_options
 @click.option("--all", "everything", is_flag=True, help="All rules of this user.")
 @on_cluster()
-async def remove(engine: StreamingEngine, user: str, rules: list[Rule], everything: bool) -> Output:
+async def remove(
+    engine: StreamingEngine, user: str, rules: list[Rule], everything: bool, **_: object
+) -> Output:
     """Remove the rules that `add` makes of the same options.
 
     \b

@@ -114,7 +114,8 @@ _SET_OPTIONS: Final = (
 
 
 def rule_options(command: Command) -> Command:
-    """Give a command the options that describe rules, as the arguments `user` and `rules`."""
+    """Give a command the options that describe rules, as the arguments `user` and `rules`, and
+    `feed`, which is that of `--connector`."""
 
     @functools.wraps(command)
     def collecting(
@@ -135,7 +136,7 @@ def rule_options(command: Command) -> Command:
         else:
             raise click.UsageError("Say what: --allow read, or a set such as --producer.")
         rules = [_rule(user, effect, need, host) for effect, need in dict.fromkeys(wanted)]
-        return command(user=user, rules=rules, **arguments)
+        return command(user=user, rules=rules, feed=given["connector"], **arguments)
 
     made: Command = collecting
     for option in reversed(_SET_OPTIONS):

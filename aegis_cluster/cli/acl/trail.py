@@ -17,7 +17,7 @@ from aegis_cluster.cli.connection import Output, duration, on_cluster
 from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.client.connection.rights import read_rights
 from aegis_cluster.errors import RequestTimeout, TopicNotFound
-from aegis_cluster.ids import AUDIT_TOPIC
+from aegis_cluster.ids import AUDIT_TOPIC, CDC_TOPIC
 from aegis_cluster.rights.model import ANY, Caller, Kind, Need, Operation
 from aegis_cluster.rights.rules import Decision, decide, decide_for_any
 from aegis_cluster.wire.messages import audit
@@ -144,6 +144,8 @@ def _row(user: str, need: Need, decision: Decision) -> dict[str, Any]:
     why, command = f"lacks {need}", None
     if decision.rule is not None:
         why += f", by the rule: {decision.rule}"
+    elif (need.kind, need.name) == (Kind.TOPIC, CDC_TOPIC):
+        why += ", which all feeds share; since release 0.3, the set --connector FEED does without"
     elif need.name == ANY:
         why = f"lacks {need.operation} on any {need.kind}"
     elif need.name.isprintable() and not need.name.endswith((ANY, "…")) and user != ANY:

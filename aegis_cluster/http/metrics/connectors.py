@@ -1,6 +1,6 @@
 """The metrics of change data capture, from the statuses that connectors publish (`cdc.commands`).
 
-A connector is a client without an address, so the topic is the only way to it. The topic is read
+A connector is a client without an address, so its control topic is the only way to it. Each is read
 once, and then only its new records.
 
 The rule it protects: old figures are not shown as new. A connector that is silent has no role, lag
@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.metrics.text import Metric
-from aegis_cluster.ids import CDC_TOPIC, TopicPartition
+from aegis_cluster.ids import CDC_TOPIC, TopicPartition, control_topic_of
 from aegis_cluster.limits import CONNECTOR_SILENT_S
 
 if TYPE_CHECKING:
@@ -56,35 +57,54 @@ class Connectors:
     """Follows the statuses of all connectors of a cluster."""
 
     def __init__(self) -> None:
-        self._log: int | None = None
-        self._position = 0
-        self._statuses: dict[str, Status] = {}
-        self._skipped: set[bytes] = set()
-        """The keys of the records of skipped changes."""
+        self._topics: dict[str, _ControlTopic] = {}
 
     async def metrics(self, cluster: ClusterClient) -> list[Metric]:
         """Return the metrics of all feeds that the cluster's metadata has."""
         topics = cluster.metadata.topics
         feeds = sorted(name for name, info in topics.items() if info.settings.kind == "cdc")
-        if feeds and CDC_TOPIC in topics:
-            with contextlib.suppress(AegisError):  # the statuses then grow old
-                await self._read(cluster, cluster.deadline_in(READ_S))
-        skipped = [key.decode("utf-8", "replace").split("/")[1] for key in self._skipped]
-        return [
-            *connector_metrics(
-                {feed: self._statuses.get(feed, Status()) for feed in feeds},
-                {feed: skipped.count(feed) for feed in feeds},
-                time.time(),
+        followed = self._topics = {
+            name: self._topics.get(name) or _ControlTopic(name)
+            for feed in feeds
+            for name in (CDC_TOPIC, control_topic_of(feed))
+        }
+        deadline = cluster.deadline_in(READ_S)
+        await together(lambda topic: topic.follow(cluster, deadline), [*followed.values()])
+        statuses, skipped = {}, {}
+        for feed in feeds:
+            both = followed[CDC_TOPIC], followed[control_topic_of(feed)]
+            reports = (topic.statuses.get(feed, Status()) for topic in both)
+            statuses[feed] = max(reports, key=lambda status: status.sent_ms)
+            start = f"skipped/{feed}/".encode()
+            skipped[feed] = len(
+                {key for one in both for key in one.skipped if key.startswith(start)}
             )
-        ]
+        return [*connector_metrics(statuses, skipped, time.time())]
+
+
+class _ControlTopic:
+    """What one topic has said so far."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._log: int | None = None
+        self._position = 0
+        self.statuses: dict[str, Status] = {}
+        self.skipped: set[bytes] = set()
+        """The keys of the records of skipped changes."""
+
+    async def follow(self, cluster: ClusterClient, deadline: float) -> None:
+        if self._name in cluster.metadata.topics:
+            with contextlib.suppress(AegisError):  # the statuses then grow old
+                await self._read(cluster, deadline)
 
     async def _read(self, cluster: ClusterClient, deadline: float) -> None:
-        end = (await list_offsets(cluster, CDC_TOPIC, deadline))[0]
-        info = cluster.metadata.topic(CDC_TOPIC)
+        end = (await list_offsets(cluster, self._name, deadline))[0]
+        info = cluster.metadata.topic(self._name)
         if info.partitions[0].log_id != self._log:  # it was created again
             self._log, self._position = info.partitions[0].log_id, 0
-            self._statuses, self._skipped = {}, set()
-        fetcher = Fetcher(cluster, required=[CDC_TOPIC])
+            self.statuses, self.skipped = {}, set()
+        fetcher = Fetcher(cluster, required=[self._name])
         try:
             fetcher.add(info, {0: max(self._position, end.log_start)})
             while max(self._position, end.log_start) < end.high_watermark:
@@ -94,17 +114,17 @@ class Connectors:
                 for batch in fetched[1]:
                     for record in zip(batch.keys, batch.values, batch.timestamps, strict=True):
                         self._note(*record)
-                self._position = fetcher.positions[TopicPartition(CDC_TOPIC, 0)]
+                self._position = fetcher.positions[TopicPartition(self._name, 0)]
         finally:
             await fetcher.close()
 
     def _note(self, key: bytes | None, value: bytes | None, time_ms: int) -> None:
         kind, _, name = (key or b"").partition(b"/")
         if key and name and kind == b"skipped":
-            (self._skipped.add if value else self._skipped.discard)(key)
+            (self.skipped.add if value else self.skipped.discard)(key)
         elif kind == b"status" and value:
             with contextlib.suppress(ValueError, msgspec.DecodeError):  # any client may write here
-                status = self._statuses[name.decode()] = msgspec.json.decode(value, type=Status)
+                status = self.statuses[name.decode()] = msgspec.json.decode(value, type=Status)
                 status.sent_ms = time_ms
 
 

@@ -9,13 +9,11 @@ from msgspec.structs import asdict, replace
 
 from aegis_cluster.cdc.bad_changes import SKIPPED
 from aegis_cluster.cdc.commands import statuses
-from aegis_cluster.cdc.control_topic import newest
-from aegis_cluster.errors import Forbidden
+from aegis_cluster.cdc.control_topic import feed_in, known_topic_of, newest_of_all
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.asking import page, sight, wanted
 from aegis_cluster.http.ui.groups import lag_in
-from aegis_cluster.ids import CDC_TOPIC
 from aegis_cluster.limits import CONNECTOR_SILENT_S
 from aegis_cluster.rights.model import Kind, Operation
 
@@ -66,8 +64,14 @@ async def feeds(watch: Watch, call: Call) -> shapes.Feeds:
     sees = sight(call)
     rows = [row for row in (await watch.survey()).rows.values() if row.kind == "cdc"]
     rows = [row for row in rows if sees(row.name)]
-    may_read = visit_of(call.request).permits(Operation.READ, Kind.TOPIC, CDC_TOPIC)
-    known, skipped = await watch.shared(_connectors) if rows and may_read else ({}, [])
+    visit = visit_of(call.request)
+
+    def may_read(feed: str) -> bool:
+        return visit.permits(Operation.READ, Kind.TOPIC, known_topic_of(watch.engine, feed))
+
+    known, skipped = await watch.shared(_connectors) if rows else ({}, [])
+    known = {feed: status for feed, status in known.items() if may_read(feed)}
+    skipped = [record for record in skipped if may_read(record["feed"])]
     return shapes.Feeds(
         [
             shapes.Feed(
@@ -84,11 +88,8 @@ async def feeds(watch: Watch, call: Call) -> shapes.Feeds:
 
 async def _connectors(watch: Watch) -> tuple[dict[str, dict[str, Any]], list[dict[str, Any]]]:
     """The statuses by feed, and the records of skipped changes."""
-    try:
-        known, skipped = await statuses(watch.engine), await newest(watch.engine, SKIPPED)
-    except Forbidden:  # to the key of `aegis ui`
-        return {}, []
+    known, skipped = await statuses(watch.engine), await newest_of_all(watch.engine, SKIPPED)
     for status in known.values():
         if status["silent_s"] > CONNECTOR_SILENT_S and status.get("role") != "stopped":
             status["role"] = "silent"
-    return known, [message.payload for message in skipped.values()]
+    return known, [{**message.payload, "feed": feed_in(name)} for name, message in skipped.items()]

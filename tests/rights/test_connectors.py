@@ -1,0 +1,96 @@
+"""A feed's own control topic keeps the users of connectors apart."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from aegis_cluster import StreamingEngine
+from aegis_cluster.cdc import CDCEngine, SQLiteSource, control_topic
+from aegis_cluster.cdc.bad_changes import skipped_changes
+from aegis_cluster.cdc.commands import SNAPSHOT, STOP, command, statuses, tables_of
+from aegis_cluster.cdc.control_topic import newest, separate, store
+from aegis_cluster.errors import Forbidden
+from aegis_cluster.ids import CDC_TOPIC, control_topic_of
+from aegis_cluster.rights import sets
+from aegis_cluster.wire.topic_rules import is_topic_name
+from tests.rights.world import allow, keyed
+
+pytestmark = pytest.mark.usefixtures("quiet")
+OWN = control_topic_of("shop")
+
+
+async def until_status(engine, text):
+    while text not in str(await statuses(engine)):  # noqa: ASYNC110 - another process writes it
+        await asyncio.sleep(0.5)
+
+
+@pytest.mark.simulation
+def test_rules_are_switched_on_under_a_running_connector(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as shop:
+        shop.execute("CREATE TABLE users (id PRIMARY KEY)")
+
+    async def connector(engine):
+        async with CDCEngine(engine, SQLiteSource(tmp_path / "shop.db")) as cdc:
+            await cdc.stopped()
+
+    async def before(engine):
+        await until_status(engine, "running")
+        assert await engine.list_topics() == [CDC_TOPIC, "shop"]
+        for feed in ("shop", "shop2", "payroll"):
+            await store(engine, "skipped", f"{feed}/connector/t:1", {"time_ms": 1})
+        for feed in ("shop", "payroll"):
+            await separate(engine, feed)
+        await store(engine, "status", "payroll", {"role": "running"})
+
+    async def as_ann(engine):
+        await until_status(engine, await command(engine, "shop", SNAPSHOT, "users"))
+        assert await engine.list_topics() == [OWN, "shop"]
+        assert [*await statuses(engine)] == ["shop"]
+        assert [record["feed"] for record in await skipped_changes(engine)] == ["shop"]
+        for feed in ("shop2", "payroll"):
+            assert await tables_of(engine, feed) == {}
+            with pytest.raises(Forbidden, match=f"--user ann --connector {feed}"):
+                await command(engine, feed, STOP)
+        await engine.publish(OWN, {"role": "stopped"}, key="status/payroll")
+        await command(engine, "shop", STOP)
+
+    with keyed() as cluster:
+        running = cluster.start("ann", connector)
+        cluster.run("admin", before)
+        cluster.enforce([rule for need in sets.connector("shop") for rule in allow("ann", *need)])
+        cluster.run("ann", as_ann)
+        cluster.finish(running)
+        roles = {feed: status["role"] for feed, status in cluster.run("admin", statuses).items()}
+        assert roles == {"shop": "stopped", "payroll": "running"}
+
+
+def test_separating_again_changes_nothing_and_older_connectors_get_commands(tmp_path, monkeypatch):
+    monkeypatch.setattr(control_topic, "POLL_S", 0)  # an empty poll is not the topic's end
+
+    async def run():
+        async with StreamingEngine.open(tmp_path) as engine:
+            await store(engine, "copies", "shop/1", {"first": [1]})
+            await command(engine, "shop", SNAPSHOT, "users")
+            await separate(engine, "shop")
+            (waiting,) = (await newest(engine, "command", "shop")).values()
+            await engine.publish(OWN, None, key=waiting.key)
+            await store(engine, "copies", "shop/1", {"first": [2]})
+            await separate(engine, "shop")
+            async with engine.producer(transactional_id="t") as out, out.transaction() as tx:
+                await tx.send(OWN, {}, key="other/shop")  # its last offset has no message
+            assert await newest(engine, "command", "shop") == {}
+            assert (await newest(engine, "copies", "shop"))["shop/1"].payload == {"first": [2]}
+            name = await command(engine, "shop", STOP)
+            assert (await engine.history(CDC_TOPIC, 1))[0].key == f"command/shop/{name}"
+
+    asyncio.run(run())
+
+
+def test_feeds_with_long_names_have_different_topics():
+    topics = {control_topic_of("x" * length) for length in range(220, 250)}
+    assert len(topics) == 30
+    assert all(map(is_topic_name, topics))
