@@ -355,6 +355,7 @@ class Shard:
             self.offsets.has_more_to_do
             or self.fetches.has_more_to_do
             or self.backend.has_more_to_do
+            or self.manager.snapshots.has_more_to_do
         )
 
     @property

@@ -426,3 +426,19 @@ def test_a_snapshot_piece_that_was_damaged_in_transit_is_refused(
     host.start()
     cluster.until(lambda: holds_all(host, cluster, log_id), "a second one comes in whole", 1_000)
     assert harmed
+
+
+def test_an_idle_shard_waits_for_no_tick_between_the_slices_of_a_snapshot(monkeypatch) -> None:
+    monkeypatch.setattr("aegis_cluster.broker.replica.producers.SLICE_PRODUCERS", 1)
+    cluster = Cluster(1)
+    log_id, host = cluster.topic(replicas=1).partitions[0].log_id, cluster.host(1)
+    client, partition = Client(cluster, host), host.partition(log_id)
+    for producer in range(200):
+        client.stored(log_id, batch(b"x", producer=(producer, 0, 0)))
+    cluster.tick()
+    partition.want_snapshot()
+    host.alive.turn(cluster.now_ms)
+    while host.alive.has_more_to_do:
+        host.alive.turn(cluster.now_ms)
+    cluster.tick()
+    assert partition.snapshot.index == partition.applied

@@ -58,6 +58,11 @@ class SnapshotMaker:
         if making is None or making.partition is not partition:
             self._wanted[partition.log_id] = partition
 
+    @property
+    def has_more_to_do(self) -> bool:
+        """Whether slices are left. An idle shard would otherwise encode one at each tick."""
+        return self._making is not None and not self._making.is_written
+
     def turn(self, now_ms: int) -> None:
         """Encode one slice, or start the next snapshot."""
         if self._making is not None:

@@ -161,7 +161,9 @@ class SimulatedProcess:
 
     def _plan_tick(self) -> None:
         if self.shard is not None:
-            wait_ms = max(0, self.shard.next_turn_ms - self.node.now_ms) + 1
+            hurries = self.shard.has_more_to_do and not self.node.paused
+            due_ms = self.node.now_ms if hurries else self.shard.next_turn_ms
+            wait_ms = max(0, due_ms - self.node.now_ms) + 1
             self._scheduler.after(
                 int(wait_ms * MS / (1 + self.node.traits.drift)), self._tick, self.boot
             )
