@@ -16,13 +16,14 @@ from __future__ import annotations
 import importlib
 import random
 from dataclasses import asdict, fields, replace
-from functools import cache
+from functools import cache, partial
 from operator import attrgetter
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
 from aegis_cluster.broker.shard import Shard
+from aegis_cluster.cluster import controller as decisions
 from aegis_cluster.cluster.controller import assign_replicas
 from aegis_cluster.cluster.metadata_table import MetadataTable
 from aegis_cluster.testing.simulation import Simulation, knobs, replaced
@@ -46,6 +47,7 @@ OLD: Final = PREVIOUS
 KNOBS_MOVED: Final = {"broker.replica.last_snapshot": "broker.replica.partition"}
 """Where the older program has the constants of a module that it lacks."""
 ENDS: Final = ("finalized", "finalized", "taken back", "mixed")
+TOO_NEW: Final = f"A metadata command has version {versions.NEWEST};"
 ROLL_US: Final = 400 * MS
 """The mean time between two restarts with a chosen program."""
 FINALIZE_US: Final = 100 * MS
@@ -116,12 +118,19 @@ class RolledNode(SimulatedNode):
 
     release = OLD
     process_kind = RolledProcess
+    is_counted_on = False
+    """A controller has seen it with today's program, and has proposed to finalize."""
 
     def roll(self, release: str) -> None:
         """Restart with another program, unless the directory does not allow it."""
         if release != self.release and (release != OLD or self.finalized < versions.NEWEST):
             self.kill(f"it gets the program of {release}")
             self.release = release
+
+    def has_cause_for(self, damage: str) -> bool:
+        """One that goes back before it has noted the decision asks for the newer program."""
+        is_too_late = self.is_counted_on and self.release == OLD and TOO_NEW in damage
+        return is_too_late or super().has_cause_for(damage)
 
 
 class RolledSimulation(Simulation):
@@ -146,10 +155,19 @@ class RolledSimulation(Simulation):
 
     def run(self) -> Report:
         """Run the simulation, with the plan's settings for the older program, too."""
-        with _old_knobs(self.plan):
+        deciding = partial(self._decide, decisions.finalize)
+        with _old_knobs(self.plan), replaced([(decisions, "finalize", deciding)]):
             report = super().run()
         report.acts.insert(0, f"releases: {self.end}")
         return report
+
+    def _decide(self, decide: Any, table: MetadataTable, running: Any, *more: Any) -> Any:
+        command = decide(table, running, *more)
+        if command is not None and command.release == versions.NEWEST:
+            for node in self.nodes:
+                seen = {one and one.newest for one in running.get(node.number, ())}
+                node.is_counted_on |= seen == {versions.NEWEST}
+        return command
 
     def begin_load(self) -> None:
         super().begin_load()
@@ -184,10 +202,10 @@ class RolledSimulation(Simulation):
 
     @property
     def _is_decided(self) -> bool:
-        """Whether any node knows that the cluster is finalized."""
+        """Whether the cluster is finalized, or the command for it may be in its log."""
         shards = [shard for node in self.nodes for shard in node.running()]
         known = [shard.table.release for shard in shards] + [one.finalized for one in self.nodes]
-        return versions.NEWEST in known
+        return versions.NEWEST in known or any(node.is_counted_on for node in self.nodes)
 
     def _ask_to_finalize(self) -> None:
         """Ask to finalize, if the controller runs today's program; the older one does not know this

@@ -84,6 +84,10 @@ class SimulatedNode(Machine):
                 return partition
         return None
 
+    def has_cause_for(self, damage: str) -> bool:
+        """Whether a replica here may be right in reporting this damage."""
+        return self.keeps_settled
+
     @property
     def leads_something(self) -> bool:
         return any(partition.leads for _, partition in self.partitions())

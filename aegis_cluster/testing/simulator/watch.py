@@ -213,7 +213,7 @@ class ReplicaWatch:
     def _check_damage(self, node: SimulatedNode, log_id: LogId, partition: Partition) -> None:
         """Check that a replica is rebuilt only if its disk has damaged something."""
         is_damaged = partition.damage not in (None, LEFT, INTERRUPTED, JOINING)
-        if is_damaged and not node.keeps_settled:
+        if is_damaged and not node.has_cause_for(str(partition.damage)):
             self._violated(
                 log_id, f"node {node.number} has no damage, and says: {partition.damage}"
             )
