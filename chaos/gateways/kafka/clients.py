@@ -32,6 +32,13 @@ def is_retried_batch(error: BaseException | None) -> bool:
     return isinstance(error, KeyError) and [*map(type, error.args)] == [MessageBatch]
 
 
+def reads_lost_connection(context: dict[str, Any]) -> bool:
+    """Whether this report is about the reader of a connection that aiokafka has lost while it
+    dialled. Outside a simulation, the connection's finalizer cancels it."""
+    is_destroyed = "was destroyed" in context["message"]
+    return is_destroyed and context["task"].get_coro().__qualname__ == "AIOKafkaConnection._read"
+
+
 class KafkaWorkload(GatewayWorkload):
     """Programs that use aiokafka. A program ends at its first error, and is started again."""
 
@@ -98,7 +105,8 @@ class KafkaWorkload(GatewayWorkload):
     def _failed(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """aiokafka puts an error into every future that it concerns, and awaits only some."""
         is_unawaited = "never retrieved" in context["message"]
-        if not is_unawaited and not is_retried_batch(context.get("exception")):
+        is_known = is_retried_batch(context.get("exception")) or reads_lost_connection(context)
+        if not is_unawaited and not is_known:
             super()._failed(_loop, context)
 
 
