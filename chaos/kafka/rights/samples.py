@@ -103,6 +103,11 @@ class Stage:
             SHARERS, "member", 1, False, [q.ShareTopic(self.topic_id, rows)]
         )
 
+    def shown(self, request: Request[Any], is_there: Callable[[Any], object]) -> Request[Any]:
+        """Return a request once it finds what was changed before: Kafka acknowledges earlier."""
+        repeated(lambda: self.admin.ask(request), is_there, PATIENCE_S)
+        return request
+
     def producer(self) -> tuple[str, int, int]:
         """Return a transactional id with its producer's id and epoch."""
         begun = self.admin.ask(x.InitProducerIdRequest(ID, 60_000))
@@ -273,13 +278,18 @@ SAMPLES: Final = (
     _fixed(_X, x.ListTransactionsRequest(), lists=ID),
     # Rules, quotas and users
     _fixed(_C, s.CreateAclsRequest([_ACL])),
-    _fixed(_C, s.DescribeAclsRequest(1, None, 1, _ACL.principal, None, 1, 1)),
+    Sample(s.DescribeAclsRequest, _C, lambda stage: stage.shown(
+        s.DescribeAclsRequest(1, None, 1, _ACL.principal, None, 1, 1), lambda got: got.resources)),
     Sample(s.DeleteAclsRequest, _C, lambda stage: _after(
         stage.admin.ask(s.CreateAclsRequest([_ACL])),
         s.DeleteAclsRequest([s.DeleteAclsFilter(1, None, 1, _ACL.principal, None, 1, 1)]))),
     _fixed(_C, s.AlterClientQuotasRequest([_QUOTA])),
-    _fixed(_C, s.DescribeClientQuotasRequest([s.ComponentData("user", 0, "other")])),
+    Sample(s.DescribeClientQuotasRequest, _C, lambda stage: stage.shown(
+        s.DescribeClientQuotasRequest([s.ComponentData("user", 0, "other")]),
+        lambda got: got.entries)),
     _fixed(_C, s.AlterUserScramCredentialsRequest((), [upsertion("other")])),
-    _fixed(_C, s.DescribeUserScramCredentialsRequest([s.UserName("other")])),
+    Sample(s.DescribeUserScramCredentialsRequest, _C, lambda stage: stage.shown(
+        s.DescribeUserScramCredentialsRequest([s.UserName("other")]),
+        lambda got: not got.results[0].error_code)),
 )
 # fmt: on

@@ -93,8 +93,8 @@ def test_librdkafka_accepts_releases_and_rejects_and_our_commands_show_it(kafka_
         for kind in ("subscription", "group"):
             assert "1 message is parked" in aegis(f"explain {kind} workers --watch 1ms")
         aegis("subscription replay jobs workers")
-        replayed = []
-        work([first], lambda n, _: replayed.append(n) or AcknowledgeType.ACCEPT, lambda: replayed)
+        replayed, both = [], [first, second]  # the waiting fetch of either may get it
+        work(both, lambda n, _: replayed.append(n) or AcknowledgeType.ACCEPT, lambda: replayed)
     assert (replayed, lag_of(cluster), queue_of(cluster).parked) == ([0], 0, 0)
 
 
