@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple, NewType
 
-from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
-
 NodeId = NewType("NodeId", int)
 """A member of the cluster, 1-based."""
 
@@ -84,16 +82,6 @@ def is_leap(earlier: int, later: int) -> bool:
 def is_internal_topic(name: str) -> bool:
     """Whether this is one of the cluster's own topics."""
     return name == METADATA_TOPIC or name in INTERNAL_TOPICS
-
-
-def control_topic_of(feed: str) -> str:
-    """The name of a feed's own control topic. One that would be too long ends in a digest."""
-    name = CDC_TOPIC_PREFIX + feed
-    if len(name) < TOPIC_NAME_CHARS_MAX:
-        return name
-    from hashlib import sha256
-
-    return name[: TOPIC_NAME_CHARS_MAX - 64] + sha256(feed.encode()).hexdigest()
 
 
 def is_control_topic(name: str) -> bool:

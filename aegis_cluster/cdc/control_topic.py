@@ -18,7 +18,8 @@ from aegis_cluster.client.message import Message, Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig
 from aegis_cluster.errors import Forbidden, TopicNotFound
-from aegis_cluster.ids import CDC_TOPIC, control_topic_of, is_control_topic
+from aegis_cluster.ids import CDC_TOPIC, is_control_topic
+from aegis_cluster.rights.feed_topics import control_topic_of
 
 if TYPE_CHECKING:
     from aegis_cluster.client.message import ReceivedMessage
@@ -99,7 +100,9 @@ async def newest(engine: StreamingEngine, kind: str, feed: str) -> dict[str, Any
     topic = await topic_of(engine, feed)
     messages = await _read(engine, topic) if topic in engine.cluster.metadata.topics else {}
     return {
-        name: one for (of, name), one in messages.items() if (of, feed_in(name)) == (kind, feed)
+        name: message
+        for (of, name), message in messages.items()
+        if (of, feed_in(name)) == (kind, feed)
     }
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.ids import control_topic_of
+from aegis_cluster.rights.feed_topics import control_topic_of
 from aegis_cluster.rights.model import ANY, Kind, Need, Operation
 
 if TYPE_CHECKING:

@@ -49,6 +49,8 @@ def test_rules_are_added_tested_listed_and_removed(aegis, cluster):
         ("write", "prefixed"),
     ]
     assert aegis("acl remove --user ann --allow read --topic orders")[0] == 1  # not the prefix
+    assert aegis("acl add --user ann --connector shop")[0] == 0
+    assert aegis("topic describe aegis.cdc-control.shop")[0] == 0
     assert aegis("acl remove --user ann --all")[0] == 0
     assert [rule["user"] for rule in aegis("acl list --json")[1]["rules"]] == ["*"]
 

@@ -20,8 +20,9 @@ from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.metrics.text import Metric
-from aegis_cluster.ids import CDC_TOPIC, TopicPartition, control_topic_of
+from aegis_cluster.ids import CDC_TOPIC, TopicPartition
 from aegis_cluster.limits import CONNECTOR_SILENT_S
+from aegis_cluster.rights.feed_topics import control_topic_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -77,7 +78,7 @@ class Connectors:
             statuses[feed] = max(reports, key=lambda status: status.sent_ms)
             start = f"skipped/{feed}/".encode()
             skipped[feed] = len(
-                {key for one in both for key in one.skipped if key.startswith(start)}
+                {key for topic in both for key in topic.skipped if key.startswith(start)}
             )
         return [*connector_metrics(statuses, skipped, time.time())]
 
