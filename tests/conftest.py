@@ -42,8 +42,10 @@ def module_path(
 @pytest.fixture(scope="module", autouse=True)
 def _nothing_stays_open() -> Iterator[None]:
     """Report an unclosed socket or file in the module that has left it, not in a later one."""
+    gc.freeze()  # to look at all that was there before takes longer than most modules
     yield
     gc.collect()
+    gc.unfreeze()
 
 
 @pytest.fixture
