@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import socket
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -39,6 +41,9 @@ IDLE_S: Final = 75
 interval, and than the minute for which proxies keep connections."""
 CLUSTER_S: Final = 10.0
 STOP_S: Final = 1
+UNSENT_BYTES: Final = 16 * 1_024
+"""What the system takes beyond the bytes on their way. It would take megabytes, which the door then
+prepares for a reader that may never get to them."""
 
 
 class Connection(H11Protocol):
@@ -47,6 +52,9 @@ class Connection(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
+        with suppress(AttributeError, OSError):  # not every system has the option
+            own = transport.get_extra_info("socket")
+            own.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
         self._idle = self.loop.call_later(IDLE_S, self._close_if_idle)
         if len(self.connections) > CONNECTIONS_MAX:
             idle = (c for c in self.connections if isinstance(c, Connection) and c._is_idle)
@@ -150,6 +158,7 @@ async def serve(start: GatewayStart) -> None:
     given, tasks = start.arguments, Tasks()
     session, workers = session_of(given), Workers()
     door = Door(session, given, Examiner(workers.answer))
+    gc.freeze()  # or probes wait while a collection looks through all modules
 
     def configured(listener: socket.socket, *, is_monitor: bool) -> uvicorn.Config:
         config = door.configured(listener.getsockname()[0], is_monitor=is_monitor)

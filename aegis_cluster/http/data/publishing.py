@@ -169,6 +169,7 @@ def _row(info: TopicInfo, message: NewMessage, time_ms: int) -> Row:
     key = None if message.key is None else from_shape(message.key)
     headers = {name: from_shape(content) for name, content in message.headers.items()}
     pairs = [(name, None if c is None else from_shape(c)) for name, c in message.all_headers]
+    headers = headers or {name: content or "" for name, content in pairs}
     row = to_row(payload, time_ms, key, with_all(headers, pairs), message.timestamp)
     check_message(info, row_bytes(row), has_key=key is not None)
     return row

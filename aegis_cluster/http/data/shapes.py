@@ -1,11 +1,13 @@
 """The JSON of requests and answers. The OpenAPI description is made from these classes."""
 
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Annotated, Any, Final, Literal
 from uuid import UUID
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from aegis_cluster.client.message import StoredHeaders, header_from
 from aegis_cluster.client.message_json import is_wrapped
 
 ITEMS_MAX: Final = 1_000
@@ -163,6 +165,13 @@ NewEvents = NewEvent | Annotated[list[NewEvent], Meta(min_length=1, max_length=I
 
 
 looks_binary = is_wrapped
+
+
+def all_headers(headers: Mapping[str, str | bytes]) -> list[tuple[str, str | Binary | None]]:
+    """Empty, unless a name is repeated or has no value."""
+    if not isinstance(headers, StoredHeaders):
+        return []
+    return [(name, None if c is None else to_shape(header_from(c))) for name, c in headers.pairs]
 
 
 def to_shape(value: str | bytes) -> str | Binary:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.client.message_json import message_to_json
+from msgspec import UNSET
+
+from aegis_cluster.client.message import from_ms
+from aegis_cluster.client.message_json import is_wrapped, readable
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.read.search import message_of
@@ -12,7 +16,7 @@ from aegis_cluster.errors import Misuse
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.data import following
 from aegis_cluster.http.data.calls import answer, whole
-from aegis_cluster.http.data.shapes import Partition, StoredMessage, Topic
+from aegis_cluster.http.data.shapes import Partition, StoredMessage, Topic, all_headers, to_shape
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.rights.model import Kind, Operation
 
@@ -22,6 +26,8 @@ if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import Call
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import Record
+
+_time_of: Final = lru_cache(maxsize=1)(from_ms)  # the messages of a batch often have one time
 
 
 async def names(call: Call) -> Response:
@@ -93,7 +99,19 @@ async def _messages(
 
 
 def _stored(topic: str, partition: int, record: Record, *, as_text: bool) -> StoredMessage:
+    """The fields of `message_to_json`. Times and bytes are left to msgspec, which is far faster."""
     message = message_of(topic, partition, record)
-    fields = message_to_json(message, is_exact=not as_text)
-    fields["timestamp"] = message.timestamp
-    return StoredMessage(**fields)
+    key, payload = message.key, message.payload
+    if as_text:
+        key, payload = readable(key), readable(payload)
+    return StoredMessage(
+        topic,
+        partition,
+        record.offset,
+        _time_of(record.timestamp_ms),
+        None if key is None else to_shape(key),
+        {name: to_shape(content) for name, content in message.headers.items()},
+        to_shape(payload),
+        "json" if is_wrapped(payload) else UNSET,
+        all_headers(message.headers) or UNSET,
+    )
