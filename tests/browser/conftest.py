@@ -46,7 +46,8 @@ def page(browser, cluster):
         if "Content Security Policy" in message.text:
             faults.append(message.text)
 
-    with browser.new_context(base_url=f"http://{cluster.addresses[0]}/ui/") as context:
+    url = f"http://{cluster.addresses[0]}/ui/"
+    with browser.new_context(base_url=url, timezone_id="Asia/Tokyo") as context:
         context.set_default_timeout(PATIENCE_S * 1000)
         page = context.new_page()
         page.on("request", asked)

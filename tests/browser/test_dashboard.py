@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import csv
 import json
 import re
+import socket
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from aegis_cluster.backup.create import create_backup
 from aegis_cluster.sync import StreamingEngine
-from tests.browser.samples import BIG, HOSTILE, MARKUP, VIEWS
+from tests.browser.samples import BIG, HOSTILE, MARKUP, VIEWS, post
 from tests.needs import AXE, needs_browser
 
 pytestmark = needs_browser
@@ -109,6 +113,41 @@ def test_the_keyboard_finds_a_message_and_the_export_has_it_whole(page):
     assert not re.search("[\x1b\u202e]", text)
     first = json.loads(text.splitlines()[0])
     assert (first["key"], first["payload"]) == (HOSTILE, {"note": HOSTILE, "id": BIG})
+
+
+def test_a_time_is_searched_in_the_zone_in_which_it_is_shown(page):
+    page.goto("topics/orders")
+    see(page, "3 messages found")
+    page.goto(f"topics/orders?from={page.locator('time').last.inner_text()}")
+    see(page, "3 messages found")
+
+
+def test_a_tail_says_how_many_it_has_passed_over(page, cluster, engine):
+    engine.create_topic("burst", partitions=1)
+    page.goto("topics/burst?tab=tail")
+    see(page, "Live", ".badge")
+    post(f"http://{cluster.addresses[0]}/topics/burst/messages", [{"payload": "one of many"}] * 130)
+    for text in ("30 passed over", "100 messages", "one of many"):
+        see(page, text)
+
+
+def test_a_backup_is_shown_while_it_runs(page, engine, tmp_path, monkeypatch):
+    seen = threading.Event()
+
+    async def when_seen(*arguments, **options):
+        await asyncio.to_thread(seen.wait)
+        return await create_backup(*arguments, **options)
+
+    monkeypatch.setattr("aegis_cluster.backup.create.create_backup", when_seen)
+    with ThreadPoolExecutor() as pool:
+        backup = pool.submit(engine.backup, tmp_path / "backups")
+        try:
+            page.goto("work")
+            see(page, socket.gethostname(), "table")
+        finally:
+            seen.set()
+        backup.result()
+    see(page, "No backup is running")
 
 
 def test_sql_shows_errors_and_exact_rows_and_exports_no_formula(page):

@@ -8,6 +8,7 @@ import re
 import socket
 from contextlib import aclosing
 from functools import cache
+from unittest.mock import ANY
 
 import jsonschema
 import pytest
@@ -16,6 +17,7 @@ from aegis_cluster import PersistentConfig, StreamingEngine, TopicConfig
 from aegis_cluster.cdc.control_topic import store
 from aegis_cluster.client.connection import moves
 from aegis_cluster.client.connection.coordinators import commit_positions
+from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.errors import Misuse
 from aegis_cluster.http.access import Right
 from aegis_cluster.http.data.openapi import description_of
@@ -160,6 +162,8 @@ def test_lists_and_figures_have_only_what_their_user_may_see():
             text = json.dumps(await ask(ann, line))
             assert "a1" in text
             assert not re.search("secret|hidden|jobs.dead", text), line
+        assert (await ann("GET /ui/api/explain/partition/secret%2F0")).status == 403
+        assert (await ask(admin, "/topics"))["topics"][-1]["name"] == "__audit"
         await until(ann, "/rates", lambda it: it["points"] and it["points"][-1]["lag"] == 5)
         await engine.publish_many("secret", [1] * 20)
         await until(admin, "/rates?topic=secret", lambda it: it["points"][-1]["messages"])
@@ -195,18 +199,50 @@ def test_messages_are_searched_followed_and_sent_again_whole():
             await anext(tail)
             like = {"topic": "t", "partition": 0, "offset": 5}
             await ask(admin, f"POST {path}/messages", {"like": like})
-            again, stored = (await anext(tail))["data"], await ask(admin, f"{path}/messages/0/5")
+            again = (await anext(tail))["data"]["message"]
+            stored = await ask(admin, f"{path}/messages/0/5")
             assert again | {"offset": 5, "timestamp": stored["timestamp"]} == stored
             change = {"like": like | {"offset": 0}, "json": f'{{"n": {2**64 - 1}}}'}
             await ask(admin, f"POST {path}/messages", change)
-            again = (await anext(tail))["data"]
+            again = (await anext(tail))["data"]["message"]
             assert (again["key"], again["headers"]) == ("a", {"h": "a"})
             assert str(2**64 - 1) in again["json"]
             await engine.publish_many("t", list(range(250)))
-            again = (await anext(tail))["data"]
-            assert again["skipped"] == again["payload"] == 150
+            assert (await anext(tail))["data"] == {"skipped": 150}
+            assert (await anext(tail))["data"]["message"]["payload"] == 150
         writer = await site.user("writer", "write topic t")
         assert (await writer(f"POST /ui/api{path}/messages", {"like": like})).status == 403
+
+    look(test)
+
+
+def test_the_oldest_and_the_keys_come_from_all_partitions():
+    async def test(site, admin):
+        await site.engine.create_topic("t", partitions=3)
+        times = [f"2099-01-01T00:00:00.{n:03}Z" for n in range(900)]
+        messages = [{"payload": n, "key": str(n % 150), "timestamp": times[n]} for n in range(900)]
+        assert (await admin("POST /topics/t/messages", messages)).status == 200
+        assert await found(admin, "/topics/t/search?first=9") == list(range(9))
+        assert await found(admin, "/topics/t/keys?limit=500") == list(range(899, 749, -1))
+        assert (await admin("GET /ui/api/topics/t/search?first=1&last=1")).status == 400
+
+    look(test)
+
+
+def test_repeated_headers_are_shown_followed_and_sent_again():
+    async def test(site, admin):
+        await site.engine.create_topic("t", partitions=1)
+        pairs = [["a", "1"], ["a", {"base64": "/w=="}], ["none", None]]
+        await admin("POST /topics/t/messages", {"payload": 1, "all_headers": pairs})
+        like = {"like": {"topic": "t", "partition": 0, "offset": 0}}
+        for change in ({"json": "2"}, {"headers": {}}):
+            await ask(admin, "POST /topics/t/messages", like | change)
+        assert await found(admin, "/topics/t/search?limit=2", "all_headers") == [pairs, pairs]
+        assert (await ask(admin, "/topics/t/messages/0/2"))["headers"] == {}
+        async with aclosing(admin.follow("/topics/t/messages?from=earliest")) as events:
+            await anext(events)
+            printed = message_to_json((await site.engine.find("t"))[0])
+            assert (await anext(events))["data"] == printed | {"timestamp": ANY}
 
     look(test)
 
@@ -297,6 +333,7 @@ def test_a_feed_has_the_status_of_its_connector_for_who_may_read_that():
         await store(site.engine, "status", "shop", {"role": "stopped", "error": "gone"})
         (feed,) = (await ask(admin, "/feeds"))["feeds"]
         assert feed["status"]["error"] == "gone"
+        assert not (await ask(admin, "/topics/shop"))["may"]["write"]
         (feed,) = (await ask(await site.user("ann", "read topic shop"), "/feeds"))["feeds"]
         assert (feed["feed"], feed["status"]) == ("shop", None)
         assert await ask(await site.user("bob"), "/feeds") == {"feeds": []}

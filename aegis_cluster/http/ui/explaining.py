@@ -30,6 +30,7 @@ async def explain(watch: Watch, call: Call) -> dict[str, Any]:
         case "topic":
             explanation = await gather.topic(engine, look, name)
         case "partition":
+            await call.topic(name.partition("/")[0])  # or the error would list all topics
             explanation = await gather.partition(look, name)
         case "group":
             explanation = await gather.group(engine, look, name, WATCH_S)

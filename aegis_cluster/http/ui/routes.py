@@ -58,6 +58,7 @@ _PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = PARAMETERS | {
     "field": (_TEXTS, "Only those whose JSON has this: PATH=VALUE, such as customer.id=7."),
     "from": (_TEXT, "An offset, a time, or how long ago, such as 1h."),
     "until": (_TEXT, "Only before this time, or so long ago."),
+    "first": (_COUNT, "Only so many of the oldest."),
     "last": (_COUNT, "Only so many of the newest."),
 }
 _PAGE: Final = ("q", "skip", "limit")
@@ -115,7 +116,7 @@ def dashboard_routes(watch: Watch) -> list[Described]:
         ),
         row(
             "search", "GET /topics/{topic}/search", _READ, searching.search,
-            "Search the stored messages.", shapes.Line, (*_SEARCH, "last"),
+            "Search the stored messages.", shapes.Line, (*_SEARCH, "first", "last"),
             is_followed=True, form=searching.Lines,
         ),
         row(
@@ -125,7 +126,7 @@ def dashboard_routes(watch: Watch) -> list[Described]:
         ),
         row(
             "tail", "GET /topics/{topic}/tail", _READ, searching.tail,
-            "Follow new messages, or the newest of them if there are many.", shapes.Shown,
+            "Follow new messages, or the newest of them if there are many.", shapes.Arrival,
             (*_CONDITIONS, "Last-Event-ID", "last_event_id"), is_followed=True,
         ),
         row(

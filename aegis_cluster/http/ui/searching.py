@@ -8,6 +8,8 @@ import heapq
 from contextlib import aclosing
 from dataclasses import replace
 from datetime import UTC, datetime
+from itertools import groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -38,11 +40,15 @@ if TYPE_CHECKING:
 FOUND: Final = 100
 TELL_S: Final = 0.25
 KEYS_MAX: Final = 200_000
+NEAR: Final = 256
+"""Reading so many offsets costs about as much as another fetch."""
 TAIL_S: Final = 0.5
 TAIL_MAX: Final = 100
 """The messages that a tail shows at a time. No person reads more, and writers would pay for it."""
 TAIL_SEARCHED_MAX: Final = 5_000
 """Those that a tail with conditions looks at."""
+FLOODED_S: Final = 2.0
+"""The pause of a tail that cannot keep up, and so only shows samples."""
 
 
 class Lines(following.Following):
@@ -114,6 +120,29 @@ class _Reader(Searcher):
                     yield None
             searching.result()
         yield None
+
+
+class _Oldest(_Reader):
+    """The oldest by timestamp among the first matches of each partition. A plain search would give
+    those of the partition that answers first."""
+
+    def __init__(self, call: Call, codec: Codec, search: Search, most: int) -> None:
+        super().__init__(call, codec, search)
+        self._most = most
+
+    async def run(self) -> AsyncGenerator[FoundMessage]:
+        self.ranges = await self._ranges()
+        kept: list[FoundMessage] = []
+        for number, offsets in self.ranges.items():
+            enough = len(kept) + self._most
+            async with aclosing(self._matches({number: offsets})) as matches:
+                async for message in matches:
+                    kept.append(message)
+                    if len(kept) == enough:
+                        break
+            kept = heapq.nsmallest(self._most, kept, key=attrgetter("timestamp", "offset"))
+        for message in kept:
+            yield message
 
 
 # ---- the conditions in a query
@@ -189,10 +218,11 @@ async def at_offset(watch: Watch, call: Call) -> shapes.Shown:
 
 async def search(watch: Watch, call: Call) -> following.Items:
     asked = _search_in(call, await call.topic())
-    reader, limit = (
-        _Reader(call, Codec(watch, call), asked),
-        asked.last or count(call, default=FOUND),
-    )
+    codec, first = Codec(watch, call), count(call, "first", 0)
+    if first and asked.last:
+        raise Misuse("Give either `first` or `last`.")
+    reader = _Oldest(call, codec, asked, first) if first else _Reader(call, codec, asked)
+    limit = None if first or asked.last else count(call, default=FOUND)
 
     async def lines() -> following.Items:
         hits, is_complete = 0, True
@@ -202,7 +232,7 @@ async def search(watch: Watch, call: Call) -> following.Items:
                     yield "", reader.progress
                     continue
                 yield "", shapes.Line(message=shown(message.stored, message))
-                if (hits := hits + 1) == limit and not asked.last:
+                if (hits := hits + 1) == limit:
                     is_complete = False
                     yield "", reader.progress
                     break
@@ -236,15 +266,26 @@ async def keys(watch: Watch, call: Call) -> following.Items:
                             " partition, begin at a later time, or ask in SQL."
                         )
         positions = [where for where in newest.values() if where[-1]]
-        hits = 0
-        for _, partition, offset, _ in heapq.nlargest(limit, positions):
-            again = _Reader(call, codec, Search(info.name), {partition: range(offset, offset + 1)})
-            for message in [message async for message in again.run()]:
+        chosen, hits = [where[1:3] for where in heapq.nlargest(limit, positions)], 0
+        for start in range(0, len(chosen), FOUND):
+            for message in await _all_at(call, codec, chosen[start : start + FOUND]):
                 hits += 1
                 yield "", shapes.Line(message=shown(message.stored, message))
         yield "", shapes.Line(end=shapes.End(hits, hits == len(positions), len(positions)))
 
     return lines()
+
+
+async def _all_at(call: Call, codec: Codec, positions: list[tuple[int, int]]) -> list[FoundMessage]:
+    """The messages that are still at these partitions and offsets, in this order."""
+    messages: dict[tuple[int, int], FoundMessage | None] = dict.fromkeys(positions)
+    for (number, _), near in groupby(sorted(positions), lambda at: (at[0], at[1] // NEAR)):
+        offsets = [offset for _, offset in near]
+        span = {number: range(offsets[0], offsets[-1] + 1)}
+        async for message in _Reader(call, codec, Search(call.topic_name), span).run():
+            if message.offset in offsets:
+                messages[number, message.offset] = message
+    return [message for message in messages.values() if message is not None]
 
 
 async def tail(watch: Watch, call: Call) -> following.Items:
@@ -271,23 +312,31 @@ async def tail(watch: Watch, call: Call) -> following.Items:
         return following.id_of(info, ",".join(f"{n}:{offset}" for n, offset in offsets.items()))
 
     async def events() -> following.Items:
-        skipped = 0
+        pause_s = TAIL_S
         while True:
             yield event_id(), None
-            await asyncio.sleep(TAIL_S)
+            await asyncio.sleep(pause_s)
             stored = await bounds()
             new = {n: range(max(offsets.get(n, 0), r.start), r.stop) for n, r in stored.items()}
-            if sum(map(len, new.values())) > most:
-                each = max(1, most // sum(map(bool, new.values())))
-                skipped += sum(len(span[:-each]) for span in new.values())
-                new = {number: span[-each:] for number, span in new.items()}
+            arrived, new = sum(map(len, new.values())), _ends_of(new, most)
+            pause_s = FLOODED_S if arrived / pause_s > most / TAIL_S else TAIL_S
+            if skipped := arrived - sum(map(len, new.values())):
+                offsets.update({number: span.start for number, span in new.items()})
+                yield event_id(), shapes.Arrival(skipped=skipped)
             if any(new.values()):
                 async with aclosing(_Reader(call, codec, search, new).run()) as matches:
                     async for message in matches:
                         offsets[message.partition] = message.offset + 1
-                        item = shown(message.stored, message)
-                        item.skipped, skipped = skipped or msgspec.UNSET, 0
-                        yield event_id(), item
+                        yield event_id(), shapes.Arrival(shown(message.stored, message))
             offsets.update({n: max(offsets.get(n, 0), r.stop) for n, r in stored.items()})
 
     return events()
+
+
+def _ends_of(ranges: Ranges, most: int) -> dict[int, range]:
+    """So many of the last offsets. What a quiet partition does not need is left to the others."""
+    ends: dict[int, range] = {}
+    for number, span in sorted(ranges.items(), key=lambda item: len(item[1])):
+        ends[number] = span[-max(1, most // (len(ranges) - len(ends))) :]
+        most -= len(ends[number])
+    return ends

@@ -15,7 +15,7 @@ from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.errors import Misuse
 from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.data.calls import answer
-from aegis_cluster.http.data.shapes import NewMessage, Problem, Receipt, to_shape
+from aegis_cluster.http.data.shapes import NewMessage, Problem, Receipt, all_headers, to_shape
 from aegis_cluster.http.schemas.encoding import encoded_like
 from aegis_cluster.http.schemas.payloads import PREFIX_BYTES
 from aegis_cluster.http.ui import searching, shapes
@@ -52,6 +52,7 @@ async def send(publishing: Publishing, watch: Watch, call: Call) -> Receipt | Re
     if original is not None and original.topic != call.topic_name:
         own = (name for name in message.headers if not name.startswith(letter_headers.PREFIX))
         message.headers = {name: message.headers[name] for name in own}
+    message.all_headers = [pair for pair in message.all_headers if pair[0] in message.headers]
     if draft.payload is not UNSET:
         message.payload, message.payload_as = draft.payload, draft.payload_as
     elif draft.text is not UNSET:
@@ -66,6 +67,7 @@ def _take_over(message: NewMessage, original: FoundMessage) -> None:
     stored = original.stored
     message.key = None if stored.key is None else to_shape(stored.key)
     message.headers = {name: to_shape(content) for name, content in stored.headers.items()}
+    message.all_headers = all_headers(stored.headers)
     message.payload = stored.payload
 
 

@@ -135,7 +135,7 @@ class PartitionRow(Struct):
 
 
 class May(Struct):
-    """The user's rights on a topic."""
+    """What the user can do with a topic. Feeds, event stores and our own topics take no writes."""
 
     read: bool
     write: bool
@@ -166,20 +166,26 @@ class Content(Struct, kw_only=True):
     payload: Any
     json: str | None
     payload_as: Literal["json"] | UnsetType = UNSET
+    all_headers: list[tuple[str, str | Binary | None]] | UnsetType = UNSET
     text: str | UnsetType = UNSET
     decoded: Any | UnsetType = UNSET
     decoded_key: Any | UnsetType = UNSET
 
 
 class Shown(Content, kw_only=True):
-    """A message, as `aegis find --json` prints it. `skipped`: how many offsets a tail has passed
-    over before it."""
+    """A message, as `aegis find --json` prints it."""
 
     topic: str
     partition: int
     offset: int
     timestamp: str
-    skipped: int | UnsetType = UNSET
+
+
+class Arrival(Struct, omit_defaults=True):
+    """A new message, or the number of offsets that a tail has passed over."""
+
+    message: Shown | None = None
+    skipped: int = 0
 
 
 class Progress(Struct):
@@ -400,7 +406,7 @@ class Cancelled(Struct):
 
 class Feed(Struct):
     """A change feed. `status` and `skipped` are as in `aegis cdc status --json`, and need the right
-    `read` on the topic aegis.cdc."""
+    `read` on its control topic."""
 
     feed: str
     partitions: int

@@ -37,11 +37,13 @@ class Survey:
         voters = led.get("voters", ())
         # An idle leader notices late that it has lost followers, or its majority.
         has_majority = 2 * sum((node, log) in self._heard for node in voters) > len(voters)
+        # A leader leaves itself out whenever its followers have synced a write before it.
+        in_sync = sorted({led["leader"], *led["in_sync"]}) if led.get("in_sync") else []
         return PartitionRow(
             placed.partition,
             names.get(led["leader"]) if has_majority else None,
             [names.get(member.node, f"node {member.node}") for member in placed.replicas],
-            [names[node] for node in led.get("in_sync", ()) if (node, log) in self._heard],
+            [names[node] for node in in_sync if (node, log) in self._heard],
             led.get("log_start"),
             led.get("high_watermark"),
             led.get("bytes"),

@@ -14,8 +14,10 @@ from aegis_cluster.http.access import visit_of
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.asking import page, sight, wanted
 from aegis_cluster.http.ui.groups import lag_in
+from aegis_cluster.ids import is_control_topic
 from aegis_cluster.limits import CONNECTOR_SILENT_S
 from aegis_cluster.rights.model import Kind, Operation
+from aegis_cluster.rights.rules import OWN_TOPICS
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import Call
@@ -35,9 +37,14 @@ async def listed(watch: Watch, call: Call) -> shapes.Topics:
         and (not kind or kind == ("events" if row.holds_events else row.kind))
         and sees(name)
     ]
+    rows.sort(key=lambda row: _is_own(row.name))
     if order != "name":
         rows.sort(key=lambda row: -(getattr(row, order) or 0))
     return shapes.Topics(len(rows), page(call, rows))
+
+
+def _is_own(name: str) -> bool:
+    return name in OWN_TOPICS or is_control_topic(name)
 
 
 async def describe(watch: Watch, call: Call) -> shapes.TopicDetails:
@@ -45,11 +52,13 @@ async def describe(watch: Watch, call: Call) -> shapes.TopicDetails:
     name, permits = info.name, visit_of(call.request).permits
     survey, groups = await watch.survey_of(info), await watch.groups_soon()
     row = replace(survey.rows[name], rate=round(watch.history.rates.get(name, 0.0), 1))
+    takes_messages = not (row.holds_events or row.kind == "cdc" or _is_own(name))
     return shapes.TopicDetails(
         **asdict(row),
         settings=dataclasses.asdict(info.settings),
         may=shapes.May(
-            *(permits(op, Kind.TOPIC, name) for op in (Operation.READ, Operation.WRITE))
+            permits(Operation.READ, Kind.TOPIC, name),
+            takes_messages and permits(Operation.WRITE, Kind.TOPIC, name),
         ),
         partition_list=survey.partitions[name],
         groups=[

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-PULSE_S: Final = 0.2
+PULSE_S: Final = 0.35
 FRESH_S: Final = 1.0
 SHARE: Final = 0.05
 HURRIED_SHARE: Final = 0.25
@@ -81,9 +81,11 @@ class Watch:
         cluster = self.engine.cluster
         if not cluster.metadata.is_complete:
             await cluster.catch_up(None, self.engine.deadline(None))
-        catching_up = self._tasks.once("metadata", self._catch_up)
         reports = await self._ask_nodes([METADATA_LOG], ANSWER_S, is_pulse=True)
-        await asyncio.wait([catching_up], timeout=GLANCE_S)
+        told = (shard["identity"] for shards in reports.values() for shard in shards if shard)
+        newest = max((said.get("metadata_index", 0) for said in told), default=0)
+        if not 0 < newest <= cluster.metadata.current_at:
+            await asyncio.wait([self._tasks.once("metadata", self._catch_up)], timeout=GLANCE_S)
         state = cluster.metadata.index, frozenset(self._silent)
         if self._state not in (None, state):
             self._hurry_until = cluster.now() + HURRY_S

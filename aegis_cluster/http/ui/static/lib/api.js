@@ -3,6 +3,7 @@
 const API = "/ui/api";
 const SECRET = "aegis.secret";
 const RETRY_MS = 1000;
+const FORBIDDEN_MS = 30_000; // refusals go to the audit topic
 const PATIENCE_MS = 35_000; // the server ends a request after 30 s
 
 export class Problem extends Error {
@@ -94,6 +95,7 @@ export async function poll({ signal, every, patience = PATIENCE_MS, load, show, 
     } catch (error) {
       if (!signal.aborted) fail(error);
       if (!every && !error.passes) return;
+      if (error.status === 403) await sleep(FORBIDDEN_MS);
     }
     await sleep(every ?? RETRY_MS);
     await untilSeen();

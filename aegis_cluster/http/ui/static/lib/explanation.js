@@ -10,9 +10,9 @@ const EVERY_MS = 3000;
 const prose = (text) => (text ?? "").split("`").map((piece, index) => (index % 2 ? command(piece) : piece));
 
 function draw({ kind, name, blocked, summary, findings }) {
-  const tone = blocked ? "bad" : findings.length ? "warn" : "good";
+  const tone = blocked ? "bad" : findings.some((finding) => finding.do) ? "warn" : "good";
   return h(`section.card.explanation.${tone}`,
-    h("header", h("h2", `Explain ${kind} ${name}`), badge({ bad: "Stands still", warn: "Needs a look", good: "Fine" }[tone], tone)),
+    h("header", h("h2", `Explain ${kind === "subscription" ? "queue" : kind} ${name}`), badge({ bad: "Stands still", warn: "Needs a look", good: "Fine" }[tone], tone)),
     h("p", prose(summary)),
     findings.length > 0 && h("ul", findings.map((finding) =>
       h("li", finding.what !== summary && h("p", prose(finding.what)), finding.do && h("p", muted("What to do: "), prose(finding.do))))));
@@ -22,7 +22,7 @@ export const explanation = (page, kind, name) => live(page, api`/explain/${kind}
 
 /** Has an explanation for each name in the last call of `element.of(names)`. */
 export function explanations(page, kind) {
-  const element = h("div.stack");
+  const element = h("div.stack.unasked");
   const shown = new Map();
   element.of = (names) => {
     for (const [name, remove] of shown) if (!names.includes(name)) remove();

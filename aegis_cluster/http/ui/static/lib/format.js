@@ -23,6 +23,16 @@ export const duration = known((seconds) => {
   return `${seconds < 10 ? short(seconds) : number(seconds / length)} ${unit}`;
 });
 
+/** Offsets are counted, and compaction leaves most of them empty. */
+export const stored = ({ messages, compacted }) => (compacted && messages ? "≤ " : "") + number(messages);
+
+/** Settings with their units in the values: {retention_ms: 60000} becomes [["retention", "60 s"]]. */
+export const withUnits = (settings) => Object.entries(settings).flatMap(([name, value]) => {
+  if (Array.isArray(value)) return value;
+  const format = name.endsWith("_ms") ? (ms) => duration(ms / 1000) : name.endsWith("_bytes") && size;
+  return [[name.replace(/_ms$/, ""), !format ? value : value == null ? "unlimited" : format(value)]];
+});
+
 /** In the reader's time zone. */
 export const time = known((when) => {
   const date = new Date(when);

@@ -26,14 +26,14 @@ export const preview = (message) =>
   h("span.mono", message.json == null ? cut(bytesOf(message), PREVIEW_MAX) : jsonPreview(message.json));
 
 export function contents(message) {
-  const headers = Object.entries(message.headers).map(([name, value]) => [name, textOf(value)]);
+  const headers = (message.all_headers ?? Object.entries(message.headers)).map(([name, value]) => [name, textOf(value)]);
   const form = message.decoded !== undefined ? "decoded by its schema" : message.json != null ? "JSON" : message.text != null ? "text" : "bytes";
   return h("div.contents",
     h("div", h("p.label", "Payload ", muted(form)), block(message.json == null ? bytesOf(message) : coloured(message.json))),
     h("div",
       h("p.label", "Key"), h("p.wrap", keyOf(message)),
       message.timestamp && [h("p.label", "Timestamp"), h("p.mono", message.timestamp)],
-      h("p.label", "Headers"), headers.length ? facts(Object.fromEntries(headers)) : h("p", muted("none"))));
+      h("p.label", "Headers"), headers.length ? facts(headers) : h("p", muted("none"))));
 }
 
 export const sendAgain = (message) => button([icon("send"), "Edit and send again"], () => send(message.topic, message));

@@ -37,10 +37,10 @@ export const card = (title, content, aside) => h("section.card", h("header", h("
 export const figures = (...all) =>
   h("dl.figures", all.filter(Boolean).map(([label, value, tone = ""]) => h("div", h("dt", label), h(`dd.${tone}`, value))));
 
-/** Names and values, one pair a line. */
-export function facts(object) {
+/** Names and values, one pair a line: an object, or a list of pairs. */
+export function facts(all) {
   const shown = (value) => (value instanceof Node || typeof value === "string" ? value : JSON.stringify(value));
-  return h("dl.facts", Object.entries(object).map(([name, value]) =>
+  return h("dl.facts", (Array.isArray(all) ? all : Object.entries(all)).map(([name, value]) =>
     h("div", h("dt", name), h("dd", value == null ? muted("none") : shown(value)))));
 }
 

@@ -5,7 +5,7 @@ import { h, patch } from "./dom.js";
 import { number, rate, short, time } from "./format.js";
 
 const SPAN_MS = 120_000;
-const GAP_MS = 10_000; // points that are further apart are not joined
+const GAP_MS = 30_000; // points that are further apart are not joined
 
 /** The next even figure above a value, whose half is a round one too. */
 function ceiling(value) {

@@ -8,7 +8,7 @@ import { messageTable } from "./messages.js";
 import { button, download, empty, field, meter, muted, notice } from "./parts.js";
 
 const CONDITIONS = {
-  text: ["Text", "anywhere in a message"],
+  text: ["Text", "anywhere"],
   key: ["Key", "exactly"],
   field: ["Field", "customer.id=7"],
   header: ["Header", "name=value"],
@@ -17,8 +17,16 @@ const CONDITIONS = {
   partition: ["Partition", "all"],
 };
 
+/** The pages show times in the browser's zone, and the server takes one without a zone for UTC. */
+function zoned(text) {
+  const [, day, time = "00:00"] = text.trim().match(/^(\d{4}-\d\d-\d\d)(?:[ T]([\d:.]+))?$/) ?? [];
+  return (day && new Date(`${day}T${time}`).toJSON()) || text;
+}
+
+const valuesOf = (page, name) => page.query.getAll(name).map(["from", "until"].includes(name) ? zoned : String);
+
 export const conditionsOf = (page) =>
-  Object.fromEntries(Object.keys(CONDITIONS).filter((name) => page.query.get(name)).map((name) => [name, page.query.getAll(name)]));
+  Object.fromEntries(Object.keys(CONDITIONS).filter((name) => page.query.get(name)).map((name) => [name, valuesOf(page, name)]));
 
 /** Submitting it opens the same view with the conditions in its address. */
 export function conditionsForm(page, action, { without = [], more } = {}) {
@@ -31,7 +39,12 @@ export function conditionsForm(page, action, { without = [], more } = {}) {
   const inputs = Object.entries(CONDITIONS).filter(([name]) => !without.includes(name)).map(([name, [label, placeholder]]) =>
     (page.query.has(name) ? page.query.getAll(name) : [""]).map((value) =>
       field(label, h("input", { name, id: `condition-${name}`, placeholder, value, autocomplete: "off", autocapitalize: "off" }))));
-  return h("form.conditions", { onsubmit, role: "search" }, inputs, more, h("button.primary", { id: "search" }, icon("search"), action));
+  // A phone shows only the fields that are in use, until the others are asked for.
+  const unfold = button("More", ({ target: { form } }) => {
+    form.classList.remove("folded");
+    form.elements.key.focus();
+  }, "unfold");
+  return h("form.conditions.folded", { onsubmit, role: "search" }, inputs, more, unfold, h("button.primary", { id: "search" }, icon("search"), action));
 }
 
 /** The lines that `aegis publish --format messages` reads. */

@@ -2,11 +2,15 @@
 
 import { follow, parseExactly } from "./api.js";
 import { fill, h, patch } from "./dom.js";
-import { count } from "./format.js";
+import { count, number } from "./format.js";
 import { badge, button, empty, muted, notice } from "./parts.js";
 
 const ROWS_MAX = 200;
 const DRAW_MS = 200;
+
+// Only what is drawn is parsed, because events may come by the thousand.
+const isGap = (text) => text.startsWith('{"skipped"');
+const itemOf = (data) => data.message ?? data;
 
 /** makeTable(opened) gives an `openable` table. It pauses when a row is opened, and while its tab is
  * hidden, because a browser has only six connections to a server. It then goes on where it was. */
@@ -16,16 +20,17 @@ export function tail(page, url, noun, makeTable) {
   const list = makeTable(() => run(false));
   const body = list.querySelector("tbody");
   const cursor = {};
-  let [running, isWanted, state, total, fresh] = [null, true, null, 0, []];
+  let [running, isWanted, state, total, skipped, fresh] = [null, true, null, 0, 0, []];
 
   function draw() {
-    if (fresh.length) body.prepend(...fresh.reverse().map((text) => list.row(parseExactly(text))));
+    if (fresh.length) body.prepend(...fresh.reverse().map((text) => list.row(itemOf(parseExactly(text)))));
     while (body.children.length > ROWS_MAX && fresh.length) body.lastChild.remove();
     fresh = [];
     [list.hidden, waiting.hidden] = [!total, total > 0];
     patch(status,
       h("div.actions", badge(...(isWanted ? state : ["Paused"])),
-        muted(count(total, noun), total > ROWS_MAX && `, of which the newest ${ROWS_MAX} are shown`)),
+        muted(count(total, noun), total > ROWS_MAX && `, of which the newest ${ROWS_MAX} are shown`),
+        skipped > 0 && badge(`${number(skipped)} passed over: too many at once`, "warn")),
       button(isWanted ? "Pause" : "Resume", () => run(!isWanted)));
   }
 
@@ -38,8 +43,10 @@ export function tail(page, url, noun, makeTable) {
         signal: AbortSignal.any([page.signal, running.signal]),
         cursor,
         receive(texts) {
-          total += texts.length;
-          fresh = fresh.concat(texts).slice(-ROWS_MAX);
+          const items = texts.filter((text) => !isGap(text));
+          for (const gap of texts.filter(isGap)) skipped += JSON.parse(gap).skipped;
+          total += items.length;
+          fresh = fresh.concat(items).slice(-ROWS_MAX);
         },
         report(error) {
           state = !error ? ["Live", "good"] : error.passes ? ["Connecting again", "warn"] : ["Stopped", "bad"];

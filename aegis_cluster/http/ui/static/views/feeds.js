@@ -4,7 +4,6 @@ import { api } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { UNKNOWN, duration, number } from "../lib/format.js";
 import { badge, card, command, empty, figures, heading, live, meter, muted, notice, table, topicLink } from "../lib/parts.js";
-import { explainLink } from "./explain.js";
 
 const ROLES = { running: ["Running", "good"], starting: ["Starting", "warn"], silent: ["Silent", "bad"], stopped: ["Stopped", "warn"] };
 const text = (value) => (typeof value === "string" ? value : JSON.stringify(value));
@@ -16,6 +15,7 @@ function feed({ feed: name, partitions, records, status, skipped }) {
     figures(["Records", number(records)], ["Partitions", number(partitions)], ["Behind the database", duration(status?.lag_seconds)],
       ["Last report", status?.silent_s == null ? UNKNOWN : `${duration(status.silent_s)} ago`]),
     status?.error && notice(status.error),
+    ["stopped", "silent"].includes(status?.role) && notice("No connector writes this feed. Changes wait in the database until one is started.", "warn"),
     status?.warning && notice(status.warning, "warn"),
     snapshot && h("footer", muted(`Snapshot of ${snapshot.table}: ${number(snapshot.rows)} of about ${number(snapshot.estimate)} rows`),
       meter("Snapshot", snapshot.rows, snapshot.estimate)),
@@ -25,7 +25,7 @@ function feed({ feed: name, partitions, records, status, skipped }) {
       ["Reason", (row) => row.reason, "wrap"],
       ["By", (row) => row.by, "wrap.wide"],
     ], skipped),
-  ], h("div.actions", muted(status?.holder), badge(...state), state[1] !== "good" && explainLink("topic", name)));
+  ], h("div.actions", muted(status?.holder), badge(...state)));
 }
 
 export function feeds(page) {

@@ -61,8 +61,9 @@ function members({ members }) {
 export function group(page, name) {
   const [why, rest] = [explanations(page, "group"), h("div.stack")];
   const summary = live(page, api`/groups/${name}`, (group) => {
-    const lag = group.positions.reduce((sum, row) => sum + (row.lag ?? 0), 0);
-    why.of(lag ? [name] : []);
+    const isKnown = group.positions.every((row) => row.lag != null || row.offset < 0);
+    const lag = isKnown ? group.positions.reduce((sum, row) => sum + row.lag, 0) : null;
+    if (lag !== 0) why.of([name]); // it stays, or the page would jump with each message
     patch(rest, card("Offsets", positions(group)), card("Members", members(group)));
     return figures(["Lag", number(lag)], ["Members", number(group.members.length)],
       ["State", group.state ?? UNKNOWN], ["Coordinator", group.coordinator ?? UNKNOWN]);

@@ -11,7 +11,7 @@ export function message(page, name, partition, offset) {
     json(api`/topics/${name}`, { signal }),
   ]);
   const draw = ([stored, topic]) =>
-    card("Message", h("div.padded", contents(stored)), topic.may.write && !topic.holds_events && sendAgain(stored));
+    card("Message", h("div.padded", contents(stored)), topic.may.write && sendAgain(stored));
   return [
     heading(`${name} ${partition}/${offset}`, { under: [link("/ui/topics", "Topics"), " / ", topicLink(name)] }),
     live(page, load, draw),

@@ -4,7 +4,7 @@ import { api, withQuery } from "../lib/api.js";
 import { watch } from "../lib/cluster.js";
 import { h, patch } from "../lib/dom.js";
 import { explanations } from "../lib/explanation.js";
-import { number, rate, size } from "../lib/format.js";
+import { number, rate, size, stored } from "../lib/format.js";
 import { badge, card, empty, figures, heading, link, live, meter, muted, notice, table, topicLink } from "../lib/parts.js";
 import { plots } from "../lib/plot.js";
 import { groupLink, groupState } from "./groups.js";
@@ -45,7 +45,7 @@ function busiest({ topics }) {
   return table("Busiest topics", [
     ["Topic", (topic) => topicLink(topic.name)],
     ["Rate", (topic) => rate(topic.rate), "number"],
-    ["Messages", (topic) => number(topic.messages), "number"],
+    ["Messages", stored, "number"],
     ["Size", (topic) => size(topic.bytes), "number.wide"],
   ], topics);
 }

@@ -3,7 +3,7 @@
 import { api, json, parseExactly, post, withQuery } from "../lib/api.js";
 import { h, patch } from "../lib/dom.js";
 import { explanations } from "../lib/explanation.js";
-import { UNKNOWN, count, duration, number } from "../lib/format.js";
+import { UNKNOWN, count, duration, number, withUnits } from "../lib/format.js";
 import { icon } from "../lib/icons.js";
 import { contents, keyOf, openable, positionLink, preview } from "../lib/messages.js";
 import {
@@ -96,14 +96,14 @@ function workers(queue) {
         ["Silent for", (row) => duration(row.silent_ms == null ? null : row.silent_ms / 1000), "number"],
       ], queue.consumer_list)
       : empty("No workers", "No consumer is connected to this queue.")),
-    queue.config && card("Settings", facts(queue.config)),
+    queue.config && card("Settings", facts(withUnits(queue.config))),
   ];
 }
 
 export function queue(page, topic, name) {
   const [why, people] = [explanations(page, "subscription"), h("div.stack")];
   const summary = live(page, api`/queues/${topic}/${name}`, (queue) => {
-    why.of(queue.lag ? [`${topic}/${name}`] : []);
+    if (queue.lag) why.of([`${topic}/${name}`]); // it stays, or the page would jump with each message
     patch(people, workers(queue));
     return figures(["Workers", number(queue.consumers)], ["Unsettled", number(queue.lag)], ["In work", number(queue.held)],
       ["Waiting for a retry", number(queue.delayed)], ["Parked", number(queue.parked), queue.parked ? "warn" : ""]);
@@ -113,7 +113,7 @@ export function queue(page, topic, name) {
     heading(name, { under: [link("/ui/queues", "Queues"), " / ", topicLink(topic)] }),
     summary,
     why,
-    tabs(page, [["dead", "Dead letters"], ["waiting", "Waiting messages"], ["workers", "Workers and settings"]]),
+    tabs(page, [["dead", "Dead letters"], ["waiting", "Waiting messages"], ["workers", "Workers"]]),
     tab === "workers" ? people : tab === "waiting" ? waitingMessages(page, topic) : deadLetters(page, topic, name),
   ];
 }

@@ -4,7 +4,7 @@ import { api, withQuery } from "../lib/api.js";
 import { health } from "../lib/cluster.js";
 import { fill, h } from "../lib/dom.js";
 import { explanations } from "../lib/explanation.js";
-import { count, number, rate, size } from "../lib/format.js";
+import { count, duration, number, rate, size, stored, withUnits } from "../lib/format.js";
 import { icon } from "../lib/icons.js";
 import { messageTable } from "../lib/messages.js";
 import { badge, button, card, empty, facts, field, figures, heading, link, live, table, tabs, to } from "../lib/parts.js";
@@ -25,7 +25,7 @@ function messages(page, { name, mayWrite }) {
   const isAll = !Object.keys(conditions).length;
   const amount = AMOUNTS.find((each) => each === page.query.get("show")) ?? AMOUNTS[0];
   const [end, limit] = amount.split(" ");
-  const url = withQuery(api`/topics/${name}/search`, { ...conditions, limit, last: end === "newest" ? limit : null });
+  const url = withQuery(api`/topics/${name}/search`, { ...conditions, [end === "newest" ? "last" : "first"]: limit });
   const more = field("Show", h("select", { name: "show" }, AMOUNTS.map((each) => h("option", { selected: each === amount }, each))));
   return h("section.card", conditionsForm(page, "Search", { more }), results(page, url, {
     topic: name,
@@ -48,7 +48,7 @@ function keys(page, { name, mayWrite }) {
   return h("section.card", conditionsForm(page, "Search"), results(page, url, {
     topic: name,
     mayWrite,
-    summary: (end) => count(end.keys, "key") + (end.matches < end.keys ? `, of which the newest ${number(end.matches)} are shown` : ""),
+    summary: (end) => `The newest record of ${end.matches < end.keys ? `${number(end.matches)} of ` : ""}${count(end.keys, "key")}`,
     none: empty("No keys", "No stored message has a key and meets the conditions."),
   }));
 }
@@ -73,14 +73,19 @@ function partitions(page, { name }) {
 }
 
 function settings(page, { topic }) {
-  return card("Settings", topic.settings ? facts(topic.settings) : empty("Hidden", "You lack the right to describe this topic's settings."));
+  return card("Settings", facts(withUnits(topic.settings)));
+}
+
+function kept({ cleanup, retention_ms, retention_bytes }) {
+  if (cleanup === "compact") return "Each key";
+  return [retention_ms && duration(retention_ms / 1000), retention_bytes && size(retention_bytes)].filter(Boolean).join(", ") || "All";
 }
 
 const TABS = [
   ["messages", "Messages", messages],
   ["tail", "Live tail", arriving],
-  ["keys", "Newest by key", keys],
-  ["partitions", "Partitions and rates", partitions],
+  ["keys", "Keys", keys],
+  ["partitions", "Partitions", partitions],
   ["settings", "Settings", settings],
 ];
 
@@ -89,7 +94,7 @@ export function topic(page, name) {
   const tab = (TABS.find(([value]) => value === page.query.get("tab")) ?? TABS[0])[2];
 
   function begin(topic) {
-    const mayWrite = topic.may.write && !topic.holds_events;
+    const mayWrite = topic.may.write;
     fill(actions,
       topic.holds_events && h("a.button", { href: to`/streams/${name}` }, icon("streams"), "Streams"),
       page.me.sql && h("a.button", { href: queryAddress(name) }, icon("sql"), "Query"),
@@ -100,8 +105,9 @@ export function topic(page, name) {
   const summary = live(page, api`/topics/${name}`, (topic) => {
     if (!content.firstChild) begin(topic);
     trouble.of(topic.leaderless || topic.under_replicated ? [name] : []);
-    return figures(["Messages", number(topic.messages)], ["Rate", rate(topic.rate)], ["Size", size(topic.bytes)],
-      ["Partitions × replicas", `${number(topic.partitions)} × ${number(topic.replicas)}`], ["State", badge(...health(topic))]);
+    return figures(["Messages", stored(topic)], ["Rate", rate(topic.rate)], ["Size", size(topic.bytes)],
+      ["Partitions", [number(topic.partitions), h("small.muted.wide", ` × ${count(topic.replicas, "replica")}`)]],
+      ["Keeps", kept(topic.settings)], ["State", badge(...health(topic))]);
   }, 1000);
   return [heading(name, { under: link("/ui/topics", "Topics"), actions }), summary, trouble, content];
 }

@@ -3,7 +3,7 @@
 import { api } from "../lib/api.js";
 import { health } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
-import { number, rate, size } from "../lib/format.js";
+import { number, rate, size, stored } from "../lib/format.js";
 import { badge, command, empty, heading, listing, topicLink } from "../lib/parts.js";
 
 const SORTS = [["name", "By name"], ["rate", "By rate"], ["messages", "By messages"], ["bytes", "By size"]];
@@ -18,7 +18,7 @@ export const TOPIC_FIGURES = [
   ["Partitions", (topic) => number(topic.partitions), "number.wide"],
   ["Replicas", (topic) => number(topic.replicas), "number.wide"],
   ["Rate", (topic) => rate(topic.rate), "number.wide"],
-  ["Messages", (topic) => number(topic.messages), "number"],
+  ["Messages", stored, "number"],
   ["Size", (topic) => size(topic.bytes), "number.wide"],
 ];
 

@@ -24,8 +24,8 @@ function draw({ moves, waiting, bytes_left, rebalancing, backups }) {
       ], moves)
       : empty("No replica is moving", "Moves begin when a node is drained or the cluster is rebalanced.")),
     card("Backups", backups.length
-      ? table("Backups", [["Backup", (row) => row.id, "mono.wrap"], ["Reads from", (row) => row.nodes.join(", ")]], backups)
-      : empty("No backup is running", "Take one with ", command("aegis backup"), ".")),
+      ? table("Backups", [["Backup", (row) => row.id, "mono.wrap"], ["Taken by a program on", (row) => row.host, "wrap"]], backups)
+      : empty("No backup is running", "Take one with ", command("aegis backup create PLACE"), ".")),
   ];
 }
 
