@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 TOGETHER_BYTES: Final = 1 << 19
 """Smaller batches are joined, up to this size, so that each call of NumPy has enough to do."""
 _HEADERS_MAX: Final = 64
+_JSON_MARK: Final = b"\x02\x0aaegis\x02j"
+"""The stored headers of most records: only the one that says that the payload is JSON."""
 _RECORD_BYTES: Final = [
     *([1 + (low >> 1)] * 0x100 for low in range(0x80)),
     *([2 + (low >> 1) + (high << 6) for high in range(0x80)] for low in range(0x80)),
@@ -74,12 +76,17 @@ class Slices(NamedTuple):
         return lines
 
 
+def _windows(data: Any, width: int) -> Any:
+    """A view whose item n is so many bytes from position n on."""
+    return np.ndarray(len(data) - width + 1, f"V{width}", data, strides=1)
+
+
 def _blank(data: Any, starts: Any, ends: Any) -> None:
     """Fill these gaps with line ends, in strokes that are as wide as the narrowest gap."""
     while len(starts):
         sizes = ends - starts
         width = int(sizes.min())
-        strokes: Any = np.ndarray(len(data) - width + 1, f"V{width}", data, strides=1)
+        strokes = _windows(data, width)
         strokes[starts] = strokes[ends - width] = np.void(b"\n" * width)
         wider = sizes > 2 * width
         starts, ends = starts[wider], ends[wider]
@@ -183,15 +190,19 @@ def _ends(data: Bytes, first: int, count: int) -> list[int]:
 
 def _end(data: Bytes, at: int) -> int:
     number = 0
-    for place, byte in enumerate(data[at : at + 5]):
-        number |= (byte & 0x7F) << 7 * place
+    for index, byte in enumerate(data[at : at + 5]):
+        number |= (byte & 0x7F) << 7 * index
         if byte < 0x80:
-            return at + place + 1 + (number >> 1)
+            return at + index + 1 + (number >> 1)
     raise ValueError("a record has no length")
 
 
 def _check_headers(data: Any, at: Any, ends: Any) -> None:
     """Raise `ValueError` unless the headers at these positions fill the rest of their records."""
+    if ((ends - at) == len(_JSON_MARK)).all():
+        tails = _windows(data, len(_JSON_MARK))[at]
+        if tails.tobytes() == _JSON_MARK * len(at):
+            return
     counts, at = _numbers(data, at)
     least, most = counts.min(), counts.max()
     if not 0 <= least <= most <= _HEADERS_MAX:

@@ -69,8 +69,9 @@ def test_a_wrong_checksum_is_an_error():
         taken([batch])
 
 
-def test_changed_bytes_with_a_right_checksum_give_no_other_records():
-    whole = encode_batch([(n, b"key", b"value" * n, []) for n in (1, 30, 2)])
+@pytest.mark.parametrize("headers", [[], [("aegis", b"j")]])
+def test_changed_bytes_with_a_right_checksum_give_no_other_records(headers):
+    whole = encode_batch([(n, b"key", b"value" * n, headers) for n in (1, 30, 2)])
     refused = 0
     for at in range(61, len(whole)):
         for byte in (0, 1, 0x7F, 0xFF):
