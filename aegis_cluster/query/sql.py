@@ -18,7 +18,7 @@ import duckdb
 import pyarrow as pa
 import pyarrow.dataset as ds
 
-from aegis_cluster.errors import InvalidTopic, Misuse, QueryFailed, TopicNotFound
+from aegis_cluster.errors import Forbidden, InvalidTopic, Misuse, QueryFailed, TopicNotFound
 from aegis_cluster.query.bounds import Bounds, bounds_of, named_in
 from aegis_cluster.query.statement import parsed
 from aegis_cluster.query.table import Table, until_it_fits
@@ -102,7 +102,7 @@ def run_query(
             statement = parsed(connection, text)
             if confined_to and (others := sorted(statement.functions - _PURE_FUNCTIONS)):
                 raise Misuse(f"A query through HTTP reads only topics, and has no {others[0]}.")
-            return _result(connection, statement, _tables(source, statement), parameters, take)
+            return _result(connection, statement, source, parameters, take)
         except (duckdb.Error, OSError, pa.ArrowException) as error:
             raise QueryFailed(f"The query has failed. {_sentence(error)}") from error
 
@@ -132,29 +132,36 @@ def _interrupt(connection: Any) -> None:
         connection.interrupt()
 
 
-def _tables(source: Topics, statement: Statement) -> dict[str, Table]:
-    """The topics that the query names. Other names are its own, or files, or wrong."""
+def _tables(source: Topics, statement: Statement) -> tuple[dict[str, Table], dict[str, Exception]]:
+    """The topics that the query names, and the error for each other name, unless it is a file."""
     tables: dict[str, Table] = {}
+    others: dict[str, Exception] = {}
     for name in statement.tables:
         try:
             table = Table(source, name, statement.columns, wants_all=statement.has_star)
         except (TopicNotFound, InvalidTopic):
+            others[name] = TopicNotFound(f"There is no topic {name!r}.", topic=name)
+            continue
+        except Forbidden as error:
+            others[name] = error
             continue
         if twin := next((other for other in tables if other.lower() == name.lower()), None):
             raise Misuse(
                 f"SQL cannot tell the topics {twin} and {name} apart. Ask for one of them."
             )
         tables[name] = table
-    return tables
+    return tables, others
 
 
 def _result(
     connection: Any,
     statement: Statement,
-    tables: dict[str, Table],
+    source: Topics,
     parameters: Any,
     take: Callable[[Any], T],
 ) -> T:
+    tables, others = _tables(source, statement)
+
     def read() -> T:
         for name, table in tables.items():
             connection.register(name, _DataSet(table))
@@ -168,11 +175,18 @@ def _result(
             table.survey(Bounds())
         return until_it_fits(tables.values(), read)
     except duckdb.CatalogException as error:
+        for name, why in others.items():
+            if f"name {name} does not exist" in str(error):
+                raise why from error
         for name in statement.tables:
-            if name in tables and "." in name:
+            if "." in name and name in tables and f'"{name}"' not in statement.text:
                 raise Misuse(f'Write the name of this topic in double quotes: "{name}".') from error
-            if name not in tables and f"name {name} does not exist" in str(error):
-                raise TopicNotFound(f"There is no topic {name!r}.", topic=name) from error
+        raise
+    except duckdb.BinderException as error:
+        for name, table in tables.items():
+            if not table.has_fields:
+                hint = f"{name} has no message whose fields can be read."
+                raise QueryFailed(f"The query has failed. {hint} {_sentence(error)}") from error
         raise
 
 

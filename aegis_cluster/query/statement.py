@@ -46,7 +46,7 @@ def parsed(connection: Any, text: str) -> Statement:
     shown = [node for node in nodes if node.get("type") == "SHOW_REF"]
     if any(node.get("query") is None for node in shown):
         raise Misuse("Each topic is a table, and `aegis topic list` names them.")
-    tables = [node for node in nodes if node.get("type") == "BASE_TABLE"]
+    tables = list(_tables(tree))
     names = [
         ".".join(filter(None, (t["catalog_name"], t["schema_name"], t["table_name"])))
         for t in tables
@@ -88,6 +88,22 @@ def _nodes(tree: Any) -> Iterator[dict[str, Any]]:
             ahead += node.values()
         elif isinstance(node, list):
             ahead += node
+
+
+def _tables(tree: Any) -> Iterator[dict[str, Any]]:
+    """The nodes that name a table, unless a WITH before them has defined it."""
+    ahead: list[tuple[Any, frozenset[str]]] = [(tree, frozenset())]
+    while ahead:
+        node, own = ahead.pop()
+        if isinstance(node, list):
+            ahead += [(item, own) for item in node]
+        elif isinstance(node, dict):
+            for defined in node.get("cte_map", {}).get("map", ()):
+                ahead.append((defined["value"], own))
+                own |= {defined["key"].lower()}
+            ahead += [(item, own) for name, item in node.items() if name != "cte_map"]
+            if node.get("type") == "BASE_TABLE" and node["table_name"].lower() not in own:
+                yield node
 
 
 def _with_offset_quoted(text: str) -> str:

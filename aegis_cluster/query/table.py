@@ -109,6 +109,10 @@ class Table:
         return names
 
     @property
+    def has_fields(self) -> bool:
+        return bool(self._fields.shapes)
+
+    @property
     def schema(self) -> Any:
         shapes, named = self._fields.shapes, set(self._named)
         if self._fields.lack_something:

@@ -12,8 +12,9 @@ import pandas as pd
 import pytest
 
 from aegis_cluster import Message, StreamingEngine
-from aegis_cluster.errors import Misuse, QueryFailed, TopicNotFound
+from aegis_cluster.errors import Forbidden, Misuse, QueryFailed, TopicNotFound
 from aegis_cluster.event import Event, EventStore
+from aegis_cluster.query.source import Source
 
 FLIGHTS = Path(__file__).parents[1] / "data" / "flights-sample.csv.gz"
 NOON = datetime(2026, 1, 31, 12, tzinfo=UTC)
@@ -226,6 +227,33 @@ def test_an_empty_topic_and_joins(engine, timed):
 def test_mistakes_get_a_sentence(engine, timed, query, kind, words):
     with pytest.raises(kind, match=words):
         engine.sql(query)
+
+
+def test_names_that_are_no_topics_need_no_right(engine, timed, monkeypatch, tmp_path):
+    refused, described = [], Source.topic
+
+    def only_timed(source, name):
+        if name != "timed":
+            refused.append(name)
+            raise Forbidden(f"This user has no right on topic {name!r}.")
+        return described(source, name)
+
+    monkeypatch.setattr(Source, "topic", only_timed)
+    query = "WITH timed AS (FROM timed WHERE n < 3), Few AS (FROM timed) SELECT count(*) FROM few"
+    assert (rows(engine, query), refused) == ([(3,)], [])
+    (tmp_path / "n.csv").write_text("n\n7\n")
+    assert rows(engine, f"SELECT n FROM timed JOIN '{tmp_path}/n.csv' USING (n)") == [(7,)]
+    for name in ("payroll", "shop.payroll"):
+        with pytest.raises(Forbidden, match=name):
+            engine.sql(f'FROM "{name}"')
+
+
+def test_mistakes_about_an_empty_topic_with_a_dot(engine):
+    engine.create_topic("shop.none")
+    with pytest.raises(QueryFailed, match="none has no message whose fields"):
+        engine.sql('SELECT n FROM "shop.none"')
+    with pytest.raises(QueryFailed, match="no_function"):
+        engine.sql('SELECT no_function(key) FROM "shop.none"')
 
 
 def test_events_have_their_streams_and_versions(tmp_path):
