@@ -32,6 +32,7 @@ from aegis_cluster.cli.records import (
     open_source,
     read_rows,
 )
+from aegis_cluster.cli.records.kinds import format_of_objects
 from aegis_cluster.cli.tally import Tally
 from aegis_cluster.cli.terminal import note, say
 from aegis_cluster.errors import AegisError, ConfigError
@@ -161,10 +162,11 @@ def publish(
     file = name or file or STANDARD_INPUT
     if kind == MESSAGES and key is not None:
         raise click.UsageError("--format messages has keys of its own; leave out --key.")
-    are_messages, kind = kind == MESSAGES, "jsonl" if kind == MESSAGES else kind
+    are_messages = kind == MESSAGES
     tally, when = Tally(first), when_of(delay, at)
     try:
         with open_source(file, encoding) as source, Bars("bytes") as bars:
+            kind = format_of_objects(source) if are_messages else kind
             if columns and decided(source, kind) not in ("csv", "tsv"):
                 raise click.UsageError("--columns is for CSV, which this is not (see --format)")
             if key is not None and decided(source, kind) == "lines":

@@ -79,6 +79,8 @@ async def sql(
     target = None if output is None else Path(os.path.realpath(output))  # noqa: ASYNC240
     is_replaced = target is not None and (target.is_file() or not target.exists())
     beside = target.parent if target is not None and is_replaced else None
+    if beside is not None and not beside.is_dir():
+        raise click.UsageError(f"There is no directory {beside} for --output.")
     with TemporaryDirectory(prefix=".aegis-", dir=beside) as folder:
         aside = Path(folder, "result")
 
@@ -94,6 +96,8 @@ async def sql(
 
 def _hand_over(aside: Path, target: Path | None, *, is_replaced: bool) -> None:
     if target is not None and is_replaced:
+        if target.exists():
+            shutil.copymode(target, aside)
         aside.replace(target)
     elif target is not None:  # a pipe or a device
         with aside.open("rb") as file, target.open("wb") as other:

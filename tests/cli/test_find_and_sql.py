@@ -28,6 +28,7 @@ def directory(tmp_path_factory):
     with sync.StreamingEngine.open(path) as engine:
         engine.create_topic("t")
         engine.create_topic("copy")
+        engine.create_topic("edited")
         engine.create_topic("two", partitions=2)
         engine.publish_many("t", MESSAGES)
         engine.publish_many("two", range(20), map(str, range(20)))
@@ -65,6 +66,12 @@ def test_what_consume_prints_is_published_whole(aegis, directory, tmp_path):
     assert "line 2: has the field 'header'" in error
 
 
+@pytest.mark.parametrize("text", ['{\n "payload": 1\n}\n' * 2, '[{"payload": 1}, {"payload": 2}]'])
+def test_messages_may_be_indented_or_in_an_array(aegis, tmp_path, text):
+    (tmp_path / "some").write_text(text)
+    assert "2 records" in aegis("publish", "edited", "some", "--format", "messages").out
+
+
 def test_find_and_consume_choose_messages(aegis):
     assert positions(aegis("find", "t", "--header", "h", "--text", "PLAIN")) == ["0/0"]
     assert positions(aegis("find", "t", "--from", "1h", "--count", "2")) == ["0/1", "0/2"]
@@ -96,6 +103,13 @@ def test_a_query_that_fails_leaves_the_file_as_it_was(aegis, tmp_path):
     (tmp_path / "out.csv").write_text("before")
     assert "Conversion" in aegis("sql", "SELECT text::INT FROM t", "-o", "out.csv", code=1).err
     assert [(file.name, file.read_text()) for file in tmp_path.iterdir()] == [("out.csv", "before")]
+
+
+def test_an_output_needs_its_directory_and_keeps_its_mode(aegis, tmp_path):
+    assert "no directory" in aegis("sql", "SELECT 1", "-o", "no/out.csv", code=2).err
+    (tmp_path / "out.csv").touch(0o600)
+    aegis("sql", "SELECT 1", "-o", "out.csv")
+    assert (tmp_path / "out.csv").stat().st_mode & 0o777 == 0o600
 
 
 def test_all_types_of_results_are_written(aegis):

@@ -60,6 +60,11 @@ def decided(source: Source, kind: str) -> str:
     return promised
 
 
+def format_of_objects(source: Source) -> str:
+    """For JSON objects: one in each line, unless `jq` or an editor has made a document of them."""
+    return "json" if _OPENS.match(source.head) or source.head.lstrip()[:1] == b"[" else "jsonl"
+
+
 def might_be_json(source: Source) -> bool:
     """Whether lines that are read as text look like JSON values."""
     return bool(_JSON.match(source.head))
