@@ -30,7 +30,7 @@ def cluster(tmp_path):
 
 
 @pytest.mark.slow
-def test_rules_are_added_tested_listed_and_removed(aegis, cluster):
+def test_rules_are_added_tested_listed_and_removed(aegis, cluster, tmp_path):
     code, said = aegis("acl add --user ann --allow read,write --topic 'orders*'")
     assert (code, "read, write" in said, "The rules are off" in said) == (0, True, True)
     aegis("acl add --user '*' --deny write --topic orders.secret")
@@ -50,7 +50,8 @@ def test_rules_are_added_tested_listed_and_removed(aegis, cluster):
     ]
     assert aegis("acl remove --user ann --allow read --topic orders")[0] == 1  # not the prefix
     assert aegis("acl add --user ann --connector shop")[0] == 0
-    assert aegis("topic describe aegis.cdc-control.shop")[0] == 0
+    with sync.StreamingEngine.open(tmp_path) as engine:
+        assert engine.list_topics() == ["aegis.cdc-control.shop"]
     assert aegis("acl remove --user ann --all")[0] == 0
     assert [rule["user"] for rule in aegis("acl list --json")[1]["rules"]] == ["*"]
 
