@@ -16,6 +16,7 @@ from aegis_cluster.bench import (
     machine,
     metadata,
     pipeline,
+    quota,
     readers,
     rules,
     scale,
@@ -69,6 +70,9 @@ GROWTH: Final = (
     }, apart=True, kafka=True),
     Scenario("rules", "a record under 10,000 rules", rules.many_rules, {
         FSYNC: (Goal(rules.SINGLE, None, 1.05), Goal(rules.BATCHES, None, 1.05)),
+    }, apart=True, secure=True),
+    Scenario("quota", "a user at a quota of 1 MB/s", quota.at_quota, {
+        FSYNC: (Goal(quota.WRITTEN, None), Goal(quota.READ, None), Goal(quota.KEPT, None, 95.0)),
     }, apart=True, secure=True),
     Scenario("dashboards", "5 open dashboards and 5 slow readers", dashboards.dashboards, {
         FSYNC: (

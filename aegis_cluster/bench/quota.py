@@ -1,0 +1,91 @@
+"""Measures what a user at a quota gets, and what it takes from another user.
+
+The other one writes single records all the time, in turns alone and beside the first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.bench.figures import Sample
+from aegis_cluster.bench.scale import WAIT_S
+from aegis_cluster.client.quotas import set_quotas
+from aegis_cluster.engine import StreamingEngine
+from aegis_cluster.node.node_files import bootstrap_of
+from aegis_cluster.security import keys
+from aegis_cluster.wire.messages.quotas import Change, Direction, Entity
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+    from aegis_cluster.bench.stage import Stage
+
+WRITTEN: Final = "MB/s written"
+READ: Final = "MB/s read"
+KEPT: Final = "% of another user's rate"
+RATE: Final = 1_000_000
+TURN_S: Final = 10
+"""Long beside the burst that a quota allows after a pause."""
+_VALUE_BYTES: Final = 10_000
+_RECORDS: Final = TURN_S * RATE // _VALUE_BYTES
+
+
+async def at_quota(stage: Stage, seconds: float) -> Sample:
+    """Write and then read as quickly as the quota allows."""
+    engine, others_keys = stage.engine, await _add_user(stage, "other")
+    changes = [Change(Entity("client"), direction, RATE) for direction in Direction]
+    await set_quotas(engine.cluster, changes, engine.deadline(WAIT_S))
+    figures, alone, beside = {}, 0.0, 0.0
+    async with (
+        stage.topic(3) as topic,
+        stage.topic(3) as others_topic,
+        StreamingEngine.connect(bootstrap_of(stage.nodes), keys=others_keys) as other,
+    ):
+        during = partial(_rate_during, other, others_topic)
+        await during(asyncio.sleep(seconds))
+        for figure, work in ((WRITTEN, _write), (READ, _read)):
+            before, _ = await during(asyncio.sleep(TURN_S / 2))
+            rate, took_s = await during(work(engine, topic))
+            after, _ = await during(asyncio.sleep(TURN_S / 2))
+            figures[figure] = _RECORDS * _VALUE_BYTES / took_s / 1e6
+            alone, beside = alone + (before + after) / 2, beside + rate
+    return Sample(_RECORDS, TURN_S, figures | {KEPT: 100 * beside / alone})
+
+
+async def _add_user(stage: Stage, name: str) -> keys.ClientKeys:
+    security, pair = stage.nodes[0].config.security, keys.new_pair(name)
+    assert security.clients is not None
+    assert security.peers is not None
+    secret, public = keys.write_new_pair(pair, stage.directory)
+    keys.write_public(pair, security.clients / public.name)
+    await stage.restart()  # so that each shard knows the key
+    return keys.ClientKeys(secret, security.peers)
+
+
+async def _rate_during(
+    engine: StreamingEngine, topic: str, work: Coroutine[None, None, None]
+) -> tuple[float, float]:
+    """Return the single writes a second beside some work, and how long that took."""
+    begun, count = time.perf_counter(), 0
+    async with asyncio.TaskGroup() as tasks:
+        working = tasks.create_task(work)
+        while not working.done():
+            await engine.publish(topic, bytes(100))
+            count += 1
+    took_s = time.perf_counter() - begun
+    return count / took_s, took_s
+
+
+async def _write(engine: StreamingEngine, topic: str) -> None:
+    await engine.publish_many(topic, [random.randbytes(_VALUE_BYTES) for _ in range(_RECORDS)])
+
+
+async def _read(engine: StreamingEngine, topic: str) -> None:
+    async with engine.subscribe(topic, start="earliest") as subscriber:
+        left = _RECORDS
+        while left:
+            left -= len(await subscriber.poll(timeout=WAIT_S))
