@@ -27,6 +27,7 @@ from aegis_cluster.http.schemas.payloads import Decoder
 from aegis_cluster.http.ui import pages
 from aegis_cluster.http.ui.local import dashboard
 from aegis_cluster.http.ui.routes import dashboard_routes
+from aegis_cluster.http.ui.survey import keeping_up
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.wire.messages.moves import ChangeNode
 from tests.http.route_table import all_but
@@ -127,6 +128,17 @@ def test_the_death_and_return_of_the_controller_show_within_two_seconds():
         await until(door, "/cluster", lambda it: not it["under_replicated"])
 
     look(test, nodes=3)
+
+
+def test_a_write_under_way_puts_no_replica_out_of_sync():
+    def in_sync(why, frames, before):
+        led = {"commit_index": 900, "in_sync": [1, 2], "lagging": [(3, why, frames)]}
+        return 3 in keeping_up(led, before)
+
+    assert in_sync("behind", 2, before=898)
+    assert not in_sync("behind", 2, before=899)
+    assert not in_sync("behind", 500, before=0)
+    assert not in_sync("no_link", 2, before=0)
 
 
 async def begin_group(engine, group, topic):

@@ -3,36 +3,28 @@
 from __future__ import annotations
 
 import time
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from aegis_cluster.client.message_json import message_to_json, readable
 from aegis_cluster.client.read.search import FoundMessage
-from aegis_cluster.errors import Forbidden
-from aegis_cluster.http.access import visit_of
-from aegis_cluster.http.schemas.payloads import Payloads
-from aegis_cluster.http.schemas.sight import Sight
+from aegis_cluster.http.data.decoding import UsersPayloads
 from aegis_cluster.http.ui.shapes import Shown
 
 if TYPE_CHECKING:
     from aegis_cluster.client.message import ReceivedMessage
     from aegis_cluster.http.data.calls import Call
-    from aegis_cluster.http.schemas.jobs import Source
-    from aegis_cluster.http.ui.watch import Watch
 
 TURN_S: Final = 0.002
 """The processor time for which a search keeps the event loop."""
 
 
-class Codec(Payloads):
-    """Uses the schemas that the user of a request may read. Every message of a search passes it,
-    so it also lets other requests have their turns."""
+class Codec(UsersPayloads):
+    """Every message of a search passes it, so it also lets other requests have their turns."""
 
-    def __init__(self, watch: Watch, call: Call) -> None:
-        super().__init__(watch.engine.session, lambda: call.engine.deadline(None))
-        self._sight = Sight(visit_of(call.request))
+    def __init__(self, call: Call) -> None:
+        super().__init__(call)
         self._turns = call.turns
         self._turn_ends = 0.0
 
@@ -41,14 +33,6 @@ class Codec(Payloads):
             await self._turns.wait()
             self._turn_ends = time.perf_counter() + TURN_S
         return await super().decoded(message)
-
-    async def load(self) -> None:
-        with suppress(Forbidden):  # to the key of `aegis ui`
-            await super().load()
-
-    def source_of(self, schema_id: int) -> Source | None:
-        may_read = any(map(self._sight.lists, self._registry.users_of(schema_id)))
-        return super().source_of(schema_id) if may_read else None
 
 
 def shown(stored: ReceivedMessage, decoded: ReceivedMessage) -> Shown:

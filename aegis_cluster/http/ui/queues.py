@@ -120,7 +120,7 @@ async def describe(watch: Watch, call: Call) -> shapes.Queue:
 
 
 async def dead(watch: Watch, call: Call) -> shapes.Letters:
-    limit, text, codec = count(call), wanted(call), Codec(watch, call)
+    limit, text, codec = count(call), wanted(call), Codec(call)
     conditions, letters, size = Conditions(text=text), list[shapes.Letter](), 0
     async with aclosing(_failed(call)) as failed:
         async for letter, stored in failed:
@@ -199,7 +199,7 @@ async def _counts(watch: Watch) -> list[shapes.WaitingRow]:
 
 
 async def waiting(watch: Watch, call: Call) -> shapes.WaitingMessages:
-    codec, messages, size = Codec(watch, call), [], 0
+    codec, messages, size = Codec(call), [], 0
     for each in await call.engine.list_waiting(call.topic_name, count(call)):
         key, payload, headers = each.message.key, each.message.payload, each.message.headers
         stored = ReceivedMessage(key, payload, headers, each.due, each.topic, -1, -1)

@@ -212,13 +212,13 @@ async def at(call: Call, codec: Codec, info: TopicInfo, where: shapes.Coordinate
 
 async def at_offset(watch: Watch, call: Call) -> shapes.Shown:
     numbers = (whole(in_path(call.request, name), name) for name in ("partition", "offset"))
-    message = await at(call, Codec(watch, call), await call.topic(), shapes.Coordinates(*numbers))
+    message = await at(call, Codec(call), await call.topic(), shapes.Coordinates(*numbers))
     return shown(message.stored, message)
 
 
 async def search(watch: Watch, call: Call) -> following.Items:
     asked = _search_in(call, await call.topic())
-    codec, first = Codec(watch, call), count(call, "first", 0)
+    codec, first = Codec(call), count(call, "first", 0)
     if first and asked.last:
         raise Misuse("Give either `first` or `last`.")
     reader = _Oldest(call, codec, asked, first) if first else _Reader(call, codec, asked)
@@ -244,7 +244,7 @@ async def search(watch: Watch, call: Call) -> following.Items:
 async def keys(watch: Watch, call: Call) -> following.Items:
     """Conditions choose among the newest records, so they never bring back an older one. Only the
     places are kept, and the records that are shown are read again."""
-    info, codec, limit = await call.topic(), Codec(watch, call), count(call, default=FOUND)
+    info, codec, limit = await call.topic(), Codec(call), count(call, default=FOUND)
     asked = replace(_search_in(call, info), last=None)
     reader = _Reader(call, codec, replace(asked, conditions=Conditions(asked.conditions.key)))
 
@@ -290,7 +290,7 @@ async def _all_at(call: Call, codec: Codec, positions: list[tuple[int, int]]) ->
 
 async def tail(watch: Watch, call: Call) -> following.Items:
     """It passes over messages while more arrive than it shows, and says how many."""
-    info, codec, cluster = await call.topic(), Codec(watch, call), call.engine.cluster
+    info, codec, cluster = await call.topic(), Codec(call), call.engine.cluster
     asked, text = _search_in(call, info), following.last_id(call)
     following.check_width(len(info.partitions))
     search = Search(info.name, asked.conditions)

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 async def send(publishing: Publishing, watch: Watch, call: Call) -> Receipt | Response:
-    (draft,), codec = await call.written(shapes.Draft), Codec(watch, call)
+    (draft,), codec = await call.written(shapes.Draft), Codec(call)
     given = sum(field is not UNSET for field in (draft.payload, draft.json, draft.text))
     if given > 1 or not (given or draft.like):
         raise Misuse("Give one of `payload`, `json` and `text`.")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.connection.status import leaders_in
 from aegis_cluster.http.ui.shapes import PartitionRow, TopicRow
@@ -12,18 +12,25 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from aegis_cluster.client.connection.status import ShardStatus
+    from aegis_cluster.ids import NodeId
     from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo, TopicInfo
 
     Reports = Mapping[NodeInfo, list[ShardStatus | None]]
 
+UNDER_WAY_MAX: Final = 100
+"""The frames that a replica may lack for a moment."""
+
 
 class Survey:
-    """reports: of each shard; None for one that does not answer."""
+    """reports: of each shard; None for one that does not answer. before: an earlier one."""
 
-    def __init__(self, topics: Iterable[TopicInfo], reports: Reports) -> None:
+    def __init__(
+        self, topics: Iterable[TopicInfo], reports: Reports, before: Survey | None
+    ) -> None:
         self.reports = reports
         self._names = {info.node: info.name for info in reports}
         self._leading, self._heard = leaders_in(reports)
+        self._led_before: Mapping[int, Any] = before._leading if before else {}
         self.infos = {info.name: info for info in sorted(topics, key=lambda info: info.name)}
         self.partitions = {
             name: [self._partition(placed) for placed in info.partitions]
@@ -37,8 +44,7 @@ class Survey:
         voters = led.get("voters", ())
         # An idle leader notices late that it has lost followers, or its majority.
         has_majority = 2 * sum((node, log) in self._heard for node in voters) > len(voters)
-        # A leader leaves itself out whenever its followers have synced a write before it.
-        in_sync = sorted({led["leader"], *led["in_sync"]}) if led.get("in_sync") else []
+        in_sync = keeping_up(led, self._led_before.get(log, {}).get("commit_index", 0))
         return PartitionRow(
             placed.partition,
             names.get(led["leader"]) if has_majority else None,
@@ -54,6 +60,15 @@ class Survey:
         rows = [row for name in topics for row in self.partitions[name]]
         replicas = Counter(node for row in rows for node in row.replicas)
         return Counter(row.leader for row in rows), replicas
+
+
+def keeping_up(led: Mapping[str, Any], committed_before: int) -> list[NodeId]:
+    """The nodes in sync, by a leader's report. Each write is committed before the slowest replica
+    has it, so that only counts as behind if it still lacks one at the next look."""
+    allowed = min(led.get("commit_index", 0) - committed_before, UNDER_WAY_MAX)
+    lagging = led.get("lagging") or ()
+    close = (node for node, why, frames in lagging if why == "behind" and frames <= allowed)
+    return sorted({*led.get("in_sync", ()), *close})
 
 
 def _row(info: TopicInfo, partitions: list[PartitionRow]) -> TopicRow:

@@ -141,12 +141,12 @@ class Watch:
         """One topic, at this moment."""
         await self.pulse.get()
         logs = [placed.log_id for placed in info.partitions]
-        return Survey([info], await self._ask_nodes(logs, SURVEY_S))
+        return Survey([info], await self._ask_nodes(logs, SURVEY_S), self._survey)
 
     async def _survey_all(self) -> Survey:
         topics = self.engine.cluster.metadata.topics
         infos = [info for name, info in topics.items() if not is_internal_topic(name)]
-        survey = self._survey = Survey(infos, await self._ask_nodes(None, SURVEY_S))
+        survey = self._survey = Survey(infos, await self._ask_nodes(None, SURVEY_S), self._survey)
         groups = self._known_groups()
         lags = None if groups is None else {
             (name, topic): sum(max(0, each.lag) for each in numbered.values())

@@ -10,9 +10,9 @@ import { button, download, empty, field, meter, muted, notice } from "./parts.js
 const CONDITIONS = {
   text: ["Text", "anywhere"],
   key: ["Key", "exactly"],
-  field: ["Field", "customer.id=7"],
+  field: ["Field", "user.id=7"],
   header: ["Header", "name=value"],
-  from: ["From", "1h, or a time"],
+  from: ["From", "1h or a time"],
   until: ["Until", "now"],
   partition: ["Partition", "all"],
 };

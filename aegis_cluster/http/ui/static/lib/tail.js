@@ -7,6 +7,8 @@ import { badge, button, empty, muted, notice } from "./parts.js";
 
 const ROWS_MAX = 200;
 const DRAW_MS = 200;
+const FLOOD = 1000; // so many more than it could draw
+const REST_MS = 2000;
 
 // Only what is drawn is parsed, because events may come by the thousand.
 const isGap = (text) => text.startsWith('{"skipped"');
@@ -19,19 +21,28 @@ export function tail(page, url, noun, makeTable) {
   const waiting = empty(`Waiting for ${noun}s`, "New ones appear here as they are stored.");
   const list = makeTable(() => run(false));
   const body = list.querySelector("tbody");
-  const cursor = {};
+  let cursor = {};
   let [running, isWanted, state, total, skipped, fresh] = [null, true, null, 0, 0, []];
+  let [excess, hasRested] = [0, false];
 
   function draw() {
     if (fresh.length) body.prepend(...fresh.reverse().map((text) => list.row(itemOf(parseExactly(text)))));
     while (body.children.length > ROWS_MAX && fresh.length) body.lastChild.remove();
-    fresh = [];
+    [fresh, excess] = [[], Math.max(excess - ROWS_MAX, 0)];
     [list.hidden, waiting.hidden] = [!total, total > 0];
     patch(status,
       h("div.actions", badge(...(isWanted ? state : ["Paused"])),
         muted(count(total, noun), total > ROWS_MAX && `, of which the newest ${ROWS_MAX} are shown`),
-        skipped > 0 && badge(`${number(skipped)} passed over: too many at once`, "warn")),
+        (hasRested || skipped > 0) && badge(`${hasRested ? "Some" : number(skipped)} passed over: too many at once`, "warn")),
       button(isWanted ? "Pause" : "Resume", () => run(!isWanted)));
+  }
+
+  /** Nobody can read a flood, and writers would pay for it. So it goes on later, with the newest. */
+  function rest() {
+    const resting = running;
+    resting.abort();
+    [cursor, excess, hasRested] = [{}, 0, true];
+    setTimeout(() => running === resting && run(true), REST_MS);
   }
 
   function run(wanted) {
@@ -47,6 +58,7 @@ export function tail(page, url, noun, makeTable) {
           for (const gap of texts.filter(isGap)) skipped += JSON.parse(gap).skipped;
           total += items.length;
           fresh = fresh.concat(items).slice(-ROWS_MAX);
+          if ((excess += items.length) > FLOOD) rest();
         },
         report(error) {
           state = !error ? ["Live", "good"] : error.passes ? ["Connecting again", "warn"] : ["Stopped", "bad"];

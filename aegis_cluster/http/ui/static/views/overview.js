@@ -17,7 +17,7 @@ function nodeState(node) {
   return node.state && node.state !== "active" ? badge(node.state, "warn") : badge("Up", "good");
 }
 
-function nodes(cluster) {
+function nodes(cluster, { embedded }) {
   const most = Math.max(...cluster.nodes.map((node) => node.replicas ?? 0));
   return table("Nodes", [
     ["Node", (node) => [h("strong", node.name), " ", node.name === cluster.controller && h("span.tag", "controller")]],
@@ -25,7 +25,7 @@ function nodes(cluster) {
     ["Leaders", (node) => h("div.actions", h("span.figure", number(node.leaders)), meter(`Leaders on ${node.name}`, node.leaders, most))],
     ["Replicas", (node) => number(node.replicas), "number.wide"],
     ["Free disk", ({ disk }) => (disk?.is_low ? badge(size(disk.free_bytes), "warn") : size(disk?.free_bytes)), "number.wide"],
-    ["Address", (node) => muted(node.endpoint, node.rack && ` in ${node.rack}`), "mono.wide"],
+    ["Address", (node) => muted(embedded ? "embedded" : node.endpoint, node.rack && ` in ${node.rack}`), "mono.wide"],
     ["Version", (node) => muted(node.version), "wide"],
   ], cluster.nodes);
 }
@@ -64,7 +64,7 @@ export function overview(page) {
   watch(({ cluster, problem }) => {
     if (!cluster) return;
     patch(top, totals(cluster));
-    patch(list, card("Nodes", nodes(cluster)));
+    patch(list, card("Nodes", nodes(cluster, page.me)));
     for (const part of [top, list]) part.classList.toggle("stale", Boolean(problem));
     troubled.of(cluster.troubled.slice(0, EXPLAINED_MAX));
   }, page.signal);
