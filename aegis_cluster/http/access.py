@@ -127,7 +127,7 @@ class Gate:
     """The logins and the rules, as one door knows them."""
 
     def __init__(self, session: Session) -> None:
-        self._session = session
+        self.session = session
         self._tasks = Tasks()
         self._seldom = Seldom(log)
         self.rights = RightsCopy(session.cluster)
@@ -140,12 +140,12 @@ class Gate:
         told the rules at all."""
         if self.rights.is_known:
             await asyncio.wait([self._tasks.once("refresh", self._refresh)], timeout=NEWEST_S)
-        await self.rights.ready(self._session.cluster.deadline_in(seconds))
+        await self.rights.ready(self.session.cluster.deadline_in(seconds))
         self._tasks.once("follow", self.rights.follow)
 
     async def _refresh(self) -> None:
         with suppress(AegisError):
-            await self.rights.refresh(self._session.cluster.deadline_in(RULES_S))
+            await self.rights.refresh(self.session.cluster.deadline_in(RULES_S))
 
     def _login_failed(self, name: str, host: str) -> None:
         who = f"as {name!r}" if name else "with a token"

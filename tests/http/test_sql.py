@@ -6,6 +6,7 @@ import asyncio
 import io
 import json
 from contextlib import asynccontextmanager, closing
+from dataclasses import make_dataclass
 
 import psutil
 import pytest
@@ -92,6 +93,17 @@ async def test_a_hidden_topic_is_like_none_and_a_seen_one_needs_read(site, ann, 
     hidden, absent, seen = [await ann("POST /sql", {"query": f"FROM {name}"}) for name in names]
     assert (hidden.status, hidden.text) == (404, absent.text.replace("absent", "hidden"))
     assert seen.status == 403
+
+
+@at_a_door
+async def test_messages_are_decoded_for_who_may_read_their_subject(site, ann, monkeypatch):
+    schema_id = await site.engine.register_schema("t", make_dataclass("Number", [("n", int)]))
+    await site.engine.publish("t", schema_id.to_bytes(5) + b'{"n": 777}')
+    await site.enforce()
+    bob = await site.user("bob", "read topic t", "read subject t-value")
+    query = {"query": "SELECT max(n) FROM t"}
+    assert (await ann("POST /sql", query)).json["rows"] == [[99]]
+    assert (await bob("POST /sql", query)).json["rows"] == [[777]]
 
 
 @at_a_door

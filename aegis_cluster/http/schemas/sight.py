@@ -50,6 +50,13 @@ class Sight:
         references = version.schema.references
         return self.reads(version.subject) and all(self.reads(ref.subject) for ref in references)
 
+    def decodes(self, registry: Registry, schema_id: int) -> bool:
+        """Whether messages may be decoded by this schema, which shows all that it refers to."""
+        return any(
+            all(map(self.reads, (version.subject, *_used_by(registry, [version.schema]))))
+            for version in registry.users_of(schema_id)
+        )
+
     def schema(self, registry: Registry, schema_id: int) -> Schema:
         """A schema of a subject that the user may read. Raises `RegistryError` for another, as if
         there were none."""

@@ -12,8 +12,8 @@ from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.read.scan import scan
 from aegis_cluster.errors import InvalidTopic, TopicNotFound
 from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.data.decoding import UsersPayloads
 from aegis_cluster.http.schemas.model import InvalidSchema
-from aegis_cluster.http.schemas.payloads import Payloads
 from aegis_cluster.http.sql import talk
 from aegis_cluster.query.source import next_stored
 from aegis_cluster.rights.model import Kind, Need, Operation
@@ -40,7 +40,7 @@ class Reading:
         self._deadline = partial(call.engine.deadline, None)
         self._topics: dict[str, TopicInfo] = {}
         self._scans: dict[int, AsyncGenerator[Piece[Stored]]] = {}
-        self._payloads: Payloads | None = None
+        self._payloads: UsersPayloads | None = None
 
     async def answer(self, asked: talk.Ask) -> Any:
         """Raises `Forbidden`, and the errors of reading."""
@@ -82,7 +82,7 @@ class Reading:
 
     async def _schema(self, schema_id: int) -> Source | None:
         if self._payloads is None:
-            self._payloads = Payloads(self._call.engine.session, self._deadline)
+            self._payloads = UsersPayloads(self._call)
             await self._payloads.load()
         try:
             return self._payloads.source_of(schema_id)

@@ -1,0 +1,27 @@
+"""Decodes messages for a request: the door reads the registry, and its user's rights choose."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from aegis_cluster.http.access import visit_of
+from aegis_cluster.http.schemas.payloads import Payloads
+from aegis_cluster.http.schemas.sight import Sight
+
+if TYPE_CHECKING:
+    from aegis_cluster.http.data.calls import Call
+    from aegis_cluster.http.schemas.jobs import Source
+
+
+class UsersPayloads(Payloads):
+    """Uses the schemas that the user of a request may read."""
+
+    def __init__(self, call: Call) -> None:
+        gate = call.request.app.state.entrance.gate
+        super().__init__(gate.session, partial(call.engine.deadline, None))
+        self._sight = Sight(visit_of(call.request))
+
+    def source_of(self, schema_id: int) -> Source | None:
+        may_read = self._sight.decodes(self._registry, schema_id)
+        return super().source_of(schema_id) if may_read else None
