@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 
-from aegis_cluster.testing.simulation import Report, Verdict, run_seed
+from aegis_cluster.cluster.controller import assign_replicas
+from aegis_cluster.testing.plan import Plan
+from aegis_cluster.testing.simulation import Report, Simulation, Verdict, run_seed
+from aegis_cluster.testing.simulator.scheduler import SECOND
 from chaos.scenarios import (
     BAD_DISK,
     CLOCKS,
@@ -74,7 +77,6 @@ MISTAKES: Final[list[tuple[Mistake, Faults]]] = [
     (planted.older_terms_are_committed_by_counting, OLD_LEADER),
     (planted.pre_votes_raise_terms, OLD_LEADER),
     (planted.members_change_before_the_noop, MOVES),
-    (planted.living_voters_are_removed_beside_dead_ones, MOVES),
     (planted.a_cut_log_keeps_its_members, MEMBERS),
     (planted.a_restart_goes_by_the_first_members, MEMBERS),
     (planted.a_whole_append_is_acknowledged_when_a_part_came, OLD_LEADER),
@@ -122,3 +124,28 @@ def test_some_seed_finds_the_planted_mistake(
 ) -> None:
     mistake(monkeypatch)
     find(mistake, lambda seed: is_found(run(seed, faults)), SEEDS_MAX)
+
+
+class Shrinking(Simulation):
+    """A partition is to keep only its leader and a node whose disk is lost. Random faults come to
+    that in one seed of a hundred."""
+
+    def begin_load(self) -> None:
+        super().begin_load()
+        assert self._wait(20 * SECOND, self.operations.is_whole)
+        leader = self.operations.leader(self.topic.log_ids[0]).replica.me.node
+        controller = self.operations.controller()
+        needed = (leader, controller.env.context.me.node)
+        lost = next(node for node in self.nodes if node.number not in needed)
+        lost.restart_after_us = lambda: 2 * SECOND
+        lost.wipe()
+        wanted = {"topic": self.topic.name, "partition": 0, "nodes": [leader, lost.number]}
+        controller.controller.submit(
+            lambda table: assign_replicas(table, **wanted), lambda *_: None
+        )
+
+
+def test_a_living_voter_that_is_removed_beside_a_dead_one_is_found(monkeypatch) -> None:
+    assert not Shrinking(0, Plan(safety_us=3 * SECOND)).run().problems
+    planted.living_voters_are_removed_beside_dead_ones(monkeypatch)
+    assert Shrinking(0, Plan(safety_us=3 * SECOND)).run().verdict is Verdict.LIVENESS
