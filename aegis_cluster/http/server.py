@@ -41,9 +41,8 @@ IDLE_S: Final = 75
 interval, and than the minute for which proxies keep connections."""
 CLUSTER_S: Final = 10.0
 STOP_S: Final = 1
-UNSENT_BYTES: Final = 16 * 1_024
-"""What the system takes beyond the bytes on their way. It would take megabytes, which the door then
-prepares for a reader that may never get to them."""
+SEND_BUFFER_BYTES: Final = 128 * 1_024
+"""The system would take megabytes, which the door then prepares for each slow reader."""
 
 
 class Connection(H11Protocol):
@@ -52,9 +51,9 @@ class Connection(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        with suppress(AttributeError, OSError):  # not every system has the option
-            own = transport.get_extra_info("socket")
-            own.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
+        if (handle := transport.get_extra_info("socket")) is not None:
+            with suppress(OSError):  # the other end has left
+                handle.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
         self._idle = self.loop.call_later(IDLE_S, self._close_if_idle)
         if len(self.connections) > CONNECTIONS_MAX:
             idle = (c for c in self.connections if isinstance(c, Connection) and c._is_idle)
