@@ -11,6 +11,7 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.tasks import meanwhile
 from aegis_cluster.bench.figures import Sample
 from aegis_cluster.bench.scale import WAIT_S
 from aegis_cluster.client.quotas import set_quotas
@@ -71,11 +72,11 @@ async def _rate_during(
 ) -> tuple[float, float]:
     """Return the single writes a second beside some work, and how long that took."""
     begun, count = time.perf_counter(), 0
-    async with asyncio.TaskGroup() as tasks:
-        working = tasks.create_task(work)
+    async with meanwhile(work) as (working,):
         while not working.done():
             await engine.publish(topic, bytes(100))
             count += 1
+        await working
     took_s = time.perf_counter() - begun
     return count / took_s, took_s
 
