@@ -23,5 +23,5 @@ class UsersPayloads(Payloads):
         self._sight = Sight(visit_of(call.request))
 
     def source_of(self, schema_id: int) -> Source | None:
-        may_read = self._sight.decodes(self._registry, schema_id)
+        may_read = self._sight.reads_whole(self._registry, schema_id)
         return super().source_of(schema_id) if may_read else None

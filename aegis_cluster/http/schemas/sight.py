@@ -50,7 +50,7 @@ class Sight:
         references = version.schema.references
         return self.reads(version.subject) and all(self.reads(ref.subject) for ref in references)
 
-    def decodes(self, registry: Registry, schema_id: int) -> bool:
+    def reads_whole(self, registry: Registry, schema_id: int) -> bool:
         """Whether messages may be decoded by this schema, which shows all that it refers to."""
         return any(
             all(map(self.reads, (version.subject, *_used_by(registry, [version.schema]))))
