@@ -573,6 +573,8 @@ class Leadership:
             and core.commit_index == core.durable_index == last_index
             and sum(not each.link_lost for each in self._voters) + core.is_voter >= core.quorum
             and all(each.matched == each.commit_known == last_index for each in self._linked())
+            # A lost probe is sent again only at a beat, and until then its member is not caught up.
+            and not any(each.waiting for each in self._linked())
         )
 
     def _linked(self) -> list[Progress]:
