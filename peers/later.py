@@ -30,6 +30,7 @@ ORDINARY, DUE = 500_000, 20_000
 VALUE: Final = bytes(100)
 DAY_S: Final = 86_400
 LIMIT_S: Final = 600.0
+NOTED_S: Final = 2.0
 
 
 class Figure(NamedTuple):
@@ -86,9 +87,14 @@ async def _send(stage: Stage, count: int, delay_of: Callable[[int], float]) -> N
 
 
 async def _check_waiting(stage: Stage, count: int) -> None:
-    waiting = sum(row.messages for row in await stage.engine.count_waiting(timeout=LIMIT_S))
-    if waiting != count:
-        raise WrongCount(f"{count} messages should wait, and {waiting} do.")
+    """A reader can have the last shipment before its sender has noted the arrival."""
+    until = time.monotonic() + NOTED_S
+    while True:
+        waiting = sum(row.messages for row in await stage.engine.count_waiting(timeout=LIMIT_S))
+        if waiting == count:
+            return
+        if waiting < count or time.monotonic() > until:
+            raise WrongCount(f"{count} messages should wait, and {waiting} do.")
 
 
 async def _rate(stage: Stage, count: int, *, is_later: bool = False) -> float:
