@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.client.connection.status import SHARD_S, ask_node, leaders_in
+from aegis_cluster.client.connection.status import SECOND_LOOK_S, SHARD_S, ask_node, leaders_in
 from aegis_cluster.ids import LogId
 
 if TYPE_CHECKING:
@@ -32,8 +32,6 @@ KEPT_S: Final = 30.0
 """Seconds for which an answer is used. Kafka's own list may be that much behind."""
 NAMED_MAX: Final = 100_000
 """The logs that fit a request."""
-SECOND_LOOK_S: Final = 0.05
-"""The pause before the second look."""
 STATUS_WAIT_S: Final = 0.15
 """The longest that anybody waits for the shards, from when they were asked."""
 

@@ -17,6 +17,7 @@ from aegis_cluster import PersistentConfig, StreamingEngine, TopicConfig
 from aegis_cluster.cdc.control_topic import store
 from aegis_cluster.client.connection import moves
 from aegis_cluster.client.connection.coordinators import commit_positions
+from aegis_cluster.client.connection.lagging import keeping_up
 from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.errors import Misuse
 from aegis_cluster.http.access import Right
@@ -27,7 +28,6 @@ from aegis_cluster.http.schemas.payloads import Decoder
 from aegis_cluster.http.ui import pages
 from aegis_cluster.http.ui.local import dashboard
 from aegis_cluster.http.ui.routes import dashboard_routes
-from aegis_cluster.http.ui.survey import keeping_up
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.wire.messages.moves import ChangeNode
 from tests.http.route_table import all_but

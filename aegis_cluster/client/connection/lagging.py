@@ -19,6 +19,17 @@ REASONS: Final = {
     "snapshot": "copies a snapshot",
     "behind": "catches up",
 }
+UNDER_WAY_MAX: Final = 100
+"""The frames that a replica may lack for a moment."""
+
+
+def keeping_up(led: Mapping[str, Any], committed_before: int) -> list[NodeId]:
+    """The nodes in sync, by a leader's report. Each write is committed before the slowest replica
+    has it, so that only counts as behind if it still lacks one at the next look."""
+    allowed = min(led.get("commit_index", 0) - committed_before, UNDER_WAY_MAX)
+    lagging = led.get("lagging") or ()
+    close = (node for node, why, frames in lagging if why == "behind" and frames <= allowed)
+    return sorted({*led.get("in_sync", ()), *close})
 
 
 class Lag(NamedTuple):

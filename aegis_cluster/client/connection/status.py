@@ -19,7 +19,7 @@ from msgspec.structs import asdict
 
 from aegis_cluster import versions
 from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
-from aegis_cluster.client.connection.lagging import Lags
+from aegis_cluster.client.connection.lagging import Lags, keeping_up
 from aegis_cluster.client.connection.metadata_status import metadata_status
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import AegisError
@@ -34,6 +34,9 @@ if TYPE_CHECKING:
 
 SHARD_S: Final = 2.0
 """Seconds to wait for the reply of a shard before it is shown as not alive."""
+
+SECOND_LOOK_S: Final = 0.05
+"""The pause before a replica that is behind is looked at again."""
 
 VIEW_S: Final = 0.7
 """Seconds to wait for a node's view, which must not make `status` slow."""
@@ -76,14 +79,13 @@ async def cluster_status(
         await cluster.refresh(None, deadline)
         infos = sorted(cluster.metadata.nodes.values(), key=lambda info: info.node)
         soon = min(deadline, cluster.now() + SHARD_S)
-        _, views, answers = await asyncio.gather(
+        _, views, nodes = await asyncio.gather(
             asyncio.gather(*(_hear_of_topics(cluster, info, soon) for info in infos)),
             asyncio.gather(*(_ask_view(cluster, info, deadline) for info in infos)),
-            asyncio.gather(*(ask_node(cluster, info, soon) for info in infos)),
+            ask_nodes(cluster, infos, soon),
         )
-        nodes = dict(zip(infos, answers, strict=True))
         own = metadata_status(nodes)
-        states = _states(answers)
+        states = _states(list(nodes.values()))
         status = {
             "cluster_id": cluster.metadata.cluster_id,
             "controller": own["leader"] or _name(cluster, cluster.metadata.controller),
@@ -100,8 +102,7 @@ async def topics_status(cluster: ClusterClient, deadline: float) -> list[dict[st
     """The `topics` of a status, for a client that is connected and has fresh metadata."""
     infos = list(cluster.metadata.nodes.values())
     soon = min(deadline, cluster.now() + SHARD_S)
-    answers = await asyncio.gather(*(ask_node(cluster, info, soon) for info in infos))
-    return _topics(cluster, dict(zip(infos, answers, strict=True)))
+    return _topics(cluster, await ask_nodes(cluster, infos, soon))
 
 
 async def shard_status(endpoint: str, timeout: float, **access: Unpack[Access]) -> ShardStatus:
@@ -159,6 +160,34 @@ async def _hear_of_topics(cluster: ClusterClient, info: NodeInfo, deadline: floa
         request = AskMetadata(0, None, True, cluster.metadata.current_at)
         reply = await cluster.ask(endpoint, request, deadline, connect_s=SHARD_S)
         cluster.metadata.merge(reply, None)
+
+
+async def ask_nodes(
+    cluster: ClusterClient, infos: Sequence[NodeInfo], deadline: float
+) -> dict[NodeInfo, list[ShardStatus | None]]:
+    """`ask_node` for each, where writes that are under way put no replica out of sync."""
+
+    async def ask(info: NodeInfo) -> list[ShardStatus | None]:
+        endpoints = (cluster.metadata.routes.control(info, shard) for shard in range(info.shards))
+        return await asyncio.gather(*(_look_twice(cluster, at, deadline) for at in endpoints))
+
+    return dict(zip(infos, await asyncio.gather(*map(ask, infos)), strict=True))
+
+
+async def _look_twice(cluster: ClusterClient, endpoint: str, deadline: float) -> ShardStatus | None:
+    first = await ask_shard(cluster, endpoint, deadline)
+    in_doubt = {
+        led["group"]: led
+        for led in (first["replicas"] if first else ())
+        if led.get("lagging") and keeping_up(led, 0) != led["in_sync"]
+    }
+    if in_doubt and cluster.now() + SECOND_LOOK_S < deadline:
+        await asyncio.sleep(SECOND_LOOK_S)
+        second = await ask_shard(cluster, endpoint, deadline, list(in_doubt))
+        for later in second["replicas"] if second else ():
+            if (led := in_doubt.get(later["group"])) and led["term"] == later["term"]:
+                led["in_sync"] = sorted({*led["in_sync"], *keeping_up(later, led["commit_index"])})
+    return first
 
 
 async def ask_node(

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.connection.coordinators import list_groups, positions_of
 from aegis_cluster.client.connection.lagging import Lags
-from aegis_cluster.client.connection.status import ask_node, disk_of, leaders_in
+from aegis_cluster.client.connection.status import ask_nodes, disk_of, leaders_in
 from aegis_cluster.client.publish import later
 from aegis_cluster.client.read.fetcher import fetch_once
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
@@ -78,8 +78,7 @@ class Collector:
         deadline = cluster.deadline_in(SHARDS_S)
         await cluster.refresh(None, deadline)
         infos = sorted(cluster.metadata.nodes.values(), key=lambda info: info.node)
-        answers = await asyncio.gather(*(ask_node(cluster, info, deadline) for info in infos))
-        nodes = dict(zip(infos, answers, strict=True))
+        nodes = await ask_nodes(cluster, infos, deadline)
         topics = self._topics(nodes)
         groups = await self._groups_in(topics)
         waiting = None

@@ -5,9 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.tasks import together
 from aegis_cluster.client.connection.metadata_status import metadata_status
-from aegis_cluster.client.connection.status import ask_node, topics_status
+from aegis_cluster.client.connection.status import ask_nodes, topics_status
 from aegis_cluster.errors import Misuse
 from aegis_cluster.explain import gather
 from aegis_cluster.http.answers import in_path
@@ -47,8 +46,7 @@ async def _status(cluster: ClusterClient) -> dict[str, Any]:
     """What `gather` needs of the cluster's status."""
     await cluster.catch_up(None, cluster.deadline_in(gather.ANSWER_S))
     infos, deadline = list(cluster.metadata.nodes.values()), cluster.deadline_in(SHARD_S)
-    answers = await together(lambda info: ask_node(cluster, info, deadline), infos)
-    nodes = dict(zip(infos, answers, strict=True))
+    nodes = await ask_nodes(cluster, infos, deadline)
     topics = await topics_status(cluster, cluster.deadline_in(SHARD_S))
     return {
         "metadata": metadata_status(nodes),

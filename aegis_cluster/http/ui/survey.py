@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.client.connection.lagging import keeping_up
 from aegis_cluster.client.connection.status import leaders_in
 from aegis_cluster.http.ui.shapes import PartitionRow, TopicRow
 
@@ -12,13 +13,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from aegis_cluster.client.connection.status import ShardStatus
-    from aegis_cluster.ids import NodeId
     from aegis_cluster.wire.descriptions import NodeInfo, PartitionInfo, TopicInfo
 
     Reports = Mapping[NodeInfo, list[ShardStatus | None]]
-
-UNDER_WAY_MAX: Final = 100
-"""The frames that a replica may lack for a moment."""
 
 
 class Survey:
@@ -60,15 +57,6 @@ class Survey:
         rows = [row for name in topics for row in self.partitions[name]]
         replicas = Counter(node for row in rows for node in row.replicas)
         return Counter(row.leader for row in rows), replicas
-
-
-def keeping_up(led: Mapping[str, Any], committed_before: int) -> list[NodeId]:
-    """The nodes in sync, by a leader's report. Each write is committed before the slowest replica
-    has it, so that only counts as behind if it still lacks one at the next look."""
-    allowed = min(led.get("commit_index", 0) - committed_before, UNDER_WAY_MAX)
-    lagging = led.get("lagging") or ()
-    close = (node for node, why, frames in lagging if why == "behind" and frames <= allowed)
-    return sorted({*led.get("in_sync", ()), *close})
 
 
 def _row(info: TopicInfo, partitions: list[PartitionRow]) -> TopicRow:
