@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from operator import attrgetter
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import pyarrow as pa
@@ -13,7 +12,7 @@ import pyarrow.compute as pc
 
 from aegis_cluster.client.message_json import jsonable
 from aegis_cluster.http.schemas.payloads import names_a_schema
-from aegis_cluster.query.shapes import EXACT, WHOLE, Misfit, arrow_type, fitted, is_name, widened
+from aegis_cluster.query.shapes import Misfit, arrow_type, fitted, is_name, widened
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -25,16 +24,6 @@ if TYPE_CHECKING:
 COLUMNS_MAX: Final = 1_000
 """Further fields are only in the column `payload`."""
 
-_WHOLE: Any = Annotated[int, msgspec.Meta(ge=WHOLE[0], le=WHOLE[-1])]
-_EXACT: Any = Annotated[float, msgspec.Meta(ge=EXACT[0], le=EXACT[-1])]
-_CHECKED: Final[dict[Any, Any]] = {
-    None: None,
-    bool: bool | None,
-    int: _WHOLE | None,
-    float: _EXACT | None,
-    str: str | None,
-}
-"""The shapes that msgspec checks while it decodes."""
 _READ: Final = msgspec.json.Decoder().decode
 
 
@@ -60,63 +49,17 @@ class Fields:
                 else:
                     self.lack_something = True
 
-    def reader(self, names: Sequence[str], *, misses_none: bool) -> Callable[[Slices], list[Any]]:
-        """A function that gives the columns of these fields for payloads, or raises `Misfit`.
+    def columns(self, names: Sequence[str], values: Slices, *, misses_none: bool) -> list[Any]:
+        """The columns of these fields, from payloads of any kind. Raises `Misfit`.
 
         misses_none: a payload with more than the known fields does not fit.
         """
-        shapes = [self.shapes[name] for name in names]
-        types = list(map(arrow_type, shapes))
-        quick = self._quick_reader(names, misses_none=misses_none)
-
-        def read(values: Slices) -> list[Any]:
-            if not names and not misses_none:
-                return []
-            columns = quick(values)
-            if columns is None:
-                objects = self._objects(values, misses_none=misses_none)
-                columns = [
-                    [fitted(each.get(name), shape) for each in objects]
-                    for name, shape in zip(names, shapes, strict=True)
-                ]
-            return list(map(pa.array, columns, types))
-
-        return read
-
-    def _quick_reader(
-        self, names: Sequence[str], *, misses_none: bool
-    ) -> Callable[[Slices], list[list[Any]] | None]:
-        """A function that decodes many objects by one call, and passes over the other fields. It
-        returns None if that fails."""
-        kinds: dict[str, Any] = dict.fromkeys(self.shapes if misses_none else (), msgspec.Raw)
-        for name in names:
-            shape = self.shapes[name]
-            kinds[name] = Any if isinstance(shape, list | dict) else _CHECKED.get(shape, Any)
-        slots = {name: f"field{number}" for number, name in enumerate(kinds)}
-        try:
-            row = msgspec.defstruct(
-                "Row",
-                [(slots[name], kind, None) for name, kind in kinds.items()],
-                rename={slot: name for name, slot in slots.items()},
-                forbid_unknown_fields=misses_none,
-                gc=False,
-            )
-        except ValueError:  # a name with a quote
-            return lambda _: None
-        decode = msgspec.json.Decoder(row).decode_lines
-
-        def column(name: str, rows: list[Any]) -> list[Any]:
-            items, shape = list(map(attrgetter(slots[name]), rows)), self.shapes[name]
-            return [fitted(item, shape) for item in items] if kinds[name] is Any else items
-
-        def read(values: Slices) -> list[list[Any]] | None:
-            with suppress(ValueError, RecursionError):
-                rows = decode(values.object_lines())
-                if len(rows) == len(values.sizes):
-                    return [column(name, rows) for name in names]
-            return None
-
-        return read
+        objects = self._objects(values, misses_none=misses_none)
+        shapes = {name: self.shapes[name] for name in names}
+        return [
+            pa.array([fitted(each.get(name), shape) for each in objects], arrow_type(shape))
+            for name, shape in shapes.items()
+        ]
 
     def _objects(self, values: Slices, *, misses_none: bool) -> list[dict[str, Any]]:
         objects = []

@@ -17,6 +17,7 @@ from aegis_cluster.errors import Misuse
 from aegis_cluster.query import events
 from aegis_cluster.query.bounds import Bounds
 from aegis_cluster.query.fields import Fields
+from aegis_cluster.query.parser import Parser, in_threads
 from aegis_cluster.query.rows import Rows, rows_of
 from aegis_cluster.query.shapes import Misfit, arrow_type
 from aegis_cluster.wire.batch import decode_columns
@@ -126,10 +127,15 @@ class Table:
         whole, fields = self.schema, self._field_names()
         schema = pa.schema([whole.field(name) for name in columns])
         of_payload = [column for column in columns if column in fields]
-        read = self._fields.reader([fields[c] for c in of_payload], misses_none=self._wants_all)
+        names, wants_all = [fields[column] for column in of_payload], self._wants_all
+        parser = Parser(self._fields.shapes, names, misses_none=wants_all)
         try:
-            for part in self._parts(self._within(bounds), bounds, with_more="headers" in columns):
-                made = dict(zip(of_payload, read(part.rows.values), strict=True))
+            parts = self._parts(self._within(bounds), bounds, with_more="headers" in columns)
+            for part, parsed in in_threads(lambda part: parser.columns(part.rows.values), parts):
+                found = parsed
+                if found is None:
+                    found = self._fields.columns(names, part.rows.values, misses_none=wants_all)
+                made = dict(zip(of_payload, found, strict=True))
                 arrays = [made[c.name] if c.name in made else self._column(c, part) for c in schema]
                 yield pa.RecordBatch.from_arrays(arrays, schema=schema)
         except Misfit:

@@ -1,0 +1,70 @@
+"""Arrow's parser gives the columns that plain Python gives, or leaves the payloads to it."""
+
+import itertools
+import json
+import random
+
+import pytest
+
+from aegis_cluster.query.fields import Fields
+from aegis_cluster.query.parser import Parser, in_threads
+from aegis_cluster.query.rows import Slices
+from tests.query.test_sql import some_value
+
+USUAL = [b"null", b"true", b"7", b"0.5", b'"a"', b"[]", b"[0.5]", b'{"x":0.5}', b'[{"x":null}]']
+ODD = [
+    *b"1.0 1e2 1e400 1e-400 01 0x1 +1 1. NaN -Infinity Inf -NaN tru {} [null] [[]] [{}]".split(),
+    *rb'"7" "true" "NaN" "" "2026-01-31" "\ud800" "\udc00" "\ud83d\ude00" "\u0000"'.split(),
+    *(b"%d" % n for n in (2**53 + 1, -(2**53) - 1, 2**63 - 1, 2**63, -(2**63) - 1)),
+    *b'[9007199254740993] {"x":9007199254740993} {"y":1} [{"y":1}] [{"x":"a"}]'.split(),
+    *b'1,"n":2 null,"n":2 1,"n":null 1,"m":2 1,"m":{"n":3} 1,"m":[{"n":3}] 1,'.split(),
+    *b'1}{"n":2 1}{"n":2}\0{ 1}\0{ 1}null{ 1}[]{ 1}7{ 1,"m":[{ 1,"m":"'.split(),
+    b'"\xff"',
+    b"0.1234567890123456789",
+    b"[null,null,0.5]",
+    b"[" * 100_000 + b"]" * 100_000,
+]
+
+
+def is_parsed(known, payloads, misses_none):
+    fields, values = Fields(None), Slices.of(payloads)
+    fields.learn(Slices.of(known))
+    quick = Parser(fields.shapes, ["n"], misses_none=misses_none).columns(values)
+    if quick is not None:
+        (plain,) = fields.columns(["n"], values, misses_none=misses_none)
+        assert (quick[0].type, repr(quick[0].to_pylist())) == (plain.type, repr(plain.to_pylist()))
+    return quick is not None
+
+
+@pytest.mark.parametrize("misses_none", [False, True])
+@pytest.mark.parametrize("usual", USUAL)
+def test_an_odd_value_among_usual_ones(usual, misses_none):
+    known = b'{"n":%b,"other":1}' % usual
+    assert is_parsed([known], [known, b"{}", b'{\n"\\u006e": %b}' % usual], misses_none)
+    for value in USUAL + ODD:
+        odd = b'{"n":%b}' % value
+        for payloads in ([odd], [odd, known], [known, odd], [known, odd, known]):
+            is_parsed([known], payloads, misses_none)
+
+
+@pytest.mark.parametrize(("opening", "closing"), [(b"[", b"]"), (b'{"a":', b"}")])
+def test_a_deep_value_that_is_passed_over_does_not_end_the_process(opening, closing):
+    values = Slices.of([b'{"m":%b1%b,"n":2}' % (opening * 10**6, closing * 10**6)])
+    ((_, found),) = in_threads(Parser({"n": int}, ["n"], misses_none=False).columns, [values])
+    assert found is None or found[0].to_pylist() == [2]
+
+
+def test_any_values():
+    chance, parsed = random.Random(1), 0
+    for _ in range(1_000):
+        objects = [{name: some_value(chance) for name in "nm"} for _ in range(2)]
+        payloads = [json.dumps(each).encode() for each in objects]
+        parsed += is_parsed(payloads[: chance.choice([1, 2])], payloads, chance.random() < 0.3)
+    assert parsed > 100
+
+
+def test_threads_keep_the_order_and_take_few_items_in_advance():
+    numbers = itertools.count()
+    results = itertools.islice(in_threads(str, numbers), 100)
+    assert list(results) == [(n, str(n)) for n in range(100)]
+    assert next(numbers) < 110
