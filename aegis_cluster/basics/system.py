@@ -497,6 +497,16 @@ def tune_connection(handle: socket.socket, stall_ms: int) -> None:
             handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, stall_ms)
 
 
+def limit_unsent(handle: socket.socket, size: int) -> None:
+    """Let about so many bytes wait in a TCP connection. Where the system can tell them apart, those
+    in flight do not count: a distant reader needs many."""
+    with suppress(OSError):  # the other end has left
+        if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+            handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size)
+        else:
+            handle.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
+
+
 def send_parts(handle: socket.socket, parts: Sequence[Buffer]) -> int:
     """Send parts one after the other, in one call. Returns the number of bytes that were taken."""
     if hasattr(handle, "sendmsg"):

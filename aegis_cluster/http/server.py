@@ -6,7 +6,6 @@ import asyncio
 import gc
 import logging
 import socket
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -14,6 +13,7 @@ import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
+from aegis_cluster.basics import system
 from aegis_cluster.basics.tasks import Tasks
 from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.client.session import Session
@@ -41,7 +41,7 @@ IDLE_S: Final = 75
 interval, and than the minute for which proxies keep connections."""
 CLUSTER_S: Final = 10.0
 STOP_S: Final = 1
-SEND_BUFFER_BYTES: Final = 128 * 1_024
+UNSENT_BYTES_MAX: Final = 128 * 1_024
 """The system would take megabytes, which the door then prepares for each slow reader."""
 
 
@@ -52,8 +52,7 @@ class Connection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         if (handle := transport.get_extra_info("socket")) is not None:
-            with suppress(OSError):  # the other end has left
-                handle.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
+            system.limit_unsent(handle, UNSENT_BYTES_MAX)
         self._idle = self.loop.call_later(IDLE_S, self._close_if_idle)
         if len(self.connections) > CONNECTIONS_MAX:
             idle = (c for c in self.connections if isinstance(c, Connection) and c._is_idle)

@@ -8,7 +8,7 @@ import resource
 import signal
 import socket
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -90,6 +90,7 @@ def use_what_clients_need(path, near, far):
         assert system.try_lock(file.fileno())
         assert not system.try_lock(other.fileno(), shared=True)
     system.tune_connection(near, 10_000)
+    system.limit_unsent(near, 65_536)
     assert not system.is_readable(far)
     assert system.send_parts(near, [b"a", memoryview(b"bc")]) == 3
     assert system.is_readable(far, PATIENCE_S)
@@ -260,3 +261,17 @@ def test_a_thread_watches_sockets_for_a_loop_that_cannot(ends):
     with asyncio.Runner(loop_factory=imitations.Proactor) as runner:
         watcher = runner.run(asyncio.wait_for(test(), PATIENCE_S))
         wait_until(lambda: watcher._bell is None, "the thread has ended")
+
+
+@pytest.mark.parametrize("can_tell", [True, False])
+def test_little_waits_for_a_reader_that_takes_nothing(ends, monkeypatch, can_tell):
+    if not can_tell:
+        take_away("socket.TCP_NOTSENT_LOWAT", monkeypatch)
+    (near, far), taken = ends, 0
+    far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
+    system.limit_unsent(near, 65_536)
+    near.setblocking(False)
+    with suppress(BlockingIOError):
+        while True:
+            taken += near.send(bytes(8_192))
+    assert 65_536 <= taken < 2**20
