@@ -62,20 +62,22 @@ def faults_of(page):
     return faults
 
 
-def test_every_view_is_accessible_fits_a_phone_and_keeps_text_as_text(page):
+@pytest.mark.parametrize("address", VIEWS, ids=lambda address: address[:40] or "overview")
+def test_every_view_is_accessible_fits_a_phone_and_keeps_text_as_text(page, address):
     page.add_init_script(path=AXE)
-    faults = {}
-    for address, text in VIEWS.items():
-        page.goto(address or "./")
-        see(page, text)
-        if page.locator(".toggle").count():
-            page.locator(".toggle").last.click()
-        faults[address] = faults_of(page)
+    page.goto(address or "./")
+    see(page, VIEWS[address])
+    if page.locator(".toggle").count():
+        page.locator(".toggle").last.click()
+    assert faults_of(page) == []
+
+
+def test_the_form_of_a_message_is_accessible_too(page):
+    page.add_init_script(path=AXE)
     page.goto("topics/orders/0/0")
     see(page, str(BIG))
     press(page, "Edit and send again")
-    faults["the form"] = faults_of(page)
-    assert {address: found for address, found in faults.items() if found} == {}
+    assert faults_of(page) == []
 
 
 def test_a_dead_letter_is_found_changed_and_sent_again(page, engine):

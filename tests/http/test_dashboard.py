@@ -321,6 +321,8 @@ def test_dead_letters_and_parked_messages_are_listed_mended_and_replayed():
             path = "/queues/jobs/q"
             listed = await until(admin, f"{path}/dead", lambda it: len(it["letters"]) == 2)
         assert [each["kind"] for each in listed["letters"]] == ["parked", "dead"]
+        await until(admin, "/queues?topic=jobs", lambda it: it["total"] == 1)
+        assert (await ask(admin, "/queues?topic=obs"))["total"] == 0
         (dead,) = (await ask(admin, f"{path}/dead?q=SUCH"))["letters"]
         assert (dead["offset"], dead["delivery_count"]) == (0, 1)
         assert (await ask(admin, f"{path}/dead?limit=1"))["more"]

@@ -47,6 +47,8 @@ async def listed(watch: Watch, call: Call) -> shapes.Queues:
         for row in await watch.shared(_queues)
         if text in f"{row.topic}/{row.name}".casefold() and sees(row.topic) and sees_queue(row.name)
     ]
+    if topic := call.request.query_params.get("topic"):
+        rows = [row for row in rows if row.topic == topic]
     return shapes.Queues(len(rows), page(call, rows))
 
 

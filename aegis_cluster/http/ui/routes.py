@@ -149,7 +149,7 @@ def dashboard_routes(watch: Watch) -> list[Described]:
         ),
         row(
             "queues", "GET /queues", _ANY, queues.listed,
-            "A page of the persistent subscriptions.", shapes.Queues, _PAGE,
+            "A page of the persistent subscriptions.", shapes.Queues, (*_PAGE, "topic"),
         ),
         row(
             "queue", f"GET {_QUEUE}", _SEE_QUEUE, queues.describe,

@@ -20,26 +20,26 @@ function state({ topic, name, consumers, lag }) {
   return lag ? [badge("No workers", "warn"), " ", explainLink("subscription", `${topic}/${name}`)] : badge("Idle");
 }
 
-export function queues(page) {
-  return [
-    heading("Queues"),
-    listing(page, {
-      source: api`/queues`,
-      noun: "queues",
-      columns: [
-        ["Queue", (row) => link(to`/queues/${row.topic}/${row.name}`, row.name)],
-        ["Topic", (row) => topicLink(row.topic), "wide"],
-        ["State", state],
-        ["Workers", (row) => number(row.consumers), "number.wide"],
-        ["Unsettled", (row) => number(row.lag), "number"],
-        ["In work", (row) => number(row.held), "number.wide"],
-        ["Parked", (row) => number(row.parked), "number.wide"],
-        ["Dead letters in", (row) => (row.dead_letter_topic ? topicLink(row.dead_letter_topic) : UNKNOWN), "wide"],
-      ],
-      none: () => empty("No queues yet", "A worker creates one with ", command("engine.persistent_subscription(…)"), "."),
-    }),
-  ];
+/** The queues of one topic, or of all. */
+export function queueList(page, topic) {
+  return listing(page, {
+    source: (parameters, signal) => json(withQuery(api`/queues`, { ...parameters, topic }), { signal }),
+    noun: "queues",
+    columns: [
+      ["Queue", (row) => link(to`/queues/${row.topic}/${row.name}`, row.name)],
+      ["Topic", (row) => topicLink(row.topic), "wide"],
+      ["State", state],
+      ["Workers", (row) => number(row.consumers), "number.wide"],
+      ["Unsettled", (row) => number(row.lag), "number"],
+      ["In work", (row) => number(row.held), "number.wide"],
+      ["Parked", (row) => number(row.parked), "number.wide"],
+      ["Dead letters in", (row) => (row.dead_letter_topic ? topicLink(row.dead_letter_topic) : UNKNOWN), "wide"],
+    ],
+    none: () => empty("No queues yet", "A worker creates one with ", command("engine.persistent_subscription(…)"), "."),
+  });
 }
+
+export const queues = (page) => [heading("Queues"), queueList(page)];
 
 function deadLetters(page, topic, name) {
   const url = api`/queues/${topic}/${name}`;

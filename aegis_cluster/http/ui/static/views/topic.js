@@ -1,4 +1,4 @@
-// One topic: its messages, the newest of each key, its partitions and its settings.
+// One topic: its messages, the newest of each key, its consumers, partitions and settings.
 
 import { api, withQuery } from "../lib/api.js";
 import { health } from "../lib/cluster.js";
@@ -15,6 +15,7 @@ import { tail } from "../lib/tail.js";
 import { explainLink } from "./explain.js";
 import { groupLink } from "./groups.js";
 import { message } from "./message.js";
+import { queueList } from "./queues.js";
 import { queryAddress } from "./sql.js";
 
 const KEYS_MAX = 500;
@@ -56,20 +57,22 @@ function keys(page, { name, mayWrite }) {
 function partitions(page, { name }) {
   const replica = (row) => (node) => [row.in_sync.includes(node) ? h("span.tag", node) : badge(`${node} out of sync`, "warn"), " "];
   const isWell = (row) => row.leader && row.in_sync.length >= row.replicas.length;
-  const draw = (topic) => [
-    card("Partitions", table("Partitions", [
-      ["Partition", (row) => link(to`/topics/${name}/${row.partition}`, row.partition)],
-      ["Leader", (row) => row.leader ?? badge("None", "bad")],
-      ["Replicas", (row) => [row.replicas.map(replica(row)), !isWell(row) && explainLink("partition", `${name}/${row.partition}`)]],
-      ["First offset", (row) => number(row.start), "number.wide"],
-      ["Next offset", (row) => number(row.end), "number"],
-      ["Size", (row) => size(row.bytes), "number.wide"],
-    ], topic.partition_list)),
-    card("Groups", topic.groups.length
-      ? table("Groups", [["Group", (row) => groupLink(row.name)], ["Lag", (row) => number(row.lag), "number"]], topic.groups)
-      : empty("No groups", "No group has committed an offset in this topic.")),
-  ];
+  const draw = (topic) => card("Partitions", table("Partitions", [
+    ["Partition", (row) => link(to`/topics/${name}/${row.partition}`, row.partition)],
+    ["Leader", (row) => row.leader ?? badge("None", "bad")],
+    ["Replicas", (row) => [row.replicas.map(replica(row)), !isWell(row) && explainLink("partition", `${name}/${row.partition}`)]],
+    ["First offset", (row) => number(row.start), "number.wide"],
+    ["Next offset", (row) => number(row.end), "number"],
+    ["Size", (row) => size(row.bytes), "number.wide"],
+  ], topic.partition_list));
   return [plots(page, { topic: name }), live(page, api`/topics/${name}`, draw, 1000)];
+}
+
+function consumers(page, { name }) {
+  const draw = (topic) => card("Groups", topic.groups.length
+    ? table("Groups", [["Group", (row) => groupLink(row.name)], ["Lag", (row) => number(row.lag), "number"]], topic.groups)
+    : empty("No groups", "No group has committed an offset in this topic."));
+  return [live(page, api`/topics/${name}`, draw, 1000), queueList(page, name)];
 }
 
 function settings(page, { topic }) {
@@ -85,6 +88,7 @@ const TABS = [
   ["messages", "Messages", messages],
   ["tail", "Live tail", arriving],
   ["keys", "Keys", keys],
+  ["consumers", "Consumers", consumers],
   ["partitions", "Partitions", partitions],
   ["settings", "Settings", settings],
 ];
