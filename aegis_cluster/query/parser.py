@@ -82,7 +82,7 @@ def in_threads(work: Callable[[T], R], items: Iterable[T]) -> Iterator[tuple[T, 
     begun: deque[Future[tuple[T, R]]] = deque()
     try:
         for item in items:
-            begun.append(pool.submit(lambda one: (one, work(one)), item))
+            begun.append(pool.submit(lambda given: (given, work(given)), item))
             while begun and (begun[0].done() or len(begun) > 2 * _THREADS):
                 yield begun.popleft().result()
         while begun:

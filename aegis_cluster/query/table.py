@@ -132,10 +132,10 @@ class Table:
         try:
             parts = self._parts(self._within(bounds), bounds, with_more="headers" in columns)
             for part, parsed in in_threads(lambda part: parser.columns(part.rows.values), parts):
-                found = parsed
-                if found is None:
-                    found = self._fields.columns(names, part.rows.values, misses_none=wants_all)
-                made = dict(zip(of_payload, found, strict=True))
+                arrays = parsed
+                if arrays is None:
+                    arrays = self._fields.columns(names, part.rows.values, misses_none=wants_all)
+                made = dict(zip(of_payload, arrays, strict=True))
                 arrays = [made[c.name] if c.name in made else self._column(c, part) for c in schema]
                 yield pa.RecordBatch.from_arrays(arrays, schema=schema)
         except Misfit:
