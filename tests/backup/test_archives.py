@@ -215,7 +215,9 @@ def test_two_at_once_do_no_harm_and_hold_no_data_that_they_have_copied(tmp_path,
 
     def measure(done, total):
         if 0.8 * total < done < total:
-            held.append(tracemalloc.get_traced_memory()[0])
+            traces = tracemalloc.take_snapshot().traces
+            # Any new path can make Python rebuild its table of interned strings (megabytes).
+            held.append(sum(trace.size for trace in traces if "pathlib" not in str(trace)))
 
     async def main():
         async with StreamingEngine.open(tmp_path / "data") as engine:

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 
+from aegis_cluster.backup import log_copy
 from aegis_cluster.backup.location import open_archive
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.restore import staging
@@ -135,24 +136,29 @@ def test_users_are_taken_over_and_nothing_about_the_old_nodes():
 
 
 @pytest.mark.simulation
-def test_ten_times_the_data_take_the_same_memory(site):
-    peaks = []
+def test_ten_times_the_data_take_the_same_memory(site, monkeypatch):
+    monkeypatch.setattr(log_copy, "RUN_BYTES", 20_000)  # one frame each, not a random number
+    steps = []
     with site.open(site.old) as engine:
         engine.create_topic("orders")
         for megabytes in (10, 90):
             for _ in range(megabytes):
                 engine.publish_many("orders", [os.urandom(10_000)] * 100)
             engine.backup(site.backups)
-    for number in (1, 2):
-        steps = []
+
+    def peak(number, name):
+        steps.clear()
         tracemalloc.start()
         try:
             backup = Backup(open_archive(site.backups), number)
-            target = site.new / str(number)
-            restore_directory(backup, target, None, progress=lambda *step: steps.append(step))  # noqa: B023
-            peaks.append(tracemalloc.get_traced_memory()[1])
+            target = site.new / f"{number}{name}"
+            restore_directory(backup, target, None, progress=lambda *step: steps.append(step))
+            return tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
+
+    # Twice, since any new path can make Python rebuild its table of interned strings (megabytes).
+    peaks = [min(peak(number, "a"), peak(number, "b")) for number in (1, 2)]
     assert peaks[1] < 1.5 * peaks[0]
     assert len(steps) > 10
     assert steps == sorted(steps)
