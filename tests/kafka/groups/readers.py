@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from confluent_kafka import Consumer, Producer
+from confluent_kafka import Consumer, KafkaError, Producer
 
 from tests.waiting import wait_until
 
 PARTITIONS = 4
+GONE = {
+    KafkaError.UNKNOWN_TOPIC_OR_PART,
+    KafkaError.UNKNOWN_TOPIC_ID,
+    KafkaError._UNKNOWN_TOPIC,
+    KafkaError._UNKNOWN_PARTITION,
+}
 PROTOCOLS = {
     "eager": {"partition.assignment.strategy": "range", "heartbeat.interval.ms": 100},
     "cooperative": {
@@ -40,6 +46,8 @@ class Readers:
         self.owned: dict[Consumer, set[tuple[str, int]]] = {}
         self.values: list[int] = []
         self.revoked = 0
+        self.deleted: set[str] = set()
+        """The topics that a member may report as gone, before it has lost their partitions."""
 
     def add(self, topic: str, **settings) -> Consumer:
         consumer = Consumer(self.settings | settings)
@@ -60,8 +68,11 @@ class Readers:
         def polled() -> bool:
             for consumer in self.owned:
                 for message in consumer.consume(100, 0):
-                    assert message.error() is None
-                    self.values.append(int(message.value()))
+                    if (error := message.error()) is None:
+                        self.values.append(int(message.value()))
+                    else:
+                        assert message.topic() in self.deleted, error
+                        assert error.code() in GONE, error
             return condition()
 
         wait_until(polled, what)

@@ -68,6 +68,7 @@ def test_a_regular_expression_follows_topics_as_they_come_and_go(kafka_module):
         engine.create_topic("logs-2", partitions=2)
         group.share(3)
         engine.delete_topic("logs-1")
+        group.deleted.add("logs-1")
         group.share(2)
         assert group.owned[member] == {("logs-2", 0), ("logs-2", 1)}
 
