@@ -13,7 +13,7 @@ from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest, MetadataRequest
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.aiokafka_parts import OrderedSet
-from aegis_cluster.testing.simulator.scheduler import START_MS
+from aegis_cluster.testing.simulator.scheduler import EVENTS_PER_SECOND_MAX, START_MS
 from tests.kafka.wire import framed, response_in
 
 pytestmark = pytest.mark.usefixtures("quiet")
@@ -118,6 +118,25 @@ def test_a_gateway_names_the_others_until_they_have_been_gone_for_a_while():
     everybody = ["node-1", "node-2", "node-3"]
     with simulated(1) as world:
         assert world.run(main()) == [everybody, everybody, everybody[:2]]
+
+
+def test_consumers_that_know_no_leader_and_reach_no_node_are_no_runaway():
+    async def main():
+        partition = TopicPartition("orders", 0)
+        consumers = [AIOKafkaConsumer(bootstrap_servers=world.kafka) for _ in range(4)]
+        for consumer in consumers:
+            await consumer.start()
+        world.nodes[0].kill()
+        for consumer in consumers:
+            consumer.assign([partition])
+        before = world.scheduler.events
+        await asyncio.sleep(2)
+        for consumer in consumers:
+            await consumer.stop()
+        return (world.scheduler.events - before) / 2
+
+    with simulated(1, nodes=1) as world:
+        assert world.run(main()) < EVENTS_PER_SECOND_MAX / 10
 
 
 def test_aiokafka_creates_a_topic_and_commits_a_transaction_at_the_simulated_time():

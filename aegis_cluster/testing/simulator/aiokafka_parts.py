@@ -1,13 +1,15 @@
 """What aiokafka takes from outside a simulation, and the replacements for it.
 
 Its compiled codec reads the machine's clock, it numbers the producers of the whole process, and it
-goes through sets whose order depends on addresses and on the hashes of texts.
+goes through sets whose order depends on addresses and on the hashes of texts. Only the time
+that computing takes slows its search for a broker.
 
 The rule it protects: the same seed gives the same run of a program that uses aiokafka.
 """
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import TYPE_CHECKING, Any, Final
 
@@ -60,6 +62,19 @@ def _append(builder: Any, *, timestamp: int | None, **record: Any) -> Any:
     return _APPEND(builder, timestamp=timestamp, **record)
 
 
+_UPDATE_METADATA: Final = client.AIOKafkaClient._metadata_update
+FAILED_UPDATE_S: Final = 0.01
+
+
+async def _update_metadata(*arguments: Any) -> bool:
+    """A consumer that knows no leader dials without a pause while no broker is up. That would end
+    the run as a `Runaway`, which no cluster can prevent."""
+    is_updated: bool = await _UPDATE_METADATA(*arguments)
+    if not is_updated:
+        await asyncio.sleep(FAILED_UPDATE_S)
+    return is_updated
+
+
 def _unless_excused(warn: Callable[[Any], None]) -> Callable[[Any], None]:
     """A finalizer that is silent about what a killed program has left open, and about connections,
     which aiokafka itself loses when it is cancelled while it dials."""
@@ -85,6 +100,7 @@ PARTS: Final[tuple[tuple[Any, str, Any], ...]] = (
     *((module, "set", OrderedSet) for module in _WITH_SETS),
     (subscription_state, "frozenset", SortedFrozenSet),
     (message_accumulator.BatchBuilder, "append", _append),
+    (client.AIOKafkaClient, "_metadata_update", _update_metadata),
     (AIOKafkaProducer, "_PRODUCER_CLIENT_ID_SEQUENCE", 0),
 )
 
