@@ -145,7 +145,7 @@ class Host:
         self.numbers = itertools.count(1)
         self._gateway = gateway
         self._arrived: list[_Request] = []
-        self._unanswered: set[asyncio.Future[Any]] = set()
+        self._unanswered: dict[asyncio.Future[Any], None] = {}  # ordered, so that a seed repeats
         self._woken = asyncio.Event()
         self._stored: dict[str, tuple[Member | None, int]] = {}
         """Each member as the coordinator has it, and its bytes there."""
@@ -172,7 +172,7 @@ class Host:
 
     def take(self, request: _Request) -> None:
         self._arrived.append(request)
-        self._unanswered.add(request.answer)
+        self._unanswered[request.answer] = None
         self._woken.set()
 
     async def run(self) -> None:
@@ -212,7 +212,7 @@ class Host:
             self.group.answers.append((request.answer, answer))
 
     def _answer(self, ticket: asyncio.Future[Any], answer: object) -> None:
-        self._unanswered.discard(ticket)
+        self._unanswered.pop(ticket, None)
         if not ticket.done():
             ticket.set_result(answer)
 
