@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import linecache
 import os
 import random
 import shutil
@@ -211,13 +212,15 @@ def test_a_wrong_place_gives_a_sentence(first, monkeypatch, capsys, words, code,
 def test_two_at_once_do_no_harm_and_hold_no_data_that_they_have_copied(tmp_path, monkeypatch):
     monkeypatch.setattr(log_copy, "RUN_BYTES", 20_000)
     monkeypatch.setattr(backups, "FRAMES_BYTES", 50_000)
-    held = []
+    snapshots = []
+
+    def interns(frame):
+        """Any new path can make Python rebuild its table of interned strings (megabytes)."""
+        return "sys.intern(" in linecache.getline(frame.filename, frame.lineno)
 
     def measure(done, total):
         if 0.8 * total < done < total:
-            traces = tracemalloc.take_snapshot().traces
-            # Any new path can make Python rebuild its table of interned strings (megabytes).
-            held.append(sum(trace.size for trace in traces if "pathlib" not in str(trace)))
+            snapshots.append(tracemalloc.take_snapshot())
 
     async def main():
         async with StreamingEngine.open(tmp_path / "data") as engine:
@@ -233,4 +236,5 @@ def test_two_at_once_do_no_harm_and_hold_no_data_that_they_have_copied(tmp_path,
 
     asyncio.run(main())
     assert damages(tmp_path / "both") == [None, None]
+    held = [sum(t.size for t in one.traces if not interns(t.traceback[0])) for one in snapshots]
     assert min(held) < 600_000  # of 3 MB; the least, because the node has work of its own
