@@ -9,7 +9,7 @@ from chaos import soak
 from chaos.processes import soak as processes
 
 ON_PROCESSES: Final = ("--processes", "--recheck", "--minutes", "--keys", "--no-keys")
-SIMULATED: Final = ("--simulator", "--seeds", "--jobs", "--old-age")
+SIMULATED: Final = ("--simulator", "--seeds", "--jobs", "--old-age", "--workload")
 
 
 def main() -> int:

@@ -4,8 +4,6 @@ The idea: three nodes become five, some get new addresses, with their data or wi
 first three leave. The operator's commands are killed at random moments and repeated, and the
 adversary works all the time. It pauses only for the checks between the steps: any two of five nodes
 may fail, and nodes find each other after a restart. All clients know only the first addresses.
-
-`python -m chaos.growth 20` runs the first twenty seeds.
 """
 
 from __future__ import annotations
@@ -13,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.connection.coordinators import internal_topic
@@ -22,7 +19,7 @@ from aegis_cluster.engine import StreamingEngine
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, METADATA_LOG, SCHEMAS_TOPIC
 from aegis_cluster.testing.plan import Plan
-from aegis_cluster.testing.simulation import Report, Simulation, Verdict
+from aegis_cluster.testing.simulation import Report, Simulation
 from aegis_cluster.testing.simulator import growth
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
@@ -262,17 +259,3 @@ class GrowingSimulation(Simulation):
 def run_seed(seed: int, steps: tuple[str, ...] = STEPS, founders: int = 3) -> Report:
     """Run one seed to its end."""
     return GrowingSimulation(seed, steps, founders).run()
-
-
-def main(seeds: int) -> int:
-    """Run the first seeds; return the worst verdict."""
-    worst = Verdict.OK
-    for seed in range(seeds):
-        report = run_seed(seed)
-        print(f"seed {seed}: {report.verdict.name}", *report.problems, sep="\n  ")
-        worst = max(worst, report.verdict)
-    return worst
-
-
-if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1])))

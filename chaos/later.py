@@ -1,4 +1,4 @@
-"""Messages for later, and long delays of `nack`, under faults: `python -m chaos.later 20`.
+"""Messages for later, and long delays of `nack`, under faults.
 
 A seed has the ordinary plan of its number, with more power cuts and clocks that jump. The checks
 use the simulator's true time.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-import sys
 from collections import Counter
 from datetime import timedelta
 from functools import partial
@@ -21,11 +20,11 @@ from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.errors import AegisError, OutcomeUnknown
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.plan import add_wrong_clocks, draw_plan
-from aegis_cluster.testing.simulation import Report, Simulation, Verdict
+from aegis_cluster.testing.simulation import Report, Simulation
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable
 
     from aegis_cluster import Receipt, StreamingEngine
     from aegis_cluster.testing.plan import Plan
@@ -233,18 +232,3 @@ def plan_for(seed: int, workload: str) -> Plan:
 def run_seed(seed: int, workload: str = "later", plan: Plan | None = None) -> Report:
     """Run one seed to its end."""
     return LaterSimulation(seed, plan or plan_for(seed, workload)).run()
-
-
-def main(seeds: range, run: Callable[[int, str], Report], workloads: Iterable[str]) -> int:
-    """Return the worst verdict."""
-    worst = Verdict.OK
-    for seed in seeds:
-        for workload in workloads:
-            report = run(seed, workload)
-            print(f"seed {seed}, {workload}: {report.verdict.name}", *report.problems, sep="\n  ")
-            worst = max(worst, report.verdict)
-    return worst
-
-
-if __name__ == "__main__":
-    sys.exit(main(range(*map(int, sys.argv[1:])), run_seed, KINDS))

@@ -1,7 +1,5 @@
 """Simulated runs in which nodes are drained, rebalanced and decommissioned while everything fails.
 
-    python -m chaos.moves --seeds 100
-
 The idea: besides the faults of a plan, a node is killed just when a step is taken: the controller
 when it has appended a command, a leader or its new member when the members have changed. Commands
 are killed, too. Once an act is acknowledged, nobody asks for it again, and a removed node is
@@ -12,11 +10,8 @@ The rule it protects: every acknowledged act ends, and no node is removed while 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import logging
 import random
-import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,12 +20,11 @@ from aegis_cluster.client.connection.status import client_for
 from aegis_cluster.cluster import moves as decisions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_LOG, NodeId
-from aegis_cluster.testing.simulation import Simulation, Verdict, replaced
+from aegis_cluster.testing.simulation import Simulation, replaced
 from aegis_cluster.testing.simulator.node import bootstrap_of
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from aegis_cluster.wire.messages.moves import Assignment, ChangeNode, Reassign, Rebalance
 from chaos.scenarios import scenario
-from chaos.soak import describe
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.shard import Shard
@@ -172,23 +166,3 @@ class Moving(Simulation):
             if partition.leads and not partition.is_alone:
                 return f"the drained node leads log {log_id}"
         return ""
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seeds", type=int, default=20)
-    parser.add_argument("--first", type=int, default=0)
-    given = parser.parse_args()
-    logging.disable(logging.CRITICAL)
-    failed = 0
-    for seed in range(given.first, given.first + given.seeds):
-        report = Moving(seed).run()
-        if report.verdict is not Verdict.OK:
-            failed += 1
-            print(describe(report))
-    print(f"{given.seeds} seeds, {failed} failed")
-    return int(failed > 0)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

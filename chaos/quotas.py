@@ -1,18 +1,13 @@
 """Clients of one user write or read at a quota, in a simulated cluster, beside another user.
 
-    python -m chaos.quotas --seeds 20
-
 Together they must get their rate within a fifth, without any error, although the work takes many
 times their timeouts. The other user must never wait. In some seeds the controller is killed.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import logging
 import random
-import sys
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -80,7 +75,7 @@ class Run:
             problems.append(f"the user got {SECONDS / self.seconds:.2f} of its quota")
         if self.other_s > OTHER_S_MAX and not self.kills:
             problems.append("the other user was slowed")
-        return problems
+        return [f"{problem} ({self})" for problem in problems]
 
     async def _main(self, world: World) -> None:
         async with StreamingEngine.connect(world.bootstrap) as admin:
@@ -142,23 +137,3 @@ class Run:
     def _check(self, values: list[Any]) -> None:
         if sorted(values) != sorted(self._values):
             raise ValueError("a reader got other messages than were written")
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seeds", type=int, default=20)
-    parser.add_argument("--first", type=int, default=0)
-    given = parser.parse_args()
-    logging.disable(logging.CRITICAL)
-    failed = 0
-    for seed in range(given.first, given.first + given.seeds):
-        run = Run(seed)
-        problems = run.play()
-        failed += bool(problems)
-        print(run, *problems, sep="\n  ")
-    print(f"{given.seeds} seeds, {failed} failed")
-    return int(failed > 0)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

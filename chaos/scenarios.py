@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.testing.plan import Plan, add_transactions, add_wrong_clocks, draw_plan
+from aegis_cluster.testing.simulation import Report, Simulation
 from aegis_cluster.testing.simulator.network import NetworkFaults
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 
@@ -82,6 +83,12 @@ STANDING: Final = {"kill": 1, "step_down": 2, "cut_node": 1}
 
 QUIET: Final[dict[str, int]] = {}
 """Logs become quiet because nobody writes; then a node dies, which may be a leader."""
+
+ALL: Final = (
+    *(PAUSE_KILL, PARTITION_KILL, POWER, OLD_LEADER, BAD_DISK, FAILED_SYNC, TORN, WIPED, MOVES),
+    *(FALLING_LEADERS, LEASE, RETENTION, CLOCKS, SCAVENGING, SCAVENGING_BEFORE_GAPS, COMPACTING),
+    *(PASSING, FULL_TABLES, MEMBERS, STANDING, QUIET),
+)
 
 SMALL_SEGMENT: Final = 8 * 1024
 """The segment size, so small that a compacted topic has closed segments within seconds."""
@@ -160,3 +167,9 @@ def transactional(
         plan.limits = replace(plan.limits, segment_bytes=SMALL_SEGMENT)
     plan.settle()
     return plan
+
+
+def run_seed(seed: int) -> Report:
+    """Run the scenario whose turn it is."""
+    faults = ALL[seed % len(ALL)]
+    return Simulation(seed, scenario(seed, faults, nodes=4 if "move" in faults else 3)).run()

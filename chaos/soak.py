@@ -2,7 +2,7 @@
 
 The idea: the output has everything to repeat a failure: seed, commit and command come first. The
 exit code shows the kind of failure: 126 a run that grows without bound, 127 a crash, 128 no
-progress, 129 a broken promise. With `--old-age`, each seed is a run of `chaos.age`.
+progress, 129 a broken promise. Each seed draws a row of `chaos.workloads`.
 """
 
 from __future__ import annotations
@@ -16,31 +16,27 @@ import signal
 import subprocess
 import sys
 import time
+import traceback
 from collections import Counter
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.testing.simulation import Verdict
+from aegis_cluster.errors import InvariantBroken
+from aegis_cluster.testing.simulation import Report, Verdict
 from aegis_cluster.testing.simulator.scheduler import Runaway
 from chaos.age import run as old_age
 from chaos.age.plan import KINDS, can_lower_limits
-from chaos.rolling.simulated import older_is_there, run_seed
+from chaos.workloads import WORKLOADS, draw
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from aegis_cluster.testing.simulation import Report
-
 ROOT: Final = Path(__file__).parents[1]
 SHOW_EVERY_S: Final = 10.0
-CPU_SECONDS_MAX: Final = 120
-"""The limit for the processor time of one seed; most need less than a second."""
-OLD_AGE_SECONDS_MAX: Final = 1_200
-"""The same for old age, where most need less than a minute."""
 MEMORY_BYTES_MAX: Final = 4 * 1024**3
 """The limit for the address space of one process; seeds need a few hundred MiB."""
 QUEUE_SEEDS: Final = 4
@@ -56,17 +52,25 @@ def commit() -> str:
     return done.stdout.strip() or "unknown"
 
 
-def command(seed: object, is_old: bool) -> str:
-    """The command that repeats a seed. is_old: one of old age."""
-    return f"./tools/soak{' --old-age' if is_old else ''} --seed {seed}"
+class Case(NamedTuple):
+    """One run."""
+
+    seed: int
+    workload: str
+
+    @property
+    def command(self) -> str:
+        """The command that repeats it, also after the table has changed."""
+        compiled = "" if can_lower_limits() else " --compiled"
+        return f"./tools/soak{compiled} --workload {self.workload} --seed {self.seed}"
 
 
-def describe(report: Report) -> str:
+def describe(report: Report, case: Case | None = None) -> str:
     """Everything that is needed to understand and repeat a failure."""
     lines = [
         f"SEED {report.seed}: {report.verdict.name}",
         f"commit {commit()}",
-        f"replay: {command(report.seed, isinstance(report, old_age.AgeReport))}",
+        *([f"replay: {case.command}"] if case else []),
         f"trace {report.trace}, {report.events} events, {report.counts}",
         *(f"  {problem}" for problem in report.problems),
         *(f"  known: {fault}" for fault in _known(report)),
@@ -85,33 +89,35 @@ class Finding:
     """The result of one seed. text: a description for people, empty without a failure. known: the
     known faults that it has shown."""
 
-    seed: int
+    case: Case
     verdict: Verdict
     text: str = ""
     known: tuple[str, ...] = ()
 
 
-def examine(seed: int, is_old: bool = False) -> Finding:
+def examine(case: Case) -> Finding:
     """Run one seed in this process, with a limit for its time."""
-    report = guarded(seed, is_old)
-    is_well = report.verdict is Verdict.OK
-    return Finding(seed, report.verdict, "" if is_well else describe(report), (*_known(report),))
+    report = guarded(case)
+    text = "" if report.verdict is Verdict.OK else describe(report, case)
+    return Finding(case, report.verdict, text, (*_known(report),))
 
 
-def guarded(seed: int, is_old: bool = False) -> Report:
+def guarded(case: Case) -> Report:
     """Run one seed. If it uses too much processor time, even within one event, it ends as
-    `Runaway`."""
-    seconds = OLD_AGE_SECONDS_MAX if is_old else CPU_SECONDS_MAX
+    a runaway."""
+    row = WORKLOADS[case.workload]
 
     def stop(*_: object) -> None:
-        raise Runaway(f"more than {seconds} seconds of computing for one seed")
+        raise Runaway(f"more than {row.seconds_max} seconds of computing for one seed")
 
     signal.signal(signal.SIGPROF, stop)
-    signal.setitimer(signal.ITIMER_PROF, seconds)
+    signal.setitimer(signal.ITIMER_PROF, row.seconds_max)
     try:
-        if is_old:
-            return old_age.run_seed(seed, tell=lambda line: print(line, flush=True))
-        return run_seed(seed)
+        return row.run(case.seed)
+    except (Runaway, MemoryError) as error:
+        return Report(case.seed, Verdict.RUNAWAY, [f"{type(error).__name__}: {error}"])
+    except (InvariantBroken, Exception):  # noqa: BLE001 - each is a finding of this run
+        return Report(case.seed, Verdict.CRASH, traceback.format_exc(limit=-8).splitlines())
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
 
@@ -123,40 +129,39 @@ def prepare() -> None:
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, hard))
 
 
-def here(seeds: Iterator[int], is_old: bool = False) -> Iterator[Finding]:
+def here(cases: Iterator[Case]) -> Iterator[Finding]:
     """Run one seed after another in this process."""
     prepare()
-    yield from (examine(seed, is_old) for seed in seeds)
+    yield from map(examine, cases)
 
 
-def side_by_side(seeds: Iterator[int], jobs: int, is_old: bool = False) -> Iterator[Finding]:
+def side_by_side(cases: Iterator[Case], jobs: int) -> Iterator[Finding]:
     """Run seeds in several processes; results come in the order in which they are ready."""
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, mp_context=context, initializer=prepare) as pool:
-        running: dict[Future[Finding], int] = {}
+        running: dict[Future[Finding], Case] = {}
         try:
             while True:
-                for seed in itertools.islice(seeds, QUEUE_SEEDS * jobs - len(running)):
-                    running[pool.submit(examine, seed, is_old)] = seed
+                for case in itertools.islice(cases, QUEUE_SEEDS * jobs - len(running)):
+                    running[pool.submit(examine, case)] = case
                 if not running:
                     return
                 done, _ = wait(running, return_when=FIRST_COMPLETED)
                 for future in done:
-                    seed = running.pop(future)
-                    yield _result(future, seed, is_old)
+                    yield _result(future, running.pop(future))
         finally:
             pool.shutdown(wait=True, cancel_futures=True)
 
 
-def _result(future: Future[Finding], seed: int, is_old: bool) -> Finding:
+def _result(future: Future[Finding], case: Case) -> Finding:
     try:
         return future.result()
     except BrokenProcessPool:
         text = (
-            f"SEED {seed} or one that ran at the same time ended its process\n"
-            f"replay: {command(seed, is_old)}"
+            f"SEED {case.seed} or one that ran at the same time ended its process\n"
+            f"replay: {case.command}"
         )
-        return Finding(seed, Verdict.CRASH, text)
+        return Finding(case, Verdict.CRASH, text)
 
 
 class Soak:
@@ -166,29 +171,26 @@ class Soak:
         self._options = options
         self._begun = time.monotonic()
         self._shown = self._begun
-        self._count = 0
+        self._drawn: Counter[str] = Counter()
         self._failed: list[Finding] = []
         self._known: Counter[str] = Counter()
 
     def run(self) -> Verdict:
         options = self._options
-        print(
-            f"seeds from {options.start} on, commit {commit()}; repeat one with"
-            f" {command('N', options.old_age)}",
-            flush=True,
-        )
-        if not (options.old_age or older_is_there()):
-            print("The history here lacks the last release, so all nodes run today's program.")
-        seeds, jobs, is_old = self._seeds(), options.jobs, options.old_age
-        for finding in here(seeds, is_old) if jobs == 1 else side_by_side(seeds, jobs, is_old):
-            self._count += 1
+        print(f"seeds from {options.start} on, commit {commit()}", flush=True)
+        for name, row in WORKLOADS.items():
+            if not options.workload and (why := row.obstacle()):
+                print(f"No seed draws {name}, because {why}.")
+        cases = (Case(seed, options.workload or draw(seed)) for seed in self._seeds())
+        for finding in here(cases) if options.jobs == 1 else side_by_side(cases, options.jobs):
+            self._drawn[finding.case.workload] += 1
             self._known.update(finding.known)
             if finding.verdict is not Verdict.OK:
                 self._failed.append(finding)
                 print(finding.text, flush=True)
                 if not options.keep_going:
                     break
-            self._show(finding.seed)
+            self._show(finding.case.seed)
         self._sum_up()
         return max((finding.verdict for finding in self._failed), default=Verdict.OK)
 
@@ -207,31 +209,32 @@ class Soak:
         now = time.monotonic()
         if now - self._shown >= SHOW_EVERY_S:
             self._shown = now
-            print(f"{self._count} seeds, near {seed}; {self._rate()}", flush=True)
+            print(f"{self._drawn.total()} seeds, near {seed}; {self._rate()}", flush=True)
 
     def _rate(self) -> str:
         seconds = time.monotonic() - self._begun
-        rate = self._count / max(seconds, 0.001)
-        pace = f"{60 * rate:.1f} a minute" if self._options.old_age else f"{rate:.1f} a second"
+        rate = self._drawn.total() / max(seconds, 0.001)
+        pace = f"{60 * rate:.1f} a minute" if rate < 1 else f"{rate:.1f} a second"
         return f"{seconds:.0f} s, {pace}"
 
     def _sum_up(self) -> None:
-        print(f"{self._count} seeds in {self._rate()}; {len(self._failed)} failed", flush=True)
-        for finding in sorted(self._failed, key=lambda one: one.seed):
-            again = command(finding.seed, self._options.old_age)
-            print(f"  {finding.verdict.name} {again}", flush=True)
+        count = self._drawn.total()
+        print(", ".join(f"{seeds} {name}" for name, seeds in self._drawn.most_common()))
+        print(f"{count} seeds in {self._rate()}; {len(self._failed)} failed", flush=True)
+        for finding in sorted(self._failed, key=lambda failed: failed.case):
+            print(f"  {finding.verdict.name} {finding.case.command}", flush=True)
         for fault, seeds in sorted(self._known.items()):
-            print(f"  known, in {seeds} of {self._count} seeds: {fault}", flush=True)
+            print(f"  known, in {seeds} of {count} seeds: {fault}", flush=True)
 
 
-def replay(seed: int, is_old: bool = False) -> Verdict:
+def replay(case: Case) -> Verdict:
     """Run one seed twice, and check that both runs are the same."""
-    print(f"SEED {seed}\ncommit {commit()}\nreplay: {command(seed, is_old)}")
+    print(f"SEED {case.seed}\ncommit {commit()}\nreplay: {case.command}")
     prepare()
-    first, second = guarded(seed, is_old), guarded(seed, is_old)
-    print(describe(first))
-    if first.trace != second.trace:
-        print(f"It is NOT deterministic: {first.trace} and {second.trace}")
+    first, second = guarded(case), guarded(case)
+    print(describe(first, case))
+    if (first.trace, first.verdict) != (second.trace, second.verdict):
+        print(f"It is NOT deterministic; the second run:\n{describe(second)}")
         return Verdict.CRASH
     return first.verdict
 
@@ -245,14 +248,18 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, help="time limit, in place of --seeds")
     parser.add_argument("--jobs", type=int, default=1, help="number of parallel processes")
     parser.add_argument("--keep-going", action="store_true", help="do not stop at a failure")
-    parser.add_argument("--old-age", action="store_true", help="let months pass in each seed")
+    only = f"run only this one of: {', '.join(WORKLOADS)}"
+    parser.add_argument("--workload", choices=WORKLOADS, metavar="NAME", help=only)
+    parser.add_argument(
+        "--old-age", action="store_const", dest="workload", const="old_age", help="run only old_age"
+    )
     options = parser.parse_args()
     if options.seeds is None:
-        options.seeds = len(KINDS) if options.old_age else 1_000
-    if options.old_age and not can_lower_limits():
-        parser.error("--old-age lowers limits that are fixed in compiled modules; use the source.")
+        options.seeds = len(KINDS) if options.workload == "old_age" else 1_000
+    if options.workload and (why := WORKLOADS[options.workload].obstacle()):
+        parser.error(f"{options.workload} cannot run here, because {why}.")
     if options.seed is not None:
-        return replay(options.seed, options.old_age)
+        return replay(Case(options.seed, options.workload or draw(options.seed)))
     return Soak(options).run()
 
 

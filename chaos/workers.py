@@ -1,4 +1,4 @@
-"""Workers, and events with their messages, under faults: `python -m chaos.workers 20`.
+"""Workers, and events with their messages, under faults.
 
 A seed has the plan of `chaos.later`. Workers are also killed, paused and cancelled.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import sys
 from collections import Counter, defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -16,7 +15,7 @@ from aegis_cluster.errors import OutcomeUnknown, Refused
 from aegis_cluster.event import Event, EventStore, Outgoing
 from aegis_cluster.testing.load.workload import Workload
 from aegis_cluster.testing.simulation import Report, Simulation
-from chaos.later import LATE_US, main, patiently, plan_for
+from chaos.later import LATE_US, patiently, plan_for
 
 if TYPE_CHECKING:
     from aegis_cluster import LeasedMessage, StreamingEngine
@@ -141,7 +140,3 @@ class WorkerSimulation(Simulation):
 def run_seed(seed: int, workload: str = "jobs") -> Report:
     """Run one seed to its end."""
     return WorkerSimulation(seed, plan_for(seed, workload)).run()
-
-
-if __name__ == "__main__":
-    sys.exit(main(range(*map(int, sys.argv[1:])), run_seed, KINDS))

@@ -17,8 +17,11 @@ from chaos.backups.workload import Backups, Killed, SlowCopies, SlowCuts
 from chaos.scenarios import COMPACTING, scenario
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from aegis_cluster.testing.load.workload import Workload
     from aegis_cluster.testing.plan import Plan
+    from aegis_cluster.testing.simulation import Report
     from aegis_cluster.testing.simulator.node import SimulatedNode
 
 FAULTS: Final = {"kill": 2, "power": 1, "step_down": 3, "cut_leader": 2, "pause": 1, "move": 2}
@@ -100,3 +103,8 @@ class BackupSimulation(Simulation):
             workload.nodes, workload.watch = self.nodes, self.watch
             workload.fail_cluster = self.adversary.strike
         return workload
+
+
+def run_seed(seed: int, plan: Callable[[int], Plan] | None = None) -> Report:
+    """Run one seed to its end."""
+    return BackupSimulation(seed, plan(seed) if plan else None).run()

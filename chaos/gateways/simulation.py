@@ -6,6 +6,7 @@ import random
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.testing.load.workloads import WORKLOADS
+from aegis_cluster.testing.plan import draw_additions, draw_plan
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from chaos.gateways.kafka.groups import KafkaGroups
@@ -17,7 +18,7 @@ from chaos.gateways.workload import GatewayWorkload
 
 if TYPE_CHECKING:
     from aegis_cluster.testing.load.workload import Workload
-    from aegis_cluster.testing.plan import Plan
+    from aegis_cluster.testing.simulation import Report
 
 THROUGH_GATEWAYS: Final[dict[str, type[Workload]]] = {
     "kafka_groups": KafkaGroups,
@@ -27,8 +28,6 @@ THROUGH_GATEWAYS: Final[dict[str, type[Workload]]] = {
     "kafka_transactions": KafkaTransactions,
     "schemas": Schemas,
 }
-GATEWAY_SHARE: Final = 1 / 8
-"""The share of seeds with one of these workloads."""
 
 
 class GatewaySimulation(Simulation):
@@ -36,16 +35,19 @@ class GatewaySimulation(Simulation):
 
     workload_kinds = WORKLOADS | THROUGH_GATEWAYS
 
-    def _draw_plan(self) -> Plan:
-        plan, rng = super()._draw_plan(), random.Random(f"gateways {self.seed}")
-        # Not beside another workload, whose operator may abort any transaction.
-        if rng.random() < GATEWAY_SHARE and not plan.workloads and plan.transactions is None:
-            plan.workloads = (rng.choice(sorted(THROUGH_GATEWAYS)),)
-            plan.safety_us = max(plan.safety_us, 4 * SECOND)
-        return plan
-
     def _new_workload(self, name: str) -> Workload:
         workload = super()._new_workload(name)
         if isinstance(workload, GatewayWorkload):
             workload.nodes = self.nodes
         return workload
+
+
+def run_seed(seed: int, workload: str) -> Report:
+    """Run the plan of a seed with this workload."""
+    plan = draw_plan(random.Random(seed))
+    draw_additions(plan, seed, [workload])
+    plan.workloads = (workload,)
+    if workload in THROUGH_GATEWAYS:
+        plan.transactions = None  # an operator of either may abort any transaction
+        plan.safety_us = max(plan.safety_us, 4 * SECOND)
+    return GatewaySimulation(seed, plan).run()

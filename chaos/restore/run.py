@@ -59,6 +59,15 @@ class Taken(NamedTuple):
     shop: Shop
 
 
+def run_seed(seed: int) -> list[str]:
+    """Return a sentence for each problem."""
+    try:
+        restore_and_go_on(seed, back_up(seed))
+    except Broken as error:
+        return [str(error)]
+    return []
+
+
 def back_up(seed: int) -> Taken:
     rng = random.Random(f"backup {seed}")
     shop, nodes, archive = Shop(rng), rng.choice((1, 3)), MemoryArchive()

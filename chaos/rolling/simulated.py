@@ -31,7 +31,6 @@ from aegis_cluster.testing.simulator import operations
 from aegis_cluster.testing.simulator.node import SimulatedNode
 from aegis_cluster.testing.simulator.process import SimulatedProcess
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
-from chaos.gateways.simulation import GatewaySimulation
 from chaos.rolling.inside import load
 from chaos.rolling.programs import PREVIOUS, NotThere, released
 
@@ -52,8 +51,6 @@ ROLL_US: Final = 400 * MS
 """The mean time between two restarts with a chosen program."""
 FINALIZE_US: Final = 100 * MS
 EARLY_SHARE: Final = 0.3
-ROLLED_SHARE: Final = 1 / 8
-"""The share of seeds that run two releases."""
 NEVER_FINALIZED_SHARE: Final = 1 / 4
 """The share of runs whose cluster is still at a release before that of the older program."""
 
@@ -66,16 +63,6 @@ def older_is_there() -> bool:
     except NotThere:
         return False
     return True
-
-
-def is_rolled(seed: int) -> bool:
-    """Whether a seed runs nodes of both releases."""
-    return random.Random(f"both releases {seed}").random() < ROLLED_SHARE and older_is_there()
-
-
-def run_seed(seed: int) -> Report:
-    """Run one seed, with nodes of one release or of both."""
-    return (RolledSimulation if is_rolled(seed) else GatewaySimulation)(seed).run()
 
 
 def module(release: str, name: str) -> Any:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster.testing.simulation import Report, Verdict
-from aegis_cluster.testing.simulator.scheduler import Runaway
 from chaos import soak
+from chaos.workloads import WORKLOADS, Row, draw, reporting
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -37,7 +37,8 @@ def fail_at(monkeypatch: pytest.MonkeyPatch, verdicts: dict[int, Verdict]) -> No
             report.fail(verdicts[seed], ["something went wrong"])
         return report
 
-    monkeypatch.setattr(soak, "run_seed", run_seed)
+    for name, row in WORKLOADS.items():
+        monkeypatch.setitem(WORKLOADS, name, Row(row.weight, run_seed))
 
 
 @pytest.mark.parametrize("verdict", [v for v in Verdict if v is not Verdict.OK])
@@ -48,7 +49,7 @@ def test_each_kind_of_failure_has_its_exit_code(
     assert run(monkeypatch, "--seeds", "20") == verdict
     said = capsys.readouterr().out
     assert f"SEED 7: {verdict.name}" in said
-    assert "./tools/soak --seed 7" in said
+    assert f"./tools/soak --workload {draw(7)} --seed 7" in said
     assert f"commit {soak.commit()}" in said
     assert "8 seeds in" in said
 
@@ -78,8 +79,8 @@ def test_keep_going_lists_all_failed_seeds_at_the_end(
     lines = capsys.readouterr().out.splitlines()
     assert "2 failed" in lines[-3]
     assert lines[-2:] == [
-        "  LIVENESS ./tools/soak --seed 3",
-        "  SAFETY ./tools/soak --seed 8",
+        f"  LIVENESS ./tools/soak --workload {draw(3)} --seed 3",
+        f"  SAFETY ./tools/soak --workload {draw(8)} --seed 8",
     ]
 
 
@@ -88,7 +89,29 @@ def test_a_seed_that_spins_in_one_event_is_stopped(monkeypatch: pytest.MonkeyPat
         while True:
             pass
 
-    monkeypatch.setattr(soak, "CPU_SECONDS_MAX", 0.1)
-    monkeypatch.setattr(soak, "run_seed", spin)
-    with pytest.raises(Runaway, match="seconds of computing"):
-        soak.guarded(1)
+    monkeypatch.setitem(WORKLOADS, "spin", Row(1, spin, seconds_max=0.1))
+    report = soak.guarded(soak.Case(1, "spin"))
+    assert report.verdict is Verdict.RUNAWAY
+    assert "seconds of computing" in report.problems[0]
+
+
+@pytest.mark.parametrize(
+    ("problems_of", "verdict"),
+    [(lambda _: ["a job is lost"], Verdict.SAFETY), (lambda _: {}["a job is lost"], Verdict.CRASH)],
+)
+def test_the_printed_command_repeats_a_failure(problems_of, verdict, monkeypatch, capsys):
+    fail_at(monkeypatch, {})
+    monkeypatch.setitem(WORKLOADS, "new", Row(100, reporting(problems_of)))
+    assert run(monkeypatch) == verdict
+    _, _, *arguments = capsys.readouterr().out.splitlines()[-1].split()
+    assert run(monkeypatch, *arguments) == verdict
+    assert "a job is lost" in capsys.readouterr().out
+
+
+def test_a_workload_that_cannot_run_is_named_and_not_drawn(monkeypatch, capsys):
+    fail_at(monkeypatch, {})
+    monkeypatch.setitem(WORKLOADS, "new", Row(10_000, pytest.fail, obstacle=lambda: "it rains"))
+    assert run(monkeypatch, "--seeds", "5") == 0
+    assert "No seed draws new, because it rains." in capsys.readouterr().out
+    with pytest.raises(SystemExit):
+        run(monkeypatch, "--workload", "new")

@@ -82,5 +82,5 @@ def test_the_command_names_known_faults_and_fails_on_others(monkeypatch, capsys)
     assert "known, in 2 of 2 seeds: a compacted topic grows with every write" in said
     code, said = run("5")
     assert code == 126
-    assert "replay: ./tools/soak --old-age --seed 2" in said
+    assert "replay: ./tools/soak --workload old_age --seed 2" in said
     assert "memory: it grows" in said

@@ -13,7 +13,8 @@ from aegis_cluster.testing.plan import Plan
 from aegis_cluster.testing.simulation import Verdict
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from chaos.rolling import simulated
-from chaos.rolling.simulated import ENDS, OLD, RolledSimulation, is_rolled, run_seed
+from chaos.rolling.simulated import ENDS, OLD, RolledSimulation
+from chaos.workloads import WORKLOADS, draw
 
 pytestmark = [pytest.mark.usefixtures("old"), pytest.mark.simulation]
 
@@ -75,8 +76,8 @@ def test_a_seed_always_gives_the_same_run() -> None:
 
 
 def test_some_seeds_run_both_releases() -> None:
-    rolled = [seed for seed in range(32) if is_rolled(seed)]
-    assert 1 < len(rolled) < 8
-    for report in map(run_seed, rolled[:4]):
+    rolled = [seed for seed in range(100) if draw(seed) == "two_releases"]
+    assert 3 < len(rolled) < 20
+    for report in map(WORKLOADS["two_releases"].run, rolled[:4]):
         assert report.acts[0].startswith("releases:")
         assert report.verdict is Verdict.OK, report.problems
