@@ -20,9 +20,9 @@ from aegis_cluster.errors import UnsupportedVersion
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-PROGRAM: Final = "0.3.0.dev0"
+PROGRAM: Final = "0.4.0.dev0"
 
-RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3"}
+RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3", 4: "0.4"}
 """Release names, by the number that programs use. The number is also the newest version of the
 protocol that a release speaks; it speaks all earlier ones, too."""
 NEWEST: Final = max(RELEASES)
@@ -318,9 +318,7 @@ MYSQL_NOTES: Final = Addition(
     3,
     True,
 )
-BACKUPS: Final = Addition(
-    "backups", "their manifests, whose version is this release's number, and chunks", 3, True
-)
+BACKUPS: Final = Addition("backups", "their manifests, whose version is 3, and chunks", 3, True)
 METADATA_CHANGES: Final = Addition(
     "requests about topics and for status, and their replies",
     "only the topics that have changed; only some replicas; several changes at once",

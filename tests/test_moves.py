@@ -126,7 +126,7 @@ def test_a_dead_node_is_given_up_before_finalize_and_refused_when_it_returns():
             await asyncio.sleep(1)
             assert "node-1 was removed from its cluster" in world.nodes[0].ends[-1]
 
-    with simulated(nodes=4, shards=2, finalized=versions.PREVIOUS) as world:
+    with simulated(nodes=4, shards=2, finalized=versions.MOVES.since - 1) as world:
         world.run(main(world))
 
 

@@ -95,7 +95,7 @@ def new_start(
         if command is not None:
             table.apply(LogIndex(table.index + 1), command)
 
-    apply(Finalize(versions.NEWEST))
+    apply(Finalize(versions.RECOVERIES.since))
     for node in sorted(table.nodes.keys() & given_up):
         apply(RemoveNode(node))
     apply(recover(table, choices, now_ms))

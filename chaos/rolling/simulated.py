@@ -17,8 +17,6 @@ import importlib
 import random
 from dataclasses import asdict, fields, replace
 from functools import cache, partial
-from operator import attrgetter
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
@@ -43,8 +41,6 @@ if TYPE_CHECKING:
     from aegis_cluster.testing.simulation import Report
 
 OLD: Final = PREVIOUS
-KNOBS_MOVED: Final = {"broker.replica.last_snapshot": "broker.replica.partition"}
-"""Where the older program has the constants of a module that it lacks."""
 ENDS: Final = ("finalized", "finalized", "taken back", "mixed")
 TOO_NEW: Final = f"A metadata command has version {versions.NEWEST};"
 ROLL_US: Final = 400 * MS
@@ -128,7 +124,6 @@ class RolledSimulation(Simulation):
     nodes: list[RolledNode]  # type: ignore[assignment]
 
     def __init__(self, seed: int, plan: Plan | None = None) -> None:
-        _give_todays_names()
         self._rolls = random.Random(f"releases {seed}")
         super().__init__(seed, plan)
         self.end = self._rolls.choice(ENDS)
@@ -216,36 +211,16 @@ def _assign_replicas(table: Any, **wanted: Any) -> Any:
     """Create the command for a move with the program that the controller runs."""
     if isinstance(table, MetadataTable):
         return assign_replicas(table, **wanted)
-    return module(OLD, "cluster.controller").place_replicas(table, **wanted)
+    return module(OLD, "cluster.controller").assign_replicas(table, **wanted)
 
 
 def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
     """Replace the same constants in the older program."""
     wanted: list[tuple[ModuleType, str, Any]] = [(operations, "assign_replicas", _assign_replicas)]
     for place, name, value in knobs(plan):
-        now = place.__name__.removeprefix("aegis_cluster.")
-        old = module(OLD, KNOBS_MOVED.get(now, now))
+        old = module(OLD, place.__name__.removeprefix("aegis_cluster."))
         wanted.append((old, name, _old_config(plan) if name == "new_config" else value))
     return replaced(wanted)
-
-
-@cache
-def _give_todays_names() -> None:
-    """Let the simulator read the older program's objects by the names that today's have."""
-    partition = module(OLD, "broker.replica.partition").Partition
-    for kind in (partition, module(OLD, "wire.descriptions").PartitionInfo):
-        kind.log_id = property(attrgetter("group"))
-    partition.applier = property(lambda old: SimpleNamespace(folded=max(old.applied, old._folded)))
-    store = module(OLD, "storage.store").ShardStore
-    store.rounds = property(lambda old: old)
-    store.checkpoints = property(
-        lambda old: SimpleNamespace(
-            is_due=old.checkpoint_due,
-            begin=old.begin_checkpoint,
-            sync=old.sync_checkpoint,
-            end=old.end_checkpoint,
-        )
-    )
 
 
 def _old_config(plan: Plan) -> Any:

@@ -157,7 +157,12 @@ def test_every_command_has_its_stored_fields_here() -> None:
 
 
 @pytest.mark.parametrize(
-    ("written", "release"), [("9302a866696e616c697a6502", 2), ("9303a866696e616c697a6503", 3)]
+    ("written", "release"),
+    [
+        ("9302a866696e616c697a6502", 2),
+        ("9303a866696e616c697a6503", 3),
+        ("9304a866696e616c697a6504", 4),
+    ],
 )
 def test_the_command_that_finalizes_has_the_version_of_its_release(written, release) -> None:
     assert CODEC.decode(bytes.fromhex(written)) == Finalize(release)

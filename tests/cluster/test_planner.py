@@ -246,7 +246,7 @@ def test_acts_can_be_repeated_and_contradicting_ones_are_refused():
 
 def test_nothing_new_is_stored_before_finalize_which_a_lost_node_need_not_block():
     table = Cluster().table
-    table.release = versions.PREVIOUS
+    table.release = versions.MOVES.since - 1
     with pytest.raises(UnsupportedVersion, match="finalize --without node-3"):
         moves.require_finalized(table, down=[3])
     assert not controller.register_node(table, replace(table.nodes[1], rack="a")).info.rack

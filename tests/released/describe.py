@@ -25,21 +25,28 @@ MODULES = {
     "aegis_cluster.cdc": None,
     "aegis_cluster.cdc.debezium": None,
     "aegis_cluster.cdc.mirror": None,
+    "aegis_cluster.cdc.mirror.mirror": None,
     "aegis_cluster.cdc.mysql": None,
     "aegis_cluster.cdc.postgres": None,
     "aegis_cluster.cdc.sqlite": None,
     "aegis_cluster.cdc.subscription": None,
-    "aegis_cluster.client.leases": ["Leases"],
+    "aegis_cluster.cli.records": None,
+    "aegis_cluster.client.leases": ["Lease", "Leases"],
     "aegis_cluster.engine": None,
     "aegis_cluster.errors": None,
     "aegis_cluster.event": None,
     "aegis_cluster.integrations.eventsourcing": None,
+    "aegis_cluster.node.log_files": None,
     "aegis_cluster.stream": None,
+    "aegis_cluster.stream.running": ["Running"],
     "aegis_cluster.subscribe_config": None,
     "aegis_cluster.sync": None,
     "aegis_cluster.testing": None,
+    "aegis_cluster.testing.kafka_broker": ["KafkaBroker", "kafka_broker"],
+    "aegis_cluster.testing.kafka_cluster": ["ClusterBroker", "KafkaCluster", "kafka_cluster"],
     "aegis_cluster.testing.plan": ["Plan"],
     "aegis_cluster.testing.postgres_server": ["postgres"],
+    "aegis_cluster.testing.pytest_plugin": None,
     "aegis_cluster.testing.scheduler": ["SECOND"],
     "aegis_cluster.testing.simulation": ["run_seed"],
     "aegis_cluster.testing.streams": None,
@@ -47,6 +54,7 @@ MODULES = {
     "aegis_cluster.testing.verdicts.anomalies": None,
     "aegis_cluster.testing.world": ["World"],
     "aegis_cluster.versions": ["NEWEST", "OLDEST", "PROGRAM", "RELEASES"],
+    "aegis_cluster.wire.batch": None,
 }
 
 
@@ -62,13 +70,22 @@ def public_names(module: Any, names: list[str] | None) -> list[str]:
     )
 
 
-def describe_names() -> dict[str, Any]:
-    found = {}
-    for place, names in MODULES.items():
-        module = importlib.import_module(place)
+def public_values(modules: dict[str, list[str] | None]):
+    """Yield each full name with its value, as far as this release has them."""
+    for place, names in modules.items():
+        try:
+            module = importlib.import_module(place)
+        except ModuleNotFoundError as error:
+            if not place.startswith(error.name):
+                raise
+            continue
         for name in public_names(module, names):
-            found[f"{place}.{name}"] = describe(getattr(module, name))
-    return found
+            if hasattr(module, name):
+                yield f"{place}.{name}", getattr(module, name)
+
+
+def describe_names() -> dict[str, Any]:
+    return {name: describe(value) for name, value in public_values(MODULES)}
 
 
 def describe(value: Any) -> dict[str, Any]:
@@ -112,9 +129,18 @@ def parameters(function: Any) -> list[list[Any]]:
     ]
 
 
-def describe_commands(command: click.Command, path: str = "aegis") -> dict[str, Any]:
+def commands(command: click.Command, path: str = "aegis"):
+    """Yield a command and all below it, each after its words."""
+    yield path, command
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from commands(command.get_command(context, name), f"{path} {name}")
+
+
+def describe_commands(root: click.Command) -> dict[str, Any]:
     """Return each command with its options and arguments."""
-    found: dict[str, Any] = {
+    return {
         path: [
             {
                 "names": sorted([*parameter.opts, *parameter.secondary_opts]),
@@ -125,14 +151,8 @@ def describe_commands(command: click.Command, path: str = "aegis") -> dict[str, 
             }
             for parameter in command.params
         ]
+        for path, command in commands(root)
     }
-    if isinstance(command, click.Group):
-        context = click.Context(command)
-        for name in command.list_commands(context):
-            below = command.get_command(context, name)
-            assert below is not None
-            found |= describe_commands(below, f"{path} {name}")
-    return found
 
 
 def by_lines(found: dict[str, Any]) -> str:

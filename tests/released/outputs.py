@@ -1,22 +1,39 @@
-"""Records what scripts depend on: the exit codes and JSON fields of the commands in one session.
+"""Records what scripts depend on: exit codes, HTTP statuses and JSON fields in one session.
 
-python -m tests.released.outputs >tests/data/released/VERSION/outputs.json
+python -m tests.released.outputs one-node >tests/data/released/VERSION/outputs.json
 """
 
 from __future__ import annotations
 
 import json
 import re
-import subprocess
+import sqlite3
 import sys
 import tempfile
+from contextlib import chdir, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
 
+from click.testing import CliRunner
+
+from aegis_cluster import sync
+from aegis_cluster.cdc import SQLiteSource
+from aegis_cluster.cli.app import run
+from aegis_cluster.errors import ProducerFenced, TransactionAborted
 from aegis_cluster.node.free_ports import free_base_port
+from aegis_cluster.node.node_files import bootstrap_of, load_nodes
 from tests.released.describe import by_lines
+from tests.waiting import PATIENCE_S, wait_until
 
-AEGIS = [sys.executable, "-m", "aegis_cluster.cli"]
+PASSWORD = "a password"
+FILES = {
+    "orders.jsonl": '{"id": "a", "n": 1}\n{"id": "b", "n": 2}\n',
+    "shop.toml": '[cdc]\nsource = "sqlite:shop.db"\n',
+    "views.py": "from tests.released.program import Balances\nbalances = Balances()\n",
+}
 SESSION = """
 cluster up --nodes 1 --base-port PORT --json
 cluster status --json
@@ -58,7 +75,129 @@ cluster kill node-1 --json
 cluster status --timeout 1s --json
 cluster down --json
 frobnicate
+cluster up --ui --http-port HTTP --json
 """
+BESIDE_A_PROGRAM = """
+cluster status --all --partitions --json
+cluster moves --json
+cluster rebalance --dry-run --json
+cluster recover --dry-run --json
+partition recover jobs/0 --dry-run --json
+node list --json
+node add --dry-run --json
+node drain node-1 --dry-run --json
+node undrain node-1 --dry-run --json
+node decommission node-1 --dry-run --json
+keys show worker.key --json
+consume jobs --from earliest --to-end --json --group counters
+find jobs --key k --json
+sql FROM"jobs" --json
+subscription list --topic jobs --json
+subscription describe jobs workers --json
+subscription parked jobs workers --json
+subscription dead jobs workers --traceback --json
+explain subscription jobs/workers --watch 10ms --json
+txn list --open --json
+txn describe open --json
+explain txn open --json
+event append account-2 --type Paid --data {"amount":1} --topic bank --json
+event project views:balances --file views.sqlite --topic bank --json
+cdc status --json
+GET /ui/api/feeds
+cdc verify shop.toml --json
+cdc snapshot users --json
+publish jobs --file orders.jsonl --delay 1h --json
+later list --json
+later list jobs --json
+GET /topics
+GET /topics/jobs
+GET /topics/nothing
+POST /topics/jobs/messages {"key":"k","payload":1}
+POST /topics/jobs/messages {"wrong":1}
+GET /topics/jobs/messages?from=earliest
+POST /topics/bank/streams/account-3 {"type":"Opened"}
+GET /topics/bank/streams/account-3
+GET /topics/bank/streams
+GET /topics/bank/events
+POST /sql {"query":"SELECT(1)"}
+GET /ui/
+GET /ui/api/me
+GET /ui/api/cluster
+GET /ui/api/rates
+GET /ui/api/work
+GET /ui/api/topics
+GET /ui/api/topics/jobs
+GET /ui/api/topics/jobs/search
+GET /ui/api/topics/jobs/keys
+GET /ui/api/topics/jobs/tail
+GET /ui/api/topics/jobs/messages/0/0
+POST /ui/api/topics/jobs/messages {"payload":1}
+GET /ui/api/groups
+GET /ui/api/groups/counters
+GET /ui/api/queues
+GET /ui/api/queues/jobs/workers
+GET /ui/api/queues/jobs/workers/dead
+GET /ui/api/later
+GET /ui/api/later/jobs
+GET /ui/api/explain/topic/jobs
+later cancel RECEIPT --json
+POST /ui/api/later/jobs/cancel {"id":"RECEIPT"}
+subscription replay jobs workers --json
+POST /ui/api/queues/jobs/workers/replay {"all":true}
+subscription reset jobs workers --to earliest --json
+subscription delete jobs workers --json
+txn abort open --json
+cdc stop --json
+"""
+AFTER_THE_PROGRAM = """
+user add bob --json
+user token add bob --expires 90d --note alerts --json
+user token list --json
+user token remove TOKEN --json
+acl add --user bob --allow all --cluster --json
+acl add --user bob --producer --topic jobs --json
+acl enable --without-keys --json
+GET /topics/bank
+acl list --json
+acl test --user bob --operation write --topic jobs --json
+acl test --user bob --operation read --topic jobs --json
+quota set --user bob --write 1MB/s --read 1MB/s --json
+quota list --json
+quota remove --user bob --json
+backup create backups --json
+backup create backups --full --json
+backup list backups --json
+backup verify backups --json
+backup verify nothing --json
+backup restore backups --topic jobs --as restored --json
+backup restore backups --into restored --embedded --json
+backup prune backups --keep 1 --json
+backup delete backups 2 --json
+acl log --json
+acl refusals --json
+acl disable --json
+acl remove --user bob --all --json
+doctor --all --json
+cluster kill --json node-1
+log salvage jobs/0 --output jobs.jsonl --json
+node format --config nodes/node-1.toml --json
+node health --config nodes/node-1.toml
+"""
+THREE_NODES = """
+cluster up --base-port PORT --json
+kafka up --port KAFKA --json
+kafka status --json
+topic create pair --partitions 3 --replication-factor 2 --json
+node drain node-3 --dry-run --json
+node decommission node-3 --dry-run --json
+cluster kill node-3 --json
+partition recover pair/0 pair/1 pair/2 --dry-run --json
+cluster kill node-2 --json
+cluster recover --dry-run --json
+kafka down --json
+"""
+OF_THE_MACHINE = "doctor --all --json"
+"""Its exit code tells whether this machine is fit."""
 
 
 def shape(value: Any) -> Any:
@@ -89,30 +228,85 @@ def read(text: str) -> Any:
         return [json.loads(line) for line in text.splitlines()]
 
 
-def run_session(folder: Path) -> dict[str, Any]:
-    """Return the exit code of each command and the shape of its output."""
-    (folder / "orders.jsonl").write_text('{"id": "a", "n": 1}\n{"id": "b", "n": 2}\n')
-    found: dict[str, Any] = {}
-    port = str(free_base_port(nodes=1))
+def aegis(words: list[str]) -> tuple[int, Any]:
+    """Run a command in this process; return its exit code and its JSON."""
+    with CliRunner().isolation(input=PASSWORD) as (output, errors, _):
+        code = run(words)
+        sys.stdout.flush()
+        text, notes = output.getvalue().decode(), errors.getvalue().decode()
+    sys.stderr.write(notes)
+    return code, read(text) if text.strip() else None
+
+
+def http(port: str, method: str, path: str, body: str = "", **headers: str) -> tuple[int, Any]:
+    """Return the status and the JSON of an answer; of any other answer, its media type as a key."""
+    url = f"http://127.0.0.1:{port}{path}"
+    request = Request(url, body.encode() or None, headers, method=method)
     try:
-        for line in SESSION.strip().splitlines():
-            words = [re.sub("^PORT$", port, word) for word in line.split()]
-            done = subprocess.run(
-                [*AEGIS, *words],
-                cwd=folder,
-                input="a password",
-                capture_output=True,
-                text=True,
-                timeout=90,
-                check=False,
-            )
-            told = shape(read(done.stdout)) if done.stdout.strip() else None
-            found[line] = {"code": done.returncode, "json": told}
-    finally:
-        subprocess.run([*AEGIS, "cluster", "down"], cwd=folder, capture_output=True, check=False)
-    return found
+        answer = urlopen(request, timeout=PATIENCE_S)
+    except HTTPError as error:
+        answer = error
+    with answer:
+        kind = answer.headers.get_content_type()
+        return answer.status, read(answer.read().decode()) if "json" in kind else {kind: True}
+
+
+@contextmanager
+def program():
+    """Give the commands something to show. Yields the id of a delayed message."""
+    with closing(sqlite3.connect("shop.db")) as database:
+        database.executescript("CREATE TABLE users (id PRIMARY KEY); INSERT INTO users VALUES (1)")
+    with sync.StreamingEngine.connect(bootstrap_of(load_nodes(Path.cwd()))) as engine:
+        for topic in ("jobs", "dead", "drafts"):
+            engine.create_topic(topic)
+        with engine.persistent_subscription("jobs", "workers", dead_letter="dead") as jobs:
+            for _ in range(2):
+                engine.publish("jobs", {"n": 1}, key="k")
+            jobs.poll(1, timeout=PATIENCE_S)[0].park("for a person")
+            jobs.poll(1, timeout=PATIENCE_S)[0].nack(retry=False, reason=ValueError("wrong"))
+            wait_until(jobs.dead_letters, "the dead letter is written")
+        with (
+            sync.CDCEngine(engine, SQLiteSource("shop.db")),
+            suppress(ProducerFenced, TransactionAborted),  # by `txn abort`
+            engine.producer(transactional_id="open", transaction_timeout="15m") as producer,
+            producer.transaction() as transaction,
+        ):
+            transaction.send("drafts", 1)
+            producer.flush()
+            yield engine.publish("jobs", {"n": 1}, key="k", delay="1h").id
+
+
+def play(lines: str, values: dict[str, str]):
+    """Yield each line with its code and the shape of its output. values: of words in capitals."""
+    for line in lines.strip().splitlines():
+        words = re.sub("|".join(values), lambda word: values[word[0]], line).split()
+        code, output = http(values["HTTP"], *words) if words[0].isupper() else aegis(words)
+        if line.startswith("user token add"):
+            values["TOKEN"] = output["id"]
+        told = None if output is None else shape(output)
+        yield line, {"code": None if line == OF_THE_MACHINE else code, "json": told}
+
+
+def one_node(values: dict[str, str]):
+    for name, text in FILES.items():
+        Path(name).write_text(text)
+    yield from play(SESSION, values)
+    with program() as values["RECEIPT"]:
+        yield from play(BESIDE_A_PROGRAM, values)
+    yield from play(AFTER_THE_PROGRAM, values)
+
+
+def run_session(name: str, parent: str | None = None) -> dict[str, Any]:
+    """Play a session in a new directory."""
+    session = {"one-node": one_node, "three-nodes": partial(play, THREE_NODES)}[name]
+    port = free_base_port()
+    values = {"PORT": str(port), "HTTP": str(port + 10), "KAFKA": str(port + 20)}
+    with tempfile.TemporaryDirectory(dir=parent) as folder, chdir(folder):
+        try:
+            return dict(session(values))
+        finally:
+            aegis(["cluster", "down", "--json"])
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as name:
-        sys.stdout.write(by_lines(run_session(Path(name))))
+    sys.stdout.write(by_lines(run_session(*sys.argv[1:])))

@@ -1,6 +1,6 @@
 """Lets a release from the project's history write the files that its folder lacks.
 
-python -m tests.released.record 0.2.0
+python -m tests.released.record 0.3.0
 """
 
 from __future__ import annotations
@@ -51,20 +51,40 @@ def module_of(name: str, *words: str):
     return lambda program, folder: run(program, f"tests.released.{name}", *words, folder)
 
 
-TEXTS = {"public.json": "describe", "outputs.json": "outputs", "routes.json": "routes"}
+TEXTS = {
+    "public.json": "describe",
+    "defaults.json": "defaults",
+    "outputs.json": "outputs one-node",
+    "three-nodes.json": "outputs three-nodes",
+    "routes.json": "routes",
+}
 ARCHIVES = {
     "data.tar.gz": module_of("program"),
     "capture.tar.gz": module_of("capture"),
     "doors.tar.gz": module_of("doors", "store"),
     "never-finalized.tar.gz": never_finalized,
     "cluster.tar.gz": cluster,
+    "shop.tar.gz": module_of("shop"),
 }
-NOT_IN_THE_FIRST = {"routes.json", "doors.tar.gz", "never-finalized.tar.gz"}
+SINCE = {
+    "routes.json": 2,
+    "doors.tar.gz": 2,
+    "never-finalized.tar.gz": 2,
+    "shop.tar.gz": 3,
+    "three-nodes.json": 3,
+}
+"""The first release that has a file, unless all have it."""
+
+
+def text_of(program: Program, name: str, *arguments: object) -> str:
+    """Return what a program writes into one of the JSON files."""
+    return run(program, *f"tests.released.{TEXTS[name]}".split(), *arguments)
 
 
 def missing(release: str) -> list[str]:
     """The names of the files that the folder of a release lacks."""
-    names = {*TEXTS, *ARCHIVES} - (NOT_IN_THE_FIRST if release == versions.FIRST_PROGRAM else set())
+    number = versions.release_of(release)
+    names = [name for name in TEXTS | ARCHIVES if SINCE.get(name, versions.FIRST) <= number]
     return sorted(name for name in names if not (FOLDER / release / name).exists())
 
 
@@ -73,7 +93,7 @@ def record(release: str) -> None:
     (FOLDER / release).mkdir(exist_ok=True)
     for name in missing(release):
         if name in TEXTS:
-            (FOLDER / release / name).write_text(run(program, f"tests.released.{TEXTS[name]}"))
+            (FOLDER / release / name).write_text(text_of(program, name))
         else:
             folder = Path(tempfile.mkdtemp())
             ARCHIVES[name](program, folder)

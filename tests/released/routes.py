@@ -14,7 +14,14 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from aegis_cluster.http.access import Open
 from aegis_cluster.http.app import routes
+from aegis_cluster.http.data.openapi import description_of
+from aegis_cluster.http.data.routes import DataRoutes
+from aegis_cluster.http.ui.pages import page_routes
+from aegis_cluster.http.ui.routes import dashboard_routes
 from aegis_cluster.kafka.handlers import HANDLERS
 from tests.released.describe import by_lines
 from tests.released.doors import SCHEMAS, Doors, embedded, store_schemas
@@ -70,12 +77,35 @@ def answers(doors: Doors) -> dict[str, Any]:
     return found
 
 
+def declared(part: Any) -> Any:
+    """Return a part of OpenAPI without its prose. Lists become objects, so that they may grow."""
+    if isinstance(part, list):
+        return {name_of(item): declared(item) for item in part}
+    if isinstance(part, dict):
+        return {
+            name: declared(inner)
+            for name, inner in part.items()
+            if not (name in ("description", "summary", "title") and isinstance(inner, str))
+        }
+    return json.dumps(part).strip('"')
+
+
+def name_of(item: Any) -> str:
+    if isinstance(item, dict):
+        return next((item[key] for key in ("name", "$ref", "type") if key in item), "other")
+    return str(item)
+
+
 async def describe_doors(folder: Path) -> dict[str, Any]:
     """Return everything as nested objects, to which a later release may only add."""
     async with embedded(folder) as doors:
         found = await asyncio.to_thread(answers, doors)
-    for route in routes(None, None, None):
+    data = DataRoutes(None, dashboard_routes(None))
+    for route in (*page_routes(Open.TO_USERS), *data.routes(), *routes(None, None, None)):
         found[f"route {route.path}"] = dict.fromkeys(sorted(route.methods), "served")
+    openapi = json.loads(msgspec.json.encode(description_of(data.table)))
+    for name, part in (openapi["paths"] | openapi["components"]["schemas"]).items():
+        found[f"OpenAPI {name}"] = declared(part)
     for request in HANDLERS:
         found[f"Kafka's {request.api.key}"] = dict.fromkeys(
             map(str, request.api.versions), "served"

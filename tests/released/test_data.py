@@ -7,17 +7,26 @@ import asyncio
 import pytest
 
 from aegis_cluster import versions
-from aegis_cluster.node.identity import read_identity
-from aegis_cluster.storage.files.disk import RealDisk
 from chaos.rolling.programs import COMMITS
 from tests.integration.golden import unpack
 from tests.released import RELEASES, doors, every, program
+from tests.released.dates import YEARS_LATER, booted_at
+from tests.released.embedded import finalize, release_of
 from tests.released.record import missing
 
 
-def release_of(directory) -> int:
-    """Return the release at which a node's directory is finalized."""
-    return read_identity(RealDisk(), str(directory)).release
+@pytest.fixture(params=["as stored", pytest.param("finalized", marks=pytest.mark.release)])
+def folder(request, file, tmp_path):
+    """The unpacked file, years later. The test must not change its release."""
+    folder = tmp_path / "data"
+    unpack(file, folder)
+    release = versions.FIRST if "never" in file.name else versions.release_of(file.parent.name)
+    with booted_at(YEARS_LATER):
+        if request.param == "finalized":
+            finalize(folder)
+            release = versions.NEWEST
+        yield folder
+    assert release_of(folder) == release, "the way back was lost without need"
 
 
 def test_every_earlier_release_has_all_its_files() -> None:
@@ -29,22 +38,15 @@ def test_every_earlier_release_has_all_its_files() -> None:
 
 @pytest.mark.slow
 @every("data.tar.gz", "never-finalized.tar.gz")
-def test_every_feature_continues_with_the_data_of_a_release(file, tmp_path) -> None:
-    folder = tmp_path / "data"
-    unpack(file, folder)
-    before = release_of(folder / "engine")
-    assert before == (versions.release_of(file.parent.name) if "data" in file.name else 1)
+def test_every_feature_continues_with_the_data_of_a_release(folder) -> None:
     asyncio.run(program.go_on(folder))
-    assert release_of(folder / "engine") == before, "the way back was lost without need"
 
 
 @pytest.mark.slow
 @every("doors.tar.gz")
-def test_clients_of_kafka_and_of_the_registry_continue_with_the_data_of_a_release(file, tmp_path):
+def test_clients_of_kafka_and_of_the_registry_continue_with_the_data_of_a_release(folder):
     async def go_on() -> None:
-        async with doors.embedded(tmp_path / "data") as both:
+        async with doors.embedded(folder) as both:
             await doors.go_on(both)
 
-    unpack(file, tmp_path / "data")
     asyncio.run(go_on())
-    assert release_of(tmp_path / "data" / "engine") == versions.release_of(file.parent.name)

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from aegis_cluster import Message, StreamingEngine
-from tests.released import RELEASES, every
+from chaos.rolling.programs import TODAY
+from tests.released import FOLDER, RELEASES, every
 from tests.released.describe import describe_commands, describe_names, parameters
-from tests.released.outputs import run_session
+from tests.released.record import text_of
 from tests.released.routes import describe_doors
 
 if TYPE_CHECKING:
@@ -201,24 +202,46 @@ def broken_outputs(then: Any, now: Any, place: str) -> list[str]:
 
 @pytest.mark.processes
 @pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_exit_codes_and_json_fields_of_commands_have_not_changed(tmp_path) -> None:
-    now = run_session(tmp_path)
-    for release in RELEASES:
-        then = json.loads((release / "outputs.json").read_text())
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "name", ["outputs.json", pytest.param("three-nodes.json", marks=pytest.mark.release)]
+)
+def test_exit_codes_and_json_fields_of_commands_have_not_changed(name, tmp_path) -> None:
+    now = json.loads(text_of(TODAY, name, tmp_path))
+    for file in FOLDER.glob(f"*/{name}"):
+        then = json.loads(file.read_text())
         assert [
             found for line in then for found in broken_outputs(then[line], now[line], line)
         ] == []
         assert {line: was["code"] for line, was in then.items()} == {
             line: now[line]["code"] for line in then
         }
+        assert [line for line in then if then[line]["json"] and not now[line]["json"]] == []
+
+
+def test_the_sessions_have_the_fields_of_every_released_command_that_prints_json() -> None:
+    files = [RELEASES[-1] / name for name in ("outputs.json", "three-nodes.json")]
+    lines = [
+        line for file in files for line, was in json.loads(file.read_text()).items() if was["json"]
+    ]
+    left_out = [
+        command
+        for command, parameters in promised(RELEASES[-1], commands=True).items()
+        if any("--json" in parameter["names"] for parameter in parameters)
+        and not any(f"aegis {line}".startswith(f"{command} ") for line in lines)
+    ]
+    assert left_out == ["aegis bench", "aegis ui"], "only these run for too long"
+
+
+@pytest.fixture(scope="module")
+def routes(tmp_path_factory):
+    return asyncio.run(describe_doors(tmp_path_factory.mktemp("routes")))
 
 
 @pytest.mark.slow
 @every("routes.json")
-def test_routes_metrics_and_kafkas_requests_have_not_changed(file, tmp_path) -> None:
-    now = asyncio.run(describe_doors(tmp_path))
-    assert broken_outputs(json.loads(file.read_text()), now, "") == []
+def test_routes_metrics_and_kafkas_requests_have_not_changed(file, routes) -> None:
+    assert broken_outputs(json.loads(file.read_text()), routes, "") == []
 
 
 def test_a_missing_field_and_a_changed_type_are_found() -> None:

@@ -123,7 +123,7 @@ def enforcing(rules):
 
 
 def test_nothing_about_rights_is_stored_before_the_cluster_is_finalized():
-    table = applied(MetadataTable(), Finalize(versions.PREVIOUS))
+    table = applied(MetadataTable(), Finalize(versions.RIGHTS.since - 1))
     with pytest.raises(UnsupportedVersion, match="finalize"):
         rights.change_rules(table, ADMIN, [], None)
     with pytest.raises(UnsupportedVersion, match="finalize"):

@@ -54,7 +54,6 @@ def test_all_gateways_name_all_brokers_while_the_cluster_is_upgraded(old, tmp_pa
         for name in cluster.nodes:
             cluster.restart(name, TODAY)
             check_brokers()
-        assert asyncio.run(registered()) == [None] * 3
         TODAY.aegis(tmp_path, "cluster", "finalize")
         expected = [(Listener("", "127.0.0.1", port),) for port in ports.values()]
         wait_until(lambda: asyncio.run(registered()) == expected, "all addresses are registered")

@@ -79,7 +79,8 @@ class RecoveryRequests:
             if partition is not None and not partition.replica.lacks_leader:
                 raise Refused(f"{partition.name} has a leader again. {_AGAIN}")
         if command is not None:  # the operator has agreed to this, too
-            self._controller.submit(partial(raised_to, release=versions.NEWEST), lambda *_: None)
+            finalize = partial(raised_to, release=versions.RECOVERIES.since)
+            self._controller.submit(finalize, lambda *_: None)
         self._controller.submit(
             lambda table: command and recovery.recover(table, request.choices, now_ms),
             with_index(exchange),

@@ -83,7 +83,7 @@ def as_lines(plan: Plan) -> Iterator[str]:
         yield "A transaction that had records there may be left with only its other ones."
     yield from about_left(plan)
     if _finalizes(plan):
-        release = versions.name_of(versions.NEWEST)
+        release = versions.name_of(versions.RECOVERIES.since)
         yield f"The cluster is finalized at release {release}: no node can go back to an older one."
 
 
@@ -143,7 +143,7 @@ def _about(plan: Plan, step: Step) -> str:
 
 
 def _finalizes(plan: Plan) -> bool:
-    return not plan.is_empty and plan.table.release < versions.NEWEST
+    return not plan.is_empty and plan.table.release < versions.RECOVERIES.since
 
 
 def _name(plan: Plan, member: Member) -> str:

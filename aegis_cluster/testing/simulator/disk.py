@@ -438,10 +438,6 @@ class SimulatedDisk:
     def descriptors(self, more: int) -> tuple[int, int]:
         return len(self.open_files[self.user]), self.open_files_max or UNLIMITED
 
-    def room_for_files(self, count: int) -> bool:
-        """For the stores of releases up to 0.2."""
-        return self._may_open(count)
-
     def _may_open(self, count: int) -> bool:
         limit = self.open_files_max
         return limit is None or len(self.open_files[self.user]) + count <= limit

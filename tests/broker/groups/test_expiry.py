@@ -84,7 +84,9 @@ def test_a_group_with_offsets_in_an_open_transaction_stays():
         world.run(main())
 
 
-@pytest.mark.parametrize("options", [{"retention_s": None}, {"finalized": versions.PREVIOUS}])
+@pytest.mark.parametrize(
+    "options", [{"retention_s": None}, {"finalized": versions.UNUSED_GROUPS.since - 1}]
+)
 def test_nothing_expires_by_default_or_before_finalize(options):
     async def main():
         async with StreamingEngine.connect(world.bootstrap) as engine:

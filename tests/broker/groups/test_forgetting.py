@@ -38,7 +38,7 @@ def remembered(world):
     ]
 
 
-@pytest.mark.parametrize("finalized", [versions.PREVIOUS, versions.NEWEST])
+@pytest.mark.parametrize("finalized", [versions.FORGOTTEN_TOPICS.since - 1, versions.NEWEST])
 def test_every_replica_forgets_a_deleted_topic_once_the_cluster_is_finalized(finalized):
     async def main():
         async with StreamingEngine.connect(world.bootstrap) as engine:
