@@ -182,9 +182,14 @@ class Runner:
             self._alarm.cancel()
             for job in self._running:
                 job.interrupt()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(GRACE_S):
-                await self._until_idle()
+        try:
+            if self._held:  # in a cancelled task, Python 3.11.2's `timeout` raises no TimeoutError
+                async with meanwhile(self._until_idle()) as idle:
+                    await asyncio.wait(idle, timeout=GRACE_S)
+        finally:
+            self._let_go()
+
+    def _let_go(self) -> None:
         self._acknowledge()
         for job in list(self._running):
             self._give_back(job)
@@ -263,9 +268,11 @@ class Runner:
                 await self._handler(job.message)
             else:
                 error = await self._in_thread(job, self._threads)
-        except (KeyboardInterrupt, GeneratorExit):
+        except KeyboardInterrupt:
             raise
-        except BaseException as raised:  # noqa: BLE001 - also `sys.exit` only fails the job
+        except BaseException as raised:
+            if isinstance(raised, GeneratorExit) and asyncio.current_task(self._loop) != job.task:
+                raise  # not from the handler: this coroutine is being closed
             error = raised
         if job in self._running:
             self._end(job, error)
