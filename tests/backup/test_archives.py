@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
-import linecache
 import os
 import random
 import shutil
 import sys
-import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -25,6 +23,7 @@ from aegis_cluster.cli.app import run
 from aegis_cluster.errors import BackupDamaged
 from aegis_cluster.wire.batch import decode_batch
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
+from tests.backup.held import Held
 
 RNG = random.Random(0)
 
@@ -212,15 +211,10 @@ def test_a_wrong_place_gives_a_sentence(first, monkeypatch, capsys, words, code,
 def test_two_at_once_do_no_harm_and_hold_no_data_that_they_have_copied(tmp_path, monkeypatch):
     monkeypatch.setattr(log_copy, "RUN_BYTES", 20_000)
     monkeypatch.setattr(backups, "FRAMES_BYTES", 50_000)
-    snapshots = []
+    held, add = Held(), log_copy.Runs.add
 
-    def interns(frame):
-        """Any new path can make Python rebuild its table of interned strings (megabytes)."""
-        return "sys.intern(" in linecache.getline(frame.filename, frame.lineno)
-
-    def measure(done, total):
-        if 0.8 * total < done < total:
-            snapshots.append(tracemalloc.take_snapshot())
+    def counted(runs, *frames):
+        return [(run, held.counted(data)) for run, data in add(runs, *frames)]
 
     async def main():
         async with StreamingEngine.open(tmp_path / "data") as engine:
@@ -228,13 +222,10 @@ def test_two_at_once_do_no_harm_and_hold_no_data_that_they_have_copied(tmp_path,
             for _ in range(100):
                 await engine.publish_many("orders", payloads(30))
             await asyncio.gather(*(engine.backup(tmp_path / "both") for _ in range(2)))
-            tracemalloc.start()
-            try:
-                await engine.backup(tmp_path / "third", on_progress=measure)
-            finally:
-                tracemalloc.stop()
+            monkeypatch.setattr(log_copy.Runs, "add", counted)
+            await engine.backup(tmp_path / "third")
 
     asyncio.run(main())
     assert damages(tmp_path / "both") == [None, None]
-    held = [sum(t.size for t in one.traces if not interns(t.traceback[0])) for one in snapshots]
-    assert min(held) < 600_000  # of 3 MB; the least, because the node has work of its own
+    assert held.total > 3_000_000
+    assert held.most < 200_000

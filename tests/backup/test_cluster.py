@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+from msgspec.structs import astuple
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.backup import create, cut, log_copy
+from aegis_cluster.backup import create, cut, log_copy, notice
 from aegis_cluster.backup.create import create_backup
 from aegis_cluster.backup.cut import ask_shard
 from aegis_cluster.backup.reader import backup_names
@@ -18,13 +20,28 @@ from aegis_cluster.backup.summary import summary_of
 from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.broker.upkeep import backups, compaction
 from aegis_cluster.client.message import Message
-from aegis_cluster.errors import NotReady, RequestTimeout, UnsupportedVersion
-from aegis_cluster.ids import Member
+from aegis_cluster.errors import (
+    Forbidden,
+    NotReady,
+    PeerViolation,
+    RequestTimeout,
+    UnsupportedVersion,
+)
+from aegis_cluster.ids import METADATA_LOG, Member
 from aegis_cluster.storage.types import LOG_BEGIN
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.archive import MemoryArchive
-from aegis_cluster.wire.messages.backups import CutLogs, LogCut, ReadFrames, ShardCut
+from aegis_cluster.wire.messages.backups import (
+    CutLogs,
+    HoldLogs,
+    LogCut,
+    PinLogs,
+    ReadFrames,
+    ReadState,
+    ShardCut,
+)
 from aegis_cluster.wire.protocol import Api
+from tests.places import run_simulated
 
 pytestmark = pytest.mark.usefixtures("quiet")
 RNG = random.Random(0)
@@ -299,6 +316,84 @@ def test_a_leader_counts_only_if_a_majority_has_its_term():
 
     assert leaders(1, 1) == leaders(1, 1, 2) == [7]
     assert leaders(1) == leaders(1, 2) == leaders(1, 2, 2) == []
+
+
+def test_a_cut_has_the_logs_that_the_controller_knows_and_nobody_knows_more():
+    me, cutter = Member(1, "first"), cut.Cutter(Mock(**{"metadata.topics": {}}))
+
+    def judge(logs, index=5, voters=(me,)):
+        led = [LogCut(n, "t", 0, 1, voters, LOG_BEGIN, LOG_BEGIN, 0, 0, 0, 0) for n in logs]
+        controller = ShardCut(me, 5, 3, [7], dict.fromkeys(logs, 1), led)
+        return list(cutter._judge({"a": controller, "b": ShardCut(me, index, 3, [], {}, [])}))
+
+    assert judge([METADATA_LOG, 7, 8]) == judge([7, METADATA_LOG], 4) == [METADATA_LOG, 7]
+    for says, *wrong in [
+        ("__cluster/0 has no leader", [7]),
+        ("__cluster/0 has no leader", [METADATA_LOG, 7], 5, (me, Member(2, "first"))),
+        ("Log 7 has no leader", [METADATA_LOG]),
+        ("change all the time", [METADATA_LOG, 7], 6),
+    ]:
+        with pytest.raises(NotReady, match=says):
+            judge(*wrong)
+    with pytest.raises(PeerViolation):
+        cut.decode_part(Mock(parts=[b"?"]), ShardCut)
+
+
+def refuse(site, kind, error, times=1_000):
+    """Let the first requests of a kind fail. Returns a list that gets all of that kind."""
+    seen = []
+
+    def step(request):
+        if isinstance(request, kind):
+            seen.append(request)
+            if len(seen) <= times:
+                raise error
+
+    orders(site)
+    site.on_step = step
+    return seen
+
+
+def test_holds_grow_longer_while_shards_answer_too_late(site):
+    holds = refuse(site, HoldLogs, RequestTimeout("Too late."), times=3 * 6)
+    site.do(site.backup)
+    assert [hold[-1] for hold in map(astuple, holds[::3])] == [
+        400,
+        400,
+        400,
+        800,
+        1_600,
+        *[cut.HOLD_MS_MAX] * 2,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("kind", "error", "says"),
+    [
+        (ReadState, NotReady("Gone."), "20 times.* its leader did not keep its state"),
+        (ReadState, Forbidden("Not you."), "^Not you"),
+        (PinLogs, NotReady("Too many."), r"No backup was taken\. Too many"),
+    ],
+)
+def test_a_backup_that_is_refused_again_and_again_gives_up_with_the_reason(site, kind, error, says):
+    refuse(site, kind, error)
+    with pytest.raises((RequestTimeout, Forbidden), match=says):
+        site.do(site.backup)
+    assert (backup_names(site.archive), site.is_pinned) == ([], False)
+
+
+def test_a_backup_shows_as_a_lease_while_it_runs(monkeypatch):
+    async def main():
+        async with notice.noticed(None):
+            await asyncio.sleep(1)
+            assert not lease.__aexit__.called
+        assert lease.__aexit__.called
+
+    lease = MagicMock(**{"__aenter__.return_value.lost": asyncio.Event().wait})
+    monkeypatch.setattr(notice.Leases, "acquire", acquire := AsyncMock(return_value=lease))
+    run_simulated(main())
+    (name,), host = acquire.call_args.args, acquire.call_args.kwargs["holder"]
+    assert notice.backups_in([(name, f"{host}#1", 5), ("other", "b#2")]) == [(name[-8:], host)]
 
 
 def test_a_removal_that_was_paused_leaves_the_files_that_a_new_backup_uses(site):

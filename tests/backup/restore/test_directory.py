@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import tracemalloc
 from dataclasses import replace
 
 import pytest
@@ -22,6 +21,7 @@ from aegis_cluster.node.identity import cluster_id_in
 from aegis_cluster.node.node_files import Wanted, load_nodes, new_nodes
 from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.wire.descriptions import NodeInfo
+from tests.backup.held import Held
 
 
 def payloads(site):
@@ -135,30 +135,20 @@ def test_users_are_taken_over_and_nothing_about_the_old_nodes():
     assert (new.removed, new.states, new.is_moving) == ({}, {}, False)
 
 
-@pytest.mark.simulation
-def test_ten_times_the_data_take_the_same_memory(site, monkeypatch):
-    monkeypatch.setattr(log_copy, "RUN_BYTES", 20_000)  # one frame each, not a random number
-    steps = []
+@pytest.mark.slow
+def test_a_restore_holds_only_a_few_chunks_at_a_time(site, monkeypatch):
+    monkeypatch.setattr(log_copy, "RUN_BYTES", 2_000)  # one frame each, not a random number
     with site.open(site.old) as engine:
         engine.create_topic("orders")
-        for megabytes in (10, 90):
-            for _ in range(megabytes):
-                engine.publish_many("orders", [os.urandom(10_000)] * 100)
-            engine.backup(site.backups)
-
-    def peak(number, name):
-        steps.clear()
-        tracemalloc.start()
-        try:
-            backup = Backup(open_archive(site.backups), number)
-            target = site.new / f"{number}{name}"
-            restore_directory(backup, target, None, progress=lambda *step: steps.append(step))
-            return tracemalloc.get_traced_memory()[1]
-        finally:
-            tracemalloc.stop()
-
-    # Twice, since any new path can make Python rebuild its table of interned strings (megabytes).
-    peaks = [min(peak(number, "a"), peak(number, "b")) for number in (1, 2)]
-    assert peaks[1] < 1.5 * peaks[0]
-    assert len(steps) > 10
+        for _ in range(50):
+            engine.publish("orders", os.urandom(10_000))
+        engine.backup(site.backups)
+    backup, held, steps = Backup(open_archive(site.backups)), Held(), []
+    read = backup.archive.read
+    backup.archive.read = lambda name: held.counted(read(name))
+    restore_directory(backup, site.new, None, progress=lambda *step: steps.append(step))
+    assert held.total > 500_000
+    assert held.most < 80_000
+    assert len(set(steps)) > 50
     assert steps == sorted(steps)
+    assert steps[-1] == (backup.manifest.size - backup.manifest.logs[0].size, backup.manifest.size)

@@ -1,0 +1,163 @@
+"""What a restore changes in the logs: it ends the work of old clients, and begins segments."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import suppress
+from unittest.mock import Mock
+
+import pytest
+
+from aegis_cluster import StreamingEngine
+from aegis_cluster.backup.create import create_backup
+from aegis_cluster.backup.reader import Backup
+from aegis_cluster.backup.restore.endings import Endings
+from aegis_cluster.backup.restore.logs import SavedCluster
+from aegis_cluster.broker.feeds.table import FeedPoint, FeedTable
+from aegis_cluster.broker.replica.settled import NOTHING_SETTLED
+from aegis_cluster.broker.transactions.markers import MarkerSender
+from aegis_cluster.broker.transactions.table import TransactionFold
+from aegis_cluster.broker.upkeep import compaction
+from aegis_cluster.cluster import controller
+from aegis_cluster.event import Event, EventStore
+from aegis_cluster.testing import simulated
+from aegis_cluster.testing.simulator.archive import MemoryArchive
+from aegis_cluster.testing.simulator.machine import new_disk
+from aegis_cluster.wire.feed_writers import Restored
+from aegis_cluster.wire.frame import FrameKind
+from aegis_cluster.wire.messages.transactions import Phase
+from chaos.restore.run import ask, restore, start_from
+from chaos.restore.shop import payloads
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet")]
+
+
+@pytest.fixture(autouse=True)
+def _few_partitions(monkeypatch):
+    monkeypatch.setattr(controller, "INTERNAL_PARTITIONS", 1)
+
+
+def saved_amid(work, seconds=2, **settings):
+    """Take a backup while `work(engine, world)` runs on the topic `t`, or has ended."""
+
+    async def program():
+        async with StreamingEngine.connect(world.bootstrap) as engine:
+            await engine.create_topic("t", **settings)
+            await work(engine, world)
+
+    archive = MemoryArchive()
+    with simulated(nodes=1) as world:
+        task = world.program().start(program())
+        world.run(asyncio.sleep(seconds))
+        ask(world, lambda engine: create_backup(engine.cluster, archive, patience_s=9))
+        assert not task.done() or task.result() is None
+    return SavedCluster(Backup(archive))
+
+
+def after_restore(saved, work):
+    restore(saved, disk := new_disk(), 1)
+    with simulated(1, nodes=1) as world:
+        start_from(world, disk)
+        return ask(world, work)
+
+
+def replay(saved, topic):
+    return saved.replay(saved.table.topics[topic].partitions[0].log_id).run()
+
+
+@pytest.mark.parametrize("end", ["open", "commits", "aborts"])
+def test_a_transaction_without_its_markers_ends_as_it_was_decided(end, monkeypatch):
+    async def work(engine, _):
+        async with engine.producer(transactional_id="a") as producer:
+            with suppress(KeyError):
+                async with producer.transaction() as transaction:
+                    await (await transaction.send("t", "sent"))
+                    await asyncio.sleep({"open": 99, "commits": 0}[end])
+
+    async def go_on(engine):
+        async with engine.producer(transactional_id="a") as producer, producer.transaction() as new:
+            await new.send("t", "new")
+        await asyncio.sleep(0.1)
+        return await payloads(engine, "t")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(MarkerSender, "send", Mock())
+        saved = saved_amid(work)
+    assert after_restore(saved, go_on) == ["sent"] * (end == "commits") + ["new"]
+    endings, decisions, log = Endings(5), replay(saved, "__transactions"), replay(saved, "t")
+    [(producer, (epoch, _))] = log.state.producers.open_transactions.items()
+    endings.end(decisions), endings.end(log)
+    ended = decisions.state.of(TransactionFold).table.transactions["a"]
+    assert (ended.phase, ended.identity, ended.tokens) == (Phase.IDLE, (2**32 + 5, 0), ())
+    assert endings.aborted == (set() if end == "commits" else {producer})
+    assert (len(log.added), log.state.producers.epoch_of(producer)[0]) == (1, epoch + 1)
+
+
+def test_events_whose_commit_was_decided_are_in_their_streams(monkeypatch):
+    async def append(engine, _):
+        await EventStore(engine, partitions=2).append_many({n: Event("Paid", {}) for n in "abcd"})
+
+    async def count(engine):
+        return [len(await EventStore(engine).load(name)) for name in "abcd"]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(MarkerSender, "send", Mock())
+        saved = saved_amid(append)
+    assert after_restore(saved, count) == [1] * 4
+
+
+def test_a_held_job_comes_at_once_with_all_its_tries_and_a_delayed_one_waits():
+    def queue(engine):
+        return engine.persistent_subscription("t", "workers", ack_timeout="1h", max_deliveries=3)
+
+    async def hold(engine, _):
+        await engine.publish_many("t", ["held", "delayed"])
+        async with queue(engine) as jobs:
+            held, delayed = await jobs.poll(2)
+            await held.nack(), await delayed.nack("1d")
+            await jobs.poll()
+            await asyncio.sleep(99)
+
+    async def fail_all(engine):
+        tries = []
+        async with queue(engine) as jobs:
+            while polled := await jobs.poll(timeout=1):
+                tries += [(job.payload, job.delivery_count) for job in polled]
+                await polled[0].nack()
+        return tries
+
+    assert after_restore(saved_amid(hold), fail_all) == [("held", 2), ("held", 3)]
+
+
+def test_a_feed_notes_the_restore_and_compaction_begins_again():
+    async def publish(engine, _):
+        await engine.publish_many("t", range(3))
+
+    log, point = replay(saved_amid(publish), "t"), FeedPoint(1, "connector", 20, 2, b"mark")
+    log.add(FrameKind.POSITION, point.encode())
+    log.add(FrameKind.POSITION, NOTHING_SETTLED._replace(held=2, clean_to=3, expired_to=1).encode())
+    Endings(1).end(log)
+    writer = Restored(point.position, 3).with_writer("")
+    assert log.state.of(FeedTable).committed == point._replace(writer=writer)
+    assert log.state.settled.committed == NOTHING_SETTLED._replace(held=2)
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_divided"),
+    [({"retention": "8s"}, True), ({"cleanup": "compact"}, True), ({"retention": "1h"}, False)],
+)
+def test_segments_end_where_retention_and_compaction_need_it(settings, is_divided, monkeypatch):
+    async def publish(engine, _):
+        for number in range(7):
+            await engine.publish("t", number, key=str(number))
+            await asyncio.sleep(1)
+
+    saved = saved_amid(publish, 7, **settings)
+    monkeypatch.setattr(compaction, "SEGMENT_BYTES", 400)
+    restore(saved, disk := new_disk(), 1)
+    whole = {path: data for path, data in disk.files().items() if "/t-0-" in path}
+    segments = {path: data for path, data in whole.items() if path.endswith(".log")}
+    assert (len(segments) > 1) == is_divided, list(whole)
+    disk.crash(random.Random(0))
+    assert segments.items() <= disk.files().items()
