@@ -22,6 +22,7 @@ from aegis_cluster.node.free_ports import free_base_port
 from aegis_cluster.node.local import LocalCluster
 from aegis_cluster.node.node_files import Wanted, bootstrap_of
 from chaos.decoders import DECODERS, SECONDS_MAX, try_one
+from chaos.decoders.coverage import unreached_parsers
 from chaos.fuzz_live import Siege
 from chaos.keys import about_keys, add_keys_option, has_keys, using_keys
 
@@ -69,6 +70,8 @@ def decoders(seed: int, seconds: float) -> int:
             tried += 1
         number += 1
     print(f"{tried} inputs for {len(DECODERS)} decoders, nothing found.")
+    for module in unreached_parsers():
+        print(f"warning: {module} looks like a parser, and no decoder of chaos/decoders reaches it")
     return 0
 
 

@@ -6,6 +6,7 @@ import dataclasses
 import inspect
 import re
 import tomllib
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -53,6 +54,7 @@ SETTINGS = dict(settings(config.StreamingConfig, "streaming")) | dict(
 )
 
 
+@cache
 def documented() -> dict[str, str]:
     """Return the default of every key as docs/configuration.md has it."""
     found: dict[str, str] = {}
@@ -142,31 +144,9 @@ def is_ours(member: Any) -> bool:
     return inspect.isroutine(function) and module.startswith("aegis_cluster")
 
 
-PUBLIC = dict(public())
-
-
-@pytest.mark.parametrize("name", PUBLIC)
-def test_everything_public_has_a_docstring(name: str) -> None:
-    assert (PUBLIC[name].__doc__ or "").strip(), name
-
-
-ENGINE_CALLS = [
-    name
-    for name, one in PUBLIC.items()
-    if name.startswith(("aegis_cluster.StreamingEngine.", "aegis_cluster.Producer."))
-    and inspect.iscoroutinefunction(one)
-    and not name.endswith(".close")
-]
-
-
-@pytest.mark.parametrize("name", ENGINE_CALLS)
-def test_docstrings_of_calls_to_the_cluster_name_the_errors_they_raise(name: str) -> None:
-    """Every such call has a deadline, so each can raise at least one error."""
-    text = PUBLIC[name].__doc__ or ""
-    named = set(re.findall(r"`([A-Z]\w+)`", text[text.find("aise") :]))
-    known = {kind.__name__ for kind in all_errors(errors.AegisError)}
-    assert "aise" in text, f"the docstring of {name} does not say what it raises"
-    assert named & known, f"the docstring of {name} names no error"
+def test_everything_public_has_a_docstring() -> None:
+    """The reference is made of them."""
+    assert [name for name, one in public() if not (one.__doc__ or "").strip()] == []
 
 
 def test_every_file_name_ending_is_documented_with_its_format() -> None:

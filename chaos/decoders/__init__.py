@@ -1,6 +1,6 @@
 """All decoders of the project, with valid sample inputs and the errors that they may raise.
 
-The idea: one table is used by hypothesis in `tests/chaos`, and for longer by `tools/fuzz`. Inputs
+The idea: one table is used briefly by `tests/chaos`, and for longer by `tools/fuzz`. Inputs
 are valid bytes that were changed: bits are flipped, parts are cut or inserted, numbers are replaced
 by extreme ones. If a checksum protects the content, half of the inputs have a correct one, so that
 the code behind the check is tested, too.

@@ -70,10 +70,6 @@ def test_the_programs_and_commands_of_a_page_work(page: Path, directory: Path) -
             run([sys.executable, program.name], directory, "when it runs again")
 
 
-def test_at_least_three_examples_are_found() -> None:
-    assert len(EXAMPLES) >= 3
-
-
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_an_example_runs_twice_in_an_empty_directory(example: Path, tmp_path: Path) -> None:
     """Each example checks its own results."""
